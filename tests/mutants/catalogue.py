@@ -163,9 +163,9 @@ MUTANTS = (
     _both(
         "a reservation is exchanged for a short lease",
         Change(
-            TURN,
-            "exchange = Settings(spec.lease_ms,",
-            "exchange = Settings(spec.lease_ms // 3,",
+            "src/redbolt/_waiting/server_queue.py",
+            "exchanging = Settings(spec.lease_ms,",
+            "exchanging = Settings(spec.lease_ms // 3,",
         ),
         tests=("tests/server_queue/test_turns.py::test_a_transaction_begins_with_a_full_lease",),
     ),
@@ -336,8 +336,8 @@ MUTANTS = (
         "last come, first served",
         Change(
             TURN,
-            "        try:\n            queue.waiters.append(waiter)\n",
-            "        try:\n            queue.waiters.extendleft([waiter])\n",
+            "is None:\n            self._queue.waiters.append(self._waiter)\n",
+            "is None:\n            self._queue.waiters.extendleft([self._waiter])\n",
         ),
         tests=(f"{QUEUE}::test_first_come_first_served",),
     ),

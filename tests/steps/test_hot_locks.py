@@ -56,7 +56,7 @@ def test_it_has_a_full_lease(valkey, rival):
 @pytest.mark.parametrize("engine_kind", ["native"])
 def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
     """A worker wakes with cold caches, so each call counts several times."""
-    monkeypatch.setattr("redbolt._operations.acquire.spellings", {})  # of the clusters of earlier tests
+    monkeypatch.setattr("redbolt._operations.hot_turn.spellings", {})  # of the clusters of earlier tests
     counts = []
     url = valkey.url
     for _ in range(4):  # the first one connects
@@ -66,7 +66,7 @@ def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
         raw(valkey, "DEL", *rival.keys)
         assert "Ticket.leave" in names
         counts.append(len(names))
-    assert min(counts) <= 60, " ".join(names)
+    assert min(counts) <= 50, " ".join(names)
 
 
 @pytest.mark.parametrize("writes", [True, False])

@@ -5,7 +5,7 @@ driver performs each one and sends back its result.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, final
 
 from redbolt._base.clock import sleep_until
 from redbolt._clients.valkey_errors import PLAIN, Errors
@@ -26,6 +26,7 @@ __all__ = [
     "Step", "Through",
     "Wait",
     "WakeEvent",
+    "new_step",
     "run",
     "run_async",
 ]  # fmt: skip
@@ -143,6 +144,7 @@ class LockSpec(NamedTuple):
         engine.undo(self.key, token, maybe_written, COMMANDS[self.command.undo], self.extra)
 
 
+@final
 class Attempt(NamedTuple):
     """Try once to acquire the lock; the result is in ``votes``. ``nodes`` has a bit for each node to ask."""
 
@@ -151,6 +153,7 @@ class Attempt(NamedTuple):
     nodes: int = -1
 
 
+@final
 class Round(NamedTuple):
     """Run a command on all nodes; the result is in ``votes``."""
 
@@ -163,6 +166,7 @@ class Round(NamedTuple):
     maybe_written: int = -1
 
 
+@final
 class Wait(NamedTuple):
     """Wait at a wake event until it is woken, or until the clock reads ``until_ns``."""
 
@@ -170,18 +174,25 @@ class Wait(NamedTuple):
     until_ns: int
 
 
+@final
 class Sleep(NamedTuple):
     """Sleep until the clock reads ``until_ns``."""
 
     until_ns: int
 
 
+@final
 class Through(NamedTuple):
     """Run another operation to its end with another sender; the result is its result."""
 
     sender: Any
     operation: Operation[Any]
 
+
+new_step: Final = tuple.__new__
+"""``new_step(Wait, (wake_event, until_ns))`` makes a step from all its fields, without the Python call of its
+constructor. For the row "hot Lock" of the meter.
+"""
 
 Step: TypeAlias = Attempt | Round | Wait | Sleep | Through
 Operation: TypeAlias = Generator[Step, Any, T]
@@ -198,7 +209,7 @@ def run(operation: Operation[T], engine: Engine) -> T:
         while True:
             try:
                 outcome: object = None
-                if isinstance(step, Round):
+                if type(step) is Round:
                     # Spelled out for the rows "take" of the meter: a star would copy the step first.
                     engine.round(
                         step.votes,
@@ -209,11 +220,12 @@ def run(operation: Operation[T], engine: Engine) -> T:
                         step.node_timeout_ns,
                         step.maybe_written,
                     )
-                elif isinstance(step, Attempt):
-                    outcome = engine.attempt(step.votes, *step.arguments, step.nodes)
-                elif isinstance(step, Wait):
+                elif type(step) is Attempt:
+                    key, token, settings, extra = step.arguments
+                    outcome = engine.attempt(step.votes, key, token, settings, extra, step.nodes)
+                elif type(step) is Wait:
                     step.wake_event.wait(step.until_ns)
-                elif isinstance(step, Through):
+                elif type(step) is Through:
                     outcome = run(step.operation, step.sender)
                 else:
                     sleep_until(step.until_ns)

@@ -36,7 +36,9 @@ class Listener:
     """
 
     def __init__(self, board: Board, wake_event: WakeEvent, ticket: bytes = b"") -> None:
-        self.board, self.wake_event, self.ticket = board, wake_event, ticket
+        self.board = board
+        self.wake_event = wake_event
+        self.ticket = ticket
         self.events: deque[Event] = deque()
         self.key_ids: set[int] = set()
         self.asked = 0
@@ -114,11 +116,16 @@ class Board(ABC):
     def notify(self, *event: Any) -> None:
         """Pass an event to the listeners that it concerns."""
         what, index, key_id, value = event
-        self.heard_ns[index] = 0 if what in (TRACKING_LOST, NODE_READY) else now_ns()
         if what == MESSAGE:
-            concerned: Any = filter(None, [self.listeners.get(value.partition(b" ")[0])])
-        else:
-            concerned = list(self.by_key.get(key_id, ()) if key_id else self.listeners.values())
+            self.heard_ns[index] = now_ns()
+            addressee = self.listeners.get(value.partition(b" ")[0])
+            if addressee is not None:
+                addressee.events.append(event)
+                addressee.wake_event.wake()
+            return
+
+        self.heard_ns[index] = 0 if what in (TRACKING_LOST, NODE_READY) else now_ns()
+        concerned = list(self.by_key.get(key_id, ()) if key_id else self.listeners.values())
         for listener in concerned:
             if what == TTL_REPORTED:
                 if not listener.asked >> index & 1:
@@ -231,7 +238,7 @@ def board_for(sender: Any, method: str) -> Board:
     if hasattr(sender, "board"):
         return sender.board(method)  # type: ignore[no-any-return]
     engine = sender if sender.slot is None else sender.inner
-    boards = _boards.setdefault(engine, {})
+    boards = _boards.get(engine) or _boards.setdefault(engine, {})
     return boards.get(method) or boards.setdefault(method, _ThreadBoard(engine, method, boards))
 
 

@@ -68,16 +68,17 @@ class ThreadTracker:
             if self._closed or not self._sound:
                 self._start()
             self._sound = False
-            connections, dues, inbox = self._connections, self._dues, self._inbox
+            connections = self._connections
+            inbox = self._inbox
 
             is_over = False
             while not is_over:
                 now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns  # `now_ns` without a Python call
-                if dues and min(dues) <= now:
-                    dues.clear()
-                    connections.run_timers()
-                left_ns = 0 if inbox or self._woken else min(until_ns, now + _SLICE_NS, *dues) - now
-                ready = self._poll.poll(max(0, -(-left_ns // _MS)))
+                end_ns = now + _SLICE_NS if now + _SLICE_NS < until_ns else until_ns
+                if self._dues:
+                    end_ns = self._run_due_timers(now, end_ns)
+                left_ns = 0 if inbox or self._woken or end_ns < now else end_ns - now
+                ready = self._poll.poll(-(-left_ns // _MS))
                 if self._forked:
                     raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
                 for fd, events in ready:
@@ -153,6 +154,13 @@ class ThreadTracker:
             inbox=self._inbox,
         )
         self._connections = self._engine.loop_connections(adapter, self._tracking)
+
+    def _run_due_timers(self, now: int, end_ns: int) -> int:
+        """Run the timers that are due. Returns when the next is due, or ``end_ns`` if that is earlier."""
+        if min(self._dues) <= now:
+            self._dues.clear()
+            self._connections.run_timers()
+        return min((end_ns, *self._dues))
 
     def _open_pipe(self) -> None:
         """Have the poll wait for the pipe. Make one if there is none, or if the program has closed it."""

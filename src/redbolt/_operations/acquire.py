@@ -16,6 +16,7 @@ from redbolt._holders.callers import Caller, Name
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
+from redbolt._operations.hot_turn import LEAST_WAIT, take_hot_turn
 from redbolt._operations.late_grants import give_up, hold_if_valid
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.once import OnceLayout, acquire_run
@@ -25,7 +26,7 @@ from redbolt._operations.reenter import acquire_again
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.turn import Begun, Turn
 from redbolt._waiting.waiter import Piggyback, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
@@ -33,7 +34,6 @@ from redbolt.lease import Lease
 
 __all__ = ["acquire", "raise_timeout"]
 
-_LEAST_WAIT: Final = 0.01  # with fewer seconds, a caller tries before it looks for a queue on the server
 _SOON: Final = 0.5  # a holder may wait for its own lease if it ends within this many seconds
 
 
@@ -70,11 +70,30 @@ def acquire(
     Returns:
         True if the lock was acquired, False if another client still holds it.
     """
+    if spec is None and lease._votes is None and lease._table.queues:
+        turn = take_hot_turn(lock, engine, lease, options, piggyback, started_ns, _go_on)
+        if turn is not None:
+            return turn
+
     options = options or lock._acquire_options()
     begin = partial(_Acquire, lock, engine, lease, options, piggyback, started_ns, spec)
     if isinstance(lock._lock_layout, OnceLayout):
         return acquire_run(lock, lock._lock_layout, engine, lambda: begin().run())
     return begin().run()
+
+
+def _go_on(
+    lock: RedisLock,
+    engine: Sender,
+    lease: Lease,
+    options: AcquireOptions | None,
+    piggyback: Piggyback | None,
+    started_ns: int,
+    begun: Begun | None,
+) -> Operation[bool]:
+    """The rest of a turn on a hot lock; see `redbolt._operations.hot_turn.GoOn`."""
+    rest = _Acquire(lock, engine, lease, options or lock._acquire_options(), piggyback, started_ns, None)
+    return rest.run() if begun is None else rest.resume(begun)
 
 
 class _Acquire:
@@ -112,7 +131,7 @@ class _Acquire:
 
         # Whether the caller waits long enough to join the queue on the server.
         retry, blocking, timeout, _ = options
-        self._may_join = blocking and retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
+        self._may_join = blocking and retry.count is None and (timeout is None or timeout > LEAST_WAIT)
 
     def run(self) -> Operation[bool]:
         """Acquire the lock. If the lease expires before it is used, do so again while there is time."""
@@ -146,6 +165,15 @@ class _Acquire:
                 lock._lock_layout.began_ns = now_ns()
             elif not self._has_time() or self._was_run_by_holder():
                 return False
+
+    def resume(self, begun: Begun) -> Operation[bool]:
+        """As `run`, for a caller that is in the queue already."""
+        self._first = None
+        self._write_lease = None
+        self._queue = self._lock._own_queue
+        self._spec = begun.waiter.spec
+        self._new_token = begun.waiter.new_token
+        return (yield from self._wait(begun)) and (yield from self.run())
 
     # ---- before the waiting ----
 
@@ -250,16 +278,13 @@ class _Acquire:
 
     # ---- the waiting ----
 
-    def _wait(self) -> Operation[bool]:
-        """Wait for a turn in the queue of this process; for a fair lock, in that on the server.
-
-        This is one method, since `test_the_python_calls_of_a_turn` counts the calls on a hot lock.
-        """
+    def _wait(self, begun: Begun | None = None) -> Operation[bool]:
+        """Wait for a turn in the queue of this process; for a fair lock, in that on the server."""
         lock = self._lock
         lease = self._lease
         caller = lease._caller
         retry, _, timeout, token = self._options
-        if timeout is None and retry.count is None:
+        if timeout is None and retry.count is None and begun is None:
             reentry_name = lock._lock_profile.servers, lock._server_key, b""
             if spellings or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
                 _refuse_wait_for_itself(lock, caller)
@@ -279,10 +304,6 @@ class _Acquire:
             return (yield from operation)
 
         settings = lock._lock_profile.options
-        # Neither a fence nor the confirmation of replicas comes with a hand-off.
-        accepts_handoff = token is None and not (
-            settings.fence or settings.replicas or lock._lock_layout.reads
-        )
         if not settings.local_queue or self._write_lease is not None:
             queue = lock._new_queue()
         else:
@@ -290,7 +311,7 @@ class _Acquire:
 
         first = self._first
         while True:  # a waiter that is dismissed joins the queue again
-            waiter = Waiter(self._spec, self._engine, accepts_handoff, self._piggyback, self._new_token)
+            waiter = self._new_waiter() if begun is None else begun.waiter
             if caller.may_wait is not None and not caller.may_wait(waiter):
                 return False
 
@@ -305,10 +326,18 @@ class _Acquire:
                 token=token,
                 waiting=settings.waiting,
             )
-            acquired = yield from turn.wait(first)
+            acquired = yield from turn.wait(first, begun)
             if acquired or not waiter.dismissed or self._was_run_by_holder():
                 return acquired
             first = None
+            begun = None
+
+    def _new_waiter(self) -> Waiter:
+        settings = self._lock._lock_profile.options
+        # Neither a fence nor the confirmation of replicas comes with a hand-off.
+        needs_more = settings.fence or settings.replicas or self._lock._lock_layout.reads
+        accepts_handoff = self._options.token is None and not needs_more
+        return Waiter(self._spec, self._engine, accepts_handoff, self._piggyback, self._new_token)
 
     # ---- after a grant ----
 

@@ -17,6 +17,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._profile.profile import Profile
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease, Loss, Terms
+from redbolt.retry import Retry
 
 __all__ = ["BlockingLock", "RedisLock"]
 
@@ -40,7 +41,11 @@ class RedisLock(Owned, Protocol):
     _token_label: bytes
     _lock_steps: LockSteps
     _own_leases: dict[int, Lease]
+    _own_queue: Queue | None
     thread_local: bool
+    blocking: bool
+    blocking_timeout: float | None
+    retry: Retry
 
     @property
     def _lock_spec(self) -> LockSpec: ...

@@ -27,6 +27,7 @@ from redbolt.node import Node
 
 if TYPE_CHECKING:
     from redbolt._clients.key_names import KeyForm
+    from redbolt._operations.hot_turn import Seat
     from redbolt._transaction.commands import Item
     from redbolt._transaction.keys import DataKeys
     from redbolt._waiting.server_queue import Ticket
@@ -79,6 +80,7 @@ class Queue:
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
         table_key: its key and its engine, under which the table lists it.
         last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
+        seat: what the turns on a hot lock have in common; see `redbolt._operations.hot_turn`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
         arrival: when a waiter that has given up arrived there; the next ticket inherits its place.
@@ -109,6 +111,7 @@ class Queue:
         self.table = table
         self.table_key = (key, engine)
         self.last_read: LastRead | None = None
+        self.seat: Seat | None = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()

@@ -9,6 +9,7 @@ release. Nobody enters on a reservation, and a message carries no data.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache
 from typing import Final
@@ -17,17 +18,20 @@ from zlib import crc32
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, Settings
+from redbolt._engine import Engine, Settings, Votes
 from redbolt._engine.contract import MAX_KEY
-from redbolt._engine.drivers import Attempt, Sender
-from redbolt._redis.commands import ACQUIRE, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
+from redbolt._engine.drivers import Arguments, Attempt, LockSpec, Sender, new_step
+from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
 from redbolt._redis.keys import has_stray_braces, related_key
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Piggyback, Waiter
+from redbolt._waiting.waiter import Piggyback
 
-__all__ = ["BEHIND_MS", "Ticket", "TicketState", "keys_of_queue", "refuse_queue", "why_no_queue"]
+__all__ = [
+    "BEHIND", "BEHIND_MS", "FIRST", "RESERVED", "Ticket", "TicketForm", "TicketState", "keys_of_queue",
+    "refuse_queue", "refused_engines", "why_no_queue",
+]  # fmt: skip
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
 _LIFE_MS: Final = 60_000  # the queue outlives the key by so much
@@ -38,6 +42,8 @@ BEHIND_MS: Final = 900, 2000
 _FIRST_MS: Final = 2500, 3500
 
 _refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyDictionary()
+refused_engines: Final[dict[object, object]] = _refusals.data  # type: ignore[attr-defined]
+"""Empty unless `refuse_queue` was called. It is a plain dictionary, so a test of it runs no Python code."""
 
 
 @lru_cache(maxsize=64)
@@ -77,6 +83,46 @@ class TicketState(Enum):
 
 
 _STATES: Final[dict[bytes, TicketState]] = {state.value: state for state in TicketState}
+# For the row "hot Lock" of the meter: an attribute of an enum is slow.
+BEHIND: Final = TicketState.BEHIND
+FIRST: Final = TicketState.FIRST
+RESERVED: Final = TicketState.RESERVED
+
+
+class TicketForm:
+    """What all tickets for a lock have in common.
+
+    Attributes:
+        spec, key: the lock and its key.
+        keys: those of its queue.
+        has_label: whether a ticket tells whose it is.
+        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared.
+        joining, exchanging: the settings of a join, and of the exchange of a reservation.
+        leaving: the packed command that gives up a place, without its last argument, the ticket.
+    """
+
+    __slots__ = ("exchanging", "has_label", "joining", "key", "keys", "leaving", "spec", "terms")
+
+    def __init__(self, queue: Queue, spec: LockSpec) -> None:
+        self.spec = spec
+        self.key = spec.key
+        self.keys = keys_of_queue(spec.key)
+        self.has_label = spec.redis_type == "string" and not queue.is_shared
+        self.joining = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
+        self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
+
+        nodes = queue.engine.nodes
+        is_plain = spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
+        is_reservable = is_plain and len(nodes) == 1 and nodes[0].restart_grace is None
+        reserved_ms = min(_RESERVED_MS, spec.lease_ms) if is_reservable else 0
+        self.terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
+
+        call, script, key_count = QUEUE_LEAVE.variants[0][:3]
+        assert isinstance(call, bytes)
+        assert isinstance(script, bytes)
+        assert isinstance(key_count, bytes)
+        leaving = pack_command((call, script, key_count, spec.key, *self.keys, b"leave", b""))
+        self.leaving = leaving.removesuffix(b"$0\r\n\r\n")
 
 
 class Ticket(Piggyback):
@@ -94,38 +140,28 @@ class Ticket(Piggyback):
         is_listed: whether it may be in the queue, and has to `quit`.
     """
 
-    def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
-        spec = self._spec = waiter.spec
+    count = 1
+
+    def __init__(self, engine: Sender, queue: Queue, form: TicketForm, labeled: Callable[[], bytes]) -> None:
+        """``labeled`` returns a token with the label of the waiter."""
+        self._form = form
         self._generation = process.generation
-        self._keys = keys_of_queue(spec.key)
-        self.state = TicketState.BEHIND
+        value = self.value = labeled() if form.has_label else new_token(b":::")
+        self.state = BEHIND
         self.was_behind = True
         self.confirm_ns = 0
         self.try_ns = 0
         self.is_listed = False
-
-        has_label = spec.redis_type == "string" and not queue.is_shared  # it tells whose ticket it is
-        self.value = waiter.new_token() if has_label else new_token(b":::")
+        self.votes = None
         self.arrival = queue.take_arrival() if queue.arrival else b""
 
         self.node = 0
-        reserved_ms = 0
-        nodes = engine.nodes
-        is_plain = spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
-        if len(nodes) > 1:
+        if len(engine.nodes) > 1:
             away = engine.unavailable()
             self.node = next((index for index in queue.order if not away >> index & 1), 0)
-        elif is_plain and nodes[0].restart_grace is None:
-            reserved_ms = min(_RESERVED_MS, spec.lease_ms)
-        self._terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
 
         # The release is prepared now: while the lock is held, all other processes wait for such work.
-        call, script, key_count = QUEUE_LEAVE.variants[0][:3]
-        assert isinstance(call, bytes)
-        assert isinstance(script, bytes)
-        assert isinstance(key_count, bytes)
-        self.commands = pack_command((call, script, key_count, spec.key, *self._keys, b"leave", self.value))
-        self.count = 1
+        self.commands = b"%b$%d\r\n%b\r\n" % (form.leaving, len(value), value)
 
     def join(self, engine: Sender, mailbox: bytes, is_known: bool, is_refused: bool, now: int) -> Attempt:
         """The request that joins the queue, or confirms the place.
@@ -137,16 +173,32 @@ class Ticket(Piggyback):
             is_refused: whether the lock is known to be taken. If not, a free lock needs no place.
             now: the clock.
         """
-        spec = self._spec
-        pause_ms, life_ms = BEHIND_MS if self.state is TicketState.BEHIND else _FIRST_MS
+        form = self._form
+        pause_ms, life_ms = BEHIND_MS if self.state is BEHIND else _FIRST_MS
         spread_ms = crc32(self.value[:16]) % (pause_ms // 5)  # or waiters that came together would stay so
         self.confirm_ns = now + (pause_ms + spread_ms) * 1_000_000
         self.is_listed = True
 
         arrival = self.arrival or (b"" if is_refused else b"?")
-        extra = (*self._keys, arrival, b"%b %d %b" % (mailbox, life_ms, self._terms), b"%d" % (not is_known))
-        settings = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
-        return Attempt(engine.votes(), (spec.key, self.value, settings, extra), 1 << self.node)
+        place = b"%b %d %b" % (mailbox, life_ms, form.terms)
+        tickets, places = form.keys
+        extra = tickets, places, arrival, place, b"0" if is_known else b"1"
+        arguments = form.key, self.value, form.joining, extra
+        return new_step(Attempt, (engine.votes(), arguments, 1 << self.node))
+
+    def hear_reply(self, queue: Queue, votes: Votes) -> bool:
+        """Take the reply to a `join`. False if it is not a state."""
+        words = votes.outcomes()[self.node][1].encode().split()
+        if votes.verdict != GRANTED or len(words) != 3:
+            return False
+        self.hear(queue, words[0], words[1], votes.ended_ns, words[2])
+        return True
+
+    def exchange(self, token: bytes) -> Arguments:
+        """The arguments of the attempt that exchanges its reservation for a full lease."""
+        self.state = BEHIND  # as `rejoin`, in case the reservation has expired
+        self.confirm_ns = 0
+        return self._form.key, token, self._form.exchanging, (self.value,)
 
     def note_failed_join(self, may_be_listed: bool) -> None:
         """The script has not answered a `join` with a state."""
@@ -158,16 +210,19 @@ class Ticket(Piggyback):
         Returns:
             The meaning of the word.
         """
-        state = _STATES.get(word, TicketState.UNKNOWN)
-        pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
+        state = _STATES.get(word) or TicketState.UNKNOWN
         self.arrival = arrival or self.arrival
-        self.was_behind = self.state is TicketState.BEHIND
+        self.was_behind = self.state is BEHIND
         self.state = state
+        if state is RESERVED:
+            return state
 
-        if state is TicketState.BEHIND:
-            self.confirm_ns = now + min(pause_ns, BEHIND_MS[0] * 1_000_000)
-            queue.note_rivals(now, are_ahead=True)
-        elif state is TicketState.FIRST:
+        pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
+        if state is BEHIND:
+            longest_ns = BEHIND_MS[0] * 1_000_000
+            self.confirm_ns = now + (pause_ns if pause_ns < longest_ns else longest_ns)
+            queue.note_rivals(now, True)
+        elif state is FIRST:
             self.try_ns = now + pause_ns
         elif state is TicketState.AGAIN:
             self.rejoin()
@@ -218,11 +273,12 @@ class Ticket(Piggyback):
             queue.ticket = None
 
         votes = self.votes if self.votes is not None and self.votes.verdict == GRANTED else None
-        reply = [] if votes is None else votes.replies()[self.node][-1:]  # a quorum may have been faster
-        if reply != [0]:
+        replies = () if votes is None else votes.replies()[self.node]
+        others_wait = replies[-1] if replies else None  # a quorum may have been faster
+        if others_wait != 0:
             queue.note_rivals(now_ns() if votes is None else votes.ended_ns)
-        if reply not in ([0], [1]):
+        if others_wait not in (0, 1):
             self._send(queue.engine, QUEUE_LEAVE)
 
     def _send(self, engine: Sender, command: Command) -> None:
-        engine.undo(self._spec.key, self.value, 1 << self.node, command, self._keys)
+        engine.undo(self._form.key, self.value, 1 << self.node, command, self._form.keys)

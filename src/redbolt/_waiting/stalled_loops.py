@@ -48,15 +48,15 @@ class Lookouts:
     """The lookouts of one queue, by sender: the engine that all threads share, or that of a loop."""
 
     def __init__(self) -> None:
-        self._senders: set[weakref.ref[Sender]] = set()
+        self.senders: set[weakref.ref[Sender]] = set()
         self.by_sender: dict[weakref.ref[Sender], _Lookout] = {}
         self._heir: weakref.ref[Waiter] | None = None
 
     def note_sender(self, sender: Sender) -> None:
         """A waiter with this sender is about to join the queue."""
-        if (known := weakref.ref(sender)) not in self._senders:
-            self._senders.difference_update([each for each in self._senders.copy() if each() is None])
-            self._senders.add(known)
+        if (known := weakref.ref(sender)) not in self.senders:
+            self.senders.difference_update([each for each in self.senders.copy() if each() is None])
+            self.senders.add(known)
 
     def note_heir(self, waiter: Waiter) -> None:
         """A lease is being handed to this waiter."""
@@ -64,7 +64,7 @@ class Lookouts:
 
     def check(self, queue: Queue, waiter: Waiter, sender: Sender, now: int) -> int:
         """Check the loop at the front, if that is up to this waiter. Returns the time of its next check."""
-        if len(self._senders) < 2:
+        if len(self.senders) < 2:
             return NEVER
         lookout = self.by_sender.setdefault(weakref.ref(sender), _Lookout(waiter))
         if lookout.waiter is not waiter:

@@ -10,21 +10,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Settings, Votes
+from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
 from redbolt._engine.drivers import SLICE_NS, Arguments, Attempt, Operation, Sender, Wait
+from redbolt._engine.listener import Listener
 from redbolt._engine.outcomes import causes, foreign_key, unavailable_error
-from redbolt._redis.commands import HAND_OFF
 from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
 from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._redis.timeouts import longest_ns
 from redbolt._waiting.outage import one_line
 from redbolt._waiting.queue import PATIENCE_NS, Method, Queue
-from redbolt._waiting.server_queue import Ticket, TicketState
+from redbolt._waiting.server_queue import Ticket, TicketForm, TicketState
 from redbolt._waiting.table import RUN_NS, RUN_TURNS
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch, growing_pause_ns
@@ -32,7 +32,7 @@ from redbolt.errors import SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
 
-__all__ = ["Granted", "Turn"]
+__all__ = ["LAST_JOIN_NS", "Begun", "Granted", "Turn", "leave_queues"]
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
 
@@ -43,6 +43,42 @@ _GAP_NS: Final = 2 * _MS  # after a refusal; also the shortest wait that is wort
 _SPLITS: Final = 3  # more split votes in a row are no race: some nodes are held by somebody
 _SPREAD_NS: Final = 100 * _MS  # within which waiters make their last try in an outage
 _AT_FRONT: Final = TicketState.FIRST, TicketState.WATCH
+
+LAST_JOIN_NS: Final = 2 * _GAP_NS
+"""So long before its deadline, a waiter stops relying on the queue on the server."""
+
+
+class Begun(NamedTuple):
+    """A turn that has begun in `redbolt._operations.hot_turn`, and goes on in a `Turn`.
+
+    Attributes:
+        waiter: it has joined the queue of the process.
+        ticket, listener: None unless it has sent a join to the queue on the server.
+        failed: the votes of its last request, if that has failed: the join, or else a try.
+    """
+
+    waiter: Waiter
+    ticket: Ticket | None
+    listener: Listener | None
+    failed: Votes | None
+
+
+def leave_queues(
+    engine: Sender, queue: Queue, waiter: Waiter, ticket: Ticket | None, listener: Listener | None
+) -> None:
+    """Leave both queues. A waiter without the lock leaves its place on the server to the next one. May be
+    called again.
+    """
+    if ticket is not None and queue.ticket is not ticket:
+        if not waiter.accepted and not waiter.gone and len(queue.waiters) > 1:
+            queue.keep_arrival(ticket.arrival)
+        ticket.quit(engine)
+
+    queue.leave(waiter)
+    if queue.lookouts.by_sender:
+        queue.lookouts.leave(queue, waiter, engine)
+    if listener is not None:
+        listener.close()
 
 
 class Turn:
@@ -104,8 +140,9 @@ class Turn:
         if (half_ns := (started_ns + self._deadline_ns) // 2) < queue.yields_until_ns:
             queue.shorten_yield(half_ns)  # it must not use up the time of any waiter
 
-    def wait(self, first: Votes | None = None) -> Operation[bool]:
-        """Wait for the lock. ``first`` are the votes of the first try; None if there was none.
+    def wait(self, first: Votes | None = None, begun: Begun | None = None) -> Operation[bool]:
+        """Wait for the lock. ``first`` are the votes of the first try; None if there was none. ``begun`` is
+        what the waiter has done instead, if it is in the queue already.
 
         Returns:
             True if the lock was acquired, False if it stayed taken or the waiter was dismissed.
@@ -120,10 +157,7 @@ class Turn:
         waiter = self._waiter
         queue.lookouts.note_sender(self._engine)
         try:
-            queue.waiters.append(waiter)
-            if first is not None:
-                self._plan_after_first(first)
-
+            self._begin(first, begun)
             while True:
                 if waiter.generation != process.generation:  # a signal handler has forked
                     self._join_after_fork()
@@ -152,6 +186,32 @@ class Turn:
                 self._leave()
                 raise
 
+    def _begin(self, first: Votes | None, begun: Begun | None) -> None:
+        """Join the queue of the process, and take over what the caller has done so far."""
+        if begun is None:
+            self._queue.waiters.append(self._waiter)
+        elif begun.ticket is not None:
+            self._take_over(begun.ticket, begun.listener, begun.failed)
+        if first is not None:
+            self._plan_after_first(first)
+
+    def _take_over(self, ticket: Ticket, listener: Listener | None, failed: Votes | None) -> None:
+        """Go on with the place of a `Begun`."""
+        self._ticket = ticket
+        watch = self._watch = Watch(self._engine, self._queue, self._waiter, self._waiting, True)
+        watch.listener = listener
+        if self._waiter.generation != process.generation:  # what it has heard is meant for the parent
+            return
+
+        if failed is None:
+            self._follow_advice(ticket, now_ns())
+        elif ticket.arrival:
+            self._plan_after_first(failed)
+        else:
+            self._note_failed_join(ticket, watch, failed, was_listed=False)
+        if ticket.state is TicketState.FREE:  # so it tries before it joins again
+            self._queue.forget_rivals()
+
     def _join_after_fork(self) -> None:
         """Join the queue of the child. The ticket belongs to the parent."""
         self._ticket = None
@@ -160,19 +220,8 @@ class Turn:
         self._queue.waiters.append(self._waiter)
 
     def _leave(self) -> None:
-        """Leave both queues. Without the lock, it leaves its place on the server to the next waiter."""
-        queue = self._queue
-        ticket = self._ticket
-        if ticket is not None and queue.ticket is not ticket:
-            if not self._waiter.accepted and len(queue.waiters) > 1:
-                queue.keep_arrival(ticket.arrival)
-            ticket.quit(self._engine)
-
-        queue.leave(self._waiter)
-        if queue.lookouts.by_sender:
-            queue.lookouts.leave(queue, self._waiter, self._engine)
-        if self._watch is not None and self._watch.listener is not None:
-            self._watch.listener.close()
+        listener = None if self._watch is None else self._watch.listener
+        leave_queues(self._engine, self._queue, self._waiter, self._ticket, listener)
 
     def _end(self) -> bool:
         """The waiting is over. Returns False: the lock stayed taken.
@@ -270,7 +319,8 @@ class Turn:
         if watch.method is Method.QUEUE and now < self._last_try_ns - _GAP_NS and queue.outage is None:
             has_rivals = queue.hot_until_ns if self._votes is None else self._votes.verdict == REFUSED
             if ticket is None and now >= self._join_ns and not is_held_here and has_rivals:
-                ticket = self._ticket = Ticket(self._engine, queue, self._waiter)
+                form = TicketForm(queue, self._spec)
+                ticket = self._ticket = Ticket(self._engine, queue, form, self._waiter.new_token)
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
         return self._try_or_listen(ticket, watch, now)
@@ -338,34 +388,40 @@ class Turn:
         is_refused = self._votes is not None
         was_listed = ticket.is_listed
         step = ticket.join(self._engine, board.mailbox, is_known, is_refused, now)
-        is_granted = yield step
-
-        _, reply = step.votes.outcomes()[ticket.node]
-        now = step.votes.ended_ns
-        if not is_granted or len(words := reply.encode().split()) != 3:
-            self._owes_try = not is_refused
-            # The engine undoes a join that was not granted, but no earlier one.
-            ticket.note_failed_join(was_listed or is_granted)
-            self._do_without(ticket, now)
-            if reply.partition(" ")[0].isupper() and not passes(meaning_of(reply.encode())):
-                watch.drop(ticket.node, reply.removeprefix("NOQUEUE "))  # an error that lasts
+        yield step
+        if not ticket.hear_reply(self._queue, step.votes):
+            self._note_failed_join(ticket, watch, step.votes, was_listed)
             return False
 
-        word, pause_us, arrival = words
-        state = ticket.hear(self._queue, word, pause_us, now, arrival)
-        self._owes_try = state is TicketState.FIRST
-        if state in _AT_FRONT:
-            self._plan_at_front(ticket, now)
-        elif state is TicketState.BEHIND:
+        now = step.votes.ended_ns
+        self._follow_advice(ticket, now)
+        if ticket.state is TicketState.BEHIND:
             yield watch.listen(ticket, now, min(ticket.confirm_ns, self._last_try_ns - _MS))
             now = now_ns()
             self._take_events(watch, now)
-        elif state is TicketState.FREE:
-            self._ticket = None
 
         is_its_turn = ticket.state in (TicketState.RESERVED, TicketState.FREE)
         is_wanted = not (self._waiter.handed or self._waiter.dismissed)
         return is_its_turn and is_wanted and (yield from self._try(now))
+
+    def _note_failed_join(self, ticket: Ticket, watch: Watch, votes: Votes, was_listed: bool) -> None:
+        """The script has not answered with a state: wait without the queue."""
+        self._owes_try = self._votes is None
+        # The engine undoes a join that was not granted, but no earlier one.
+        ticket.note_failed_join(was_listed or votes.verdict == GRANTED)
+        self._do_without(ticket, votes.ended_ns)
+
+        _, reply = votes.outcomes()[ticket.node]
+        if reply.partition(" ")[0].isupper() and not passes(meaning_of(reply.encode())):
+            watch.drop(ticket.node, reply.removeprefix("NOQUEUE "))  # an error that lasts
+
+    def _follow_advice(self, ticket: Ticket, now: int) -> None:
+        """Do what the script has last told the ticket."""
+        self._owes_try = ticket.state is TicketState.FIRST
+        if ticket.state in _AT_FRONT:
+            self._plan_at_front(ticket, now)
+        elif ticket.state is TicketState.FREE:
+            self._ticket = None
 
     def _plan_at_front(self, ticket: Ticket, now: int) -> None:
         """The script has said that no other process is ahead: plan the next try."""
@@ -403,9 +459,7 @@ class Turn:
         token = self._token or self._waiter.new_token()
         arguments: Arguments = spec.key, token, spec, spec.extra
         if ticket is not None and state is TicketState.RESERVED:
-            exchange = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
-            arguments = spec.key, token, exchange, (ticket.value,)
-            ticket.rejoin()  # in case the reservation has expired
+            arguments = ticket.exchange(token)
 
         # Other tries are often refused, and would read in vain.
         piggyback = self._waiter.piggyback if state in (TicketState.RESERVED, TicketState.FIRST) else None

@@ -22,7 +22,7 @@ from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
-__all__ = ["METHODS", "Watch", "growing_pause_ns"]
+__all__ = ["METHODS", "STALE_NS", "Watch", "growing_pause_ns"]
 
 METHODS: Final = tuple(Method)
 _BY_NAME: Final = {method.value: method for method in Method}
@@ -32,7 +32,7 @@ _NO_KEY: Final = -2  # the TTL of a key that does not exist
 _MS: Final = 1_000_000
 _ASK_NS: Final = 1000 * _MS
 _RARELY_NS: Final = 30_000 * _MS  # where the key does not tell, attempts replace these queries
-_STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
+STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
 _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
 
 
@@ -185,7 +185,7 @@ class Watch:
         is_behind = ticket is not None and ticket.state is TicketState.BEHIND
         spec = self._spec
         listener = self.listener
-        if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + _STALE_NS:
+        if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + STALE_NS:
             return Wait(listener, until_ns)
 
         listener = self.open(ticket)

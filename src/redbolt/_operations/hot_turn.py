@@ -1,0 +1,231 @@
+"""The usual turn on a lock that other processes wait for: join their queue, hear "reserved", exchange.
+
+It is the beginning of `redbolt._waiting.turn.Turn` without its plans, for the rows "hot Lock" and "hot
+transaction" of the meter: a worker wakes with cold caches, so all code that it touches is slow. Whatever is
+unusual goes on there, with the same waiter and the same ticket.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._clients.sameness import spellings
+from redbolt._engine import Votes
+from redbolt._engine.contract import MESSAGE
+from redbolt._engine.drivers import Attempt, Operation, Sender, Wait, new_step
+from redbolt._engine.listener import Listener, board_for
+from redbolt._operations.late_grants import hold_if_valid
+from redbolt._operations.leases import label_of
+from redbolt._operations.lock_object import RedisLock
+from redbolt._profile.options import AcquireOptions
+from redbolt._redis.quorum import GRANTED
+from redbolt._waiting.queue import PATIENCE_NS, Method, Queue
+from redbolt._waiting.server_queue import (
+    BEHIND,
+    FIRST,
+    RESERVED,
+    Ticket,
+    TicketForm,
+    refused_engines,
+    why_no_queue,
+)
+from redbolt._waiting.turn import LAST_JOIN_NS, Begun, leave_queues
+from redbolt._waiting.waiter import Piggyback, Waiter
+from redbolt._waiting.watch import STALE_NS
+from redbolt.lease import Lease
+
+__all__ = ["LEAST_WAIT", "GoOn", "Seat", "take_hot_turn"]
+
+LEAST_WAIT: Final = 0.01
+"""With fewer seconds, a caller tries before it looks for a queue on the server."""
+
+GoOn: TypeAlias = Callable[
+    [RedisLock, Sender, Lease, AcquireOptions | None, Piggyback | None, int, Begun | None], Operation[bool]
+]
+"""The general path. It gets the arguments of `take_hot_turn`, and what has begun; None after a late grant."""
+
+
+class Seat:
+    """What does not change from turn to turn. It stays with the queue.
+
+    Attributes:
+        profile: that of the locks for which it was made.
+        form: that of their tickets; None if their turns are never usual.
+    """
+
+    __slots__ = ("form", "profile")
+
+    def __init__(self, lock: RedisLock, queue: Queue) -> None:
+        profile = self.profile = lock._lock_profile
+        spec = lock._lock_spec
+        joins = (
+            spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
+        )
+        is_usual = joins and not why_no_queue(queue.engine, spec.key)
+        self.form = TicketForm(queue, spec) if is_usual else None
+
+
+def take_hot_turn(
+    lock: RedisLock,
+    engine: Sender,
+    lease: Lease,
+    options: AcquireOptions | None,
+    piggyback: Piggyback | None,
+    started_ns: int,
+    go_on: GoOn,
+) -> Operation[bool] | None:
+    """The rest of an acquire that has sent nothing yet; the arguments are those of
+    `redbolt._operations.acquire.acquire`. None if its turn is not a usual one from the start.
+    """
+    queue = lock._lock_steps.queue_of(lease)
+    if queue is None or queue.waiters or queue.outage is not None or lock._lock_profile.has_options:
+        return None
+    now = now_ns()
+    if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + PATIENCE_NS:
+        return None
+    if lease.value or lease._caller.may_wait is not None or _may_be_held_here(lock, lease):
+        return None
+
+    retry, blocking, timeout, token = options or (lock.retry, lock.blocking, lock.blocking_timeout, None)
+    if not blocking or retry.count is not None or token is not None:
+        return None
+    started_ns = started_ns or now
+    until_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9) - LAST_JOIN_NS
+    if timeout is not None and (timeout <= LEAST_WAIT or now >= until_ns):
+        return None
+
+    if refused_engines and why_no_queue(queue.engine, lease.key):
+        return None
+    seat = queue.seat
+    if seat is None or seat.profile is not lock._lock_profile:
+        seat = queue.seat = Seat(lock, queue)
+    if seat.form is None:
+        return None
+    return _turn(lock, engine, lease, options, piggyback, started_ns, go_on, queue, seat.form, now, until_ns)
+
+
+def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
+    """Whether somebody in this process may hold the lock. The caller might wait for itself then."""
+    key = lease.key
+    if lease._previous is not None or key in lease._table.leases:
+        return True
+    reentrant = lease._caller.reentrant
+    if reentrant and (lock._lock_profile.servers, key, b"") in reentrant:
+        return True
+    return bool(lease._table.leases_of(key)) if spellings else False
+
+
+def _turn(
+    lock: RedisLock,
+    engine: Sender,
+    lease: Lease,
+    options: AcquireOptions | None,
+    piggyback: Piggyback | None,
+    started_ns: int,
+    go_on: GoOn,
+    queue: Queue,
+    form: TicketForm,
+    now: int,
+    until_ns: int,
+) -> Operation[bool]:
+    """Be in both queues until the caller has the lock, or gives up."""
+    label = lease._label or label_of(lock, lease._caller)
+    new_token = partial(lock._lock_steps.new_token, label) if label else None
+    waiter = Waiter(form.spec, engine, True, piggyback, new_token)
+    vars(lock)["_own_queue"] = queue
+    queue.lookouts.note_sender(engine)
+
+    ticket = listener = failed = None
+    try:
+        queue.waiters.append(waiter)
+        if queue.note_if_first(waiter, now):
+            ticket = Ticket(engine, queue, form, waiter.new_token)
+            board = board_for(engine, "queue")
+            listener = board.listener_type(board, waiter.wake_event, ticket.value)
+            waiter.listener = weakref.ref(listener)
+            if len(queue.lookouts.senders) > 1:
+                until_ns = min(until_ns, queue.lookouts.check(queue, waiter, engine, now))
+            failed = yield from _ask(lock, engine, lease, queue, waiter, ticket, listener, now, until_ns)
+
+        if not lease.value:
+            begun = Begun(waiter, ticket, listener, failed)
+            return (yield from go_on(lock, engine, lease, options, piggyback, started_ns, begun))
+    finally:
+        try:
+            leave_queues(engine, queue, waiter, ticket, listener)
+        except BaseException:  # an interrupt hits that, too
+            leave_queues(engine, queue, waiter, ticket, listener)
+            raise
+
+    if lock._lock_steps.is_held(lease):
+        return True
+    return (yield from go_on(lock, engine, lease, options, piggyback, started_ns, None))
+
+
+def _ask(
+    lock: RedisLock,
+    engine: Sender,
+    lease: Lease,
+    queue: Queue,
+    waiter: Waiter,
+    ticket: Ticket,
+    listener: Listener,
+    now: int,
+    until_ns: int,
+) -> Operation[Votes | None]:
+    """Join, wait for one message, and try once. Stop at anything else, and wait no longer than ``until_ns``.
+
+    Returns:
+        The votes of the request that has failed, if one has. After a grant, the lease has its value.
+    """
+    heard_ns = listener.board.heard_ns[ticket.node]
+    join = ticket.join(engine, listener.board.mailbox, heard_ns != 0, False, now)
+    yield join
+    if not ticket.hear_reply(queue, join.votes):
+        return join.votes
+
+    if ticket.state is BEHIND and heard_ns and now < heard_ns + STALE_NS:
+        yield new_step(Wait, (listener, ticket.confirm_ns if ticket.confirm_ns < until_ns else until_ns))
+        _hear_message(queue, ticket, listener)
+
+    if ticket.state is FIRST and ticket.try_ns < until_ns:
+        yield Wait(waiter.wake_event, ticket.try_ns)
+        is_its_turn = now_ns() >= ticket.try_ns
+    else:
+        is_its_turn = ticket.state is RESERVED
+    # A hand-off and a fork take the waiter out of the queue.
+    if not is_its_turn or listener.events or waiter.dismissed or not queue.is_first(waiter):
+        return None
+
+    spec = waiter.spec
+    piggyback = waiter.piggyback
+    token = waiter.new_token()
+    arguments = ticket.exchange(token) if ticket.state is RESERVED else spec.arguments(token)
+    votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
+    queue.tries += 1
+    try:
+        if (yield new_step(Attempt, (votes, arguments, -1))):
+            if piggyback is not None:
+                piggyback.receive(token, votes)
+            hold_if_valid(lock, lease, votes)
+            ticket.hold(engine, queue)
+            return None
+    except BaseException:
+        if votes.verdict == GRANTED:
+            spec.undo(engine, votes.token, votes.maybe_written)
+        raise
+
+    if ticket.state is FIRST:
+        ticket.note_refusal()
+    return votes
+
+
+def _hear_message(queue: Queue, ticket: Ticket, listener: Listener) -> None:
+    """Tell the ticket the next event of its listener, if that is a message."""
+    events = listener.events
+    if events and events[0][0] == MESSAGE and len(words := events.popleft()[3].split(b" ")) > 2:
+        ticket.hear(queue, words[1], words[2], now_ns())

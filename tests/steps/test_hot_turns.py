@@ -1,0 +1,259 @@
+"""The short cut for the usual turn on a hot lock, and each way from it to the general path."""
+
+import asyncio
+import os
+from functools import partial
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._base.clock import now_ns
+from redbolt._operations import acquire, hot_turn
+from redbolt._waiting import server_queue
+from redbolt._waiting.server_queue import Ticket
+from tests.steps.test_hot_locks import Rival
+from tests.support.clients import eventually, raw
+from tests.support.requests import InBackground
+
+
+class Scene:
+    """A hot lock that a rival holds. It records each `Ticket` and each `Turn` of this process."""
+
+    def __init__(self, server, name, monkeypatch):
+        self.server = server
+        self.name = name
+        self.monkeypatch = monkeypatch
+        self.lock = partial(redbolt.Lock, server.url, name)
+        self.tickets = []
+        self.turns = []
+        self.record(Ticket, self.tickets)
+        self.record(acquire.Turn, self.turns)
+
+        self.begin().release_when_waited_for()
+        with self.lock():  # subscribes to the mailbox
+            pass
+        self.begin()
+
+    def record(self, kind, made):
+        original = kind.__init__
+
+        def init(instance, *args, **options):
+            made.append(instance)
+            original(instance, *args, **options)
+
+        self.monkeypatch.setattr(kind, "__init__", init)
+
+    def begin(self):
+        self.rival = Rival(self.server, self.name)
+        self.tickets.clear()
+        self.turns.clear()
+        return self.rival
+
+    def on_word(self, word, action):
+        """Call ``action`` once, when a ticket has heard this word."""
+        hear = Ticket.hear
+        actions = [action]
+
+        def hear_and_act(ticket, queue, heard, *more):
+            state = hear(ticket, queue, heard, *more)
+            if actions and heard == word:
+                actions.pop()()
+            return state
+
+        self.monkeypatch.setattr(Ticket, "hear", hear_and_act)
+
+    def ask(self, *command):
+        return raw(self.server, *command)
+
+
+@pytest.fixture
+def scene(valkey, request, monkeypatch):
+    # These times do not end on a slow machine.
+    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
+    monkeypatch.setattr(hot_turn, "STALE_NS", 60_000_000_000)
+    monkeypatch.setattr(server_queue, "BEHIND_MS", (60_000, 120_000))
+    monkeypatch.setattr(server_queue, "_RESERVED_MS", 10_000)
+    made = Scene(valkey, request.node.name, monkeypatch)
+    yield made
+    made.turns.clear()  # they keep the connection of the mailbox open
+
+
+def add_one(tx):
+    tx["stock"] = int(tx["stock"] or 0) + 1
+
+
+def by_block(lock):
+    with lock as entered:
+        assert entered.left() > 15
+
+
+def by_call(lock):
+    assert lock.acquire(blocking_timeout=30)
+    lock.release()
+
+
+def by_transaction(lock):
+    with lock.transaction("stock") as tx:
+        add_one(tx)
+
+
+def by_update(lock):
+    lock.update(add_one, "stock")
+
+
+@pytest.mark.parametrize("use", [by_block, by_call, by_transaction, by_update])
+def test_the_usual_turn_is_short(scene, use):
+    scene.rival.release_when_waited_for()
+    use(scene.lock())
+
+    assert (len(scene.tickets), len(scene.turns)) == (1, 0)
+    scene.rival.nothing_is_left()
+
+
+def test_that_of_a_task_is_short(scene):
+    async def take_turns():
+        for _ in range(2):  # the first one subscribes
+            scene.begin().release_when_waited_for()
+            async with redbolt.asyncio.Lock(scene.server.url, scene.name) as lock:
+                assert lock.held
+
+    asyncio.run(take_turns())
+    assert (len(scene.tickets), len(scene.turns)) == (1, 0)
+
+
+def test_a_free_turn_is_waited_for(scene):
+    scene.ask("HSET", scene.rival.keys[1], "turn", "0 0 0 rival")
+    scene.rival.release_when_waited_for()
+    with scene.lock() as lock:
+        (ticket,) = scene.tickets
+        assert lock.lease.acquired_ns >= ticket.try_ns > 0
+    assert not scene.turns
+
+
+def test_a_lock_that_has_cooled_down_is_taken_without_a_second_join(scene):
+    scene.ask("DEL", scene.name, *scene.rival.keys)
+    with scene.lock() as lock:
+        assert not lock._wait_queue.hot_until_ns
+    assert len(scene.tickets) == 1
+
+
+def test_a_long_wait_goes_on_with_the_same_ticket(scene, monkeypatch):
+    monkeypatch.setattr(server_queue, "BEHIND_MS", (20, 120_000))
+    waiting = InBackground(lambda: by_block(scene.lock()))
+    eventually(lambda: scene.turns)
+    scene.rival.release_when_waited_for()
+    waiting.result()
+
+    assert (len(scene.tickets), len(scene.turns)) == (1, 1)
+    scene.rival.nothing_is_left()
+
+
+def test_nobody_enters_on_a_reservation_that_was_lost(scene):
+    scene.on_word(b"reserved", lambda: scene.ask("SET", scene.name, "thief", "PX", 60_000))
+    scene.rival.release_when_waited_for()
+    waiting = InBackground(lambda: by_block(scene.lock()))
+    eventually(lambda: scene.turns)
+    assert scene.ask("GET", scene.name) == b"thief"
+
+    scene.ask("DEL", scene.name)
+    waiting.result()
+    assert len(scene.tickets) == 1
+    scene.rival.nothing_is_left()
+
+
+def test_a_late_grant_is_not_entered(scene, monkeypatch):
+    hold_if_valid = hot_turn.hold_if_valid
+    late = []
+
+    def hold_late(lock, lease, votes):
+        late.append(votes.token)
+        eventually(lambda: now_ns() >= votes.valid_until_ns)
+        hold_if_valid(lock, lease, votes)
+
+    monkeypatch.setattr(hot_turn, "hold_if_valid", hold_late)
+    scene.rival.release_when_waited_for()
+    lock = scene.lock(timeout=0.5)
+    assert lock.acquire()
+    assert len(late) == 1
+    assert lock.lease.value != late[0]
+
+
+def test_a_join_that_fails(scene):
+    scene.ask("SET", scene.rival.keys[0], "no queue")
+    waiting = InBackground(lambda: by_block(scene.lock()))
+    eventually(lambda: scene.turns)
+    scene.ask("DEL", scene.name)
+    waiting.result()
+
+
+def test_another_thread_hands_it_the_lock(scene):
+    holder = scene.lock()
+    waiting = InBackground(lambda: by_block(scene.lock()))
+    eventually(lambda: scene.ask("ZCARD", scene.rival.keys[0]) == 2)
+    scene.ask("DEL", scene.name)
+    assert holder.acquire(blocking=False)
+    tries = holder._wait_queue.tries
+    holder.release()
+
+    waiting.result()
+    assert holder._wait_queue.tries == tries
+
+
+def test_a_dismissed_waiter_leaves_its_reservation(scene):
+    lock = scene.lock()
+    scene.on_word(b"reserved", lambda: lock._wait_queue.waiters[0].dismiss())
+    scene.rival.release_when_waited_for()
+    with lock:
+        assert len(scene.turns) == 2
+    scene.rival.nothing_is_left()
+
+
+def test_a_holder_does_not_wait_for_itself(scene):
+    scene.rival.release_when_waited_for()
+    with scene.lock(), pytest.raises(redbolt.LockError, match="wait for itself"):
+        scene.lock().acquire()
+
+
+def test_a_yield_is_waited_for(scene):
+    lock = scene.lock()
+    lock._wait_queue.yield_turn(200_000_000)
+    scene.ask("DEL", scene.name, *scene.rival.keys)
+    with lock:
+        assert lock.lease.acquired_ns >= lock._wait_queue.yields_until_ns
+
+
+@pytest.mark.parametrize("word", [b"behind", b"reserved"])
+def test_an_interrupt_leaves_nothing(scene, word):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    lock = scene.lock()
+    scene.on_word(word, interrupt)
+    if word == b"reserved":
+        scene.rival.release_when_waited_for()
+    with pytest.raises(KeyboardInterrupt):
+        lock.acquire()
+
+    (ticket,) = scene.tickets
+    assert not lock._wait_queue.waiters
+    eventually(lambda: scene.ask("ZSCORE", scene.rival.keys[0], ticket.value) is None)
+    assert scene.ask("GET", scene.name) != ticket.value
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_leaves_the_reservation_to_its_parent(scene):
+    children = []
+    scene.on_word(b"reserved", lambda: children.append(os.fork()))
+    scene.rival.release_when_waited_for()
+    lock = scene.lock()
+    has_waited_anew = False
+    try:
+        with lock:
+            has_waited_anew = bool(scene.turns)
+    finally:
+        if children == [0]:
+            os._exit(0 if has_waited_anew else 1)
+
+    assert not has_waited_anew
+    assert os.waitpid(children[0], 0)[1] == 0
