@@ -219,8 +219,10 @@ def test_a_yield_is_waited_for(scene):
     lock = scene.lock()
     lock._wait_queue.yield_turn(200_000_000)
     scene.ask("DEL", scene.name, *scene.rival.keys)
+    joins_ns = []
+    scene.on_word(b"free", lambda: joins_ns.append(now_ns()))
     with lock:
-        assert lock.lease.acquired_ns >= lock._wait_queue.yields_until_ns
+        assert min([*joins_ns, lock.lease.acquired_ns]) >= lock._wait_queue.yields_until_ns
 
 
 @pytest.mark.parametrize("word", [b"behind", b"reserved"])
@@ -244,7 +246,13 @@ def test_an_interrupt_leaves_nothing(scene, word):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_leaves_the_reservation_to_its_parent(scene):
     children = []
-    scene.on_word(b"reserved", lambda: children.append(os.fork()))
+
+    def fork():
+        children.append(os.fork())
+        if children != [0]:
+            eventually(lambda: scene.ask("ZCARD", scene.rival.keys[0]) == 2, what="the child joins")
+
+    scene.on_word(b"reserved", fork)
     scene.rival.release_when_waited_for()
     lock = scene.lock()
     has_waited_anew = False
