@@ -2,9 +2,10 @@
 
 import threading
 
-from cpython.dict cimport PyDict_Update
+from cpython.dict cimport PyDict_Merge, PyDict_Update
 from cpython.ref cimport Py_INCREF
-from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
+from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_New, PyTuple_SET_ITEM
+from cython cimport final
 from libc.stdlib cimport getenv
 
 from redbolt import node as _node
@@ -13,13 +14,22 @@ cdef Py_ssize_t USUAL_KEY = MAX_KEY // 2    # a longer one may leave no room for
 cdef object Node = _node.Node
 cdef object node_of_url = _node.node_of_url
 cdef dict of_threading = vars(threading)
-
-cdef extern from "Python.h":
-    dict PyObject_GenericGetDict(object instance, void* context)
+cdef Py_ssize_t thread_kind_at = 0
 
 
-cdef inline dict vars_of(instance):
-    return PyObject_GenericGetDict(instance, NULL)
+cdef inline object thread_kind():
+    """`threading.local`, which gevent and eventlet replace."""
+    return field(of_threading, "local", &thread_kind_at)
+
+
+cdef bint are_identical(tuple these, tuple those) noexcept:
+    cdef Py_ssize_t i
+    if len(these) != len(those):
+        return False
+    for i in range(len(these)):
+        if PyTuple_GET_ITEM(these, i) != PyTuple_GET_ITEM(those, i):
+            return False
+    return True
 
 
 cdef object known_node(client):
@@ -34,9 +44,25 @@ cdef object known_node(client):
     if type(found) is not tuple:
         return None
     known = found
-    if known[0] is type(client) and known[1] is pool.connection_class and known[2] == pool.connection_kwargs:
-        return known[3]
-    return None
+    if len(known) != 5 or known[0] is not type(client) or known[1] is not pool.connection_class:
+        return None
+    settings = pool.connection_kwargs
+    return known[3] if has_items(settings, <tuple?>known[4]) or known[2] == settings else None
+
+
+cdef bint has_items(entries, tuple flat) noexcept:
+    """Whether a dict has just these objects as its keys and values, in this order. That is faster than ``==``."""
+    cdef PyObject* key = NULL
+    cdef PyObject* value = NULL
+    cdef Py_ssize_t at = 0, i
+    if type(entries) is not dict or 2 * len(<dict>entries) != len(flat):
+        return False
+    for i in range(0, len(flat), 2):
+        if not PyDict_Next(entries, &at, &key, &value):
+            return False
+        if key != PyTuple_GET_ITEM(flat, i) or value != PyTuple_GET_ITEM(flat, i + 1):
+            return False
+    return True
 
 
 cdef tuple types_of(tuple values):
@@ -52,16 +78,103 @@ cdef tuple types_of(tuple values):
 
 cdef object known_profile(dict known, kind, tuple nodes, tuple options):
     """Look a profile up; None if it is not there."""
-    cdef const char* forced = getenv("REDBOLT_ENGINE")
-    cdef bytes engine = None if forced == NULL else <bytes>forced
     ids = tuple([<size_t><void*>node for node in nodes])
-    return known.get((kind, ids, options, types_of(options), engine, of_threading["local"]))
+    return known.get((kind, ids, options, types_of(options), forced_engine(), thread_kind()))
+
+
+cdef inline bytes forced_engine():
+    cdef const char* forced = getenv("REDBOLT_ENGINE")
+    return None if forced == NULL else <bytes>forced
+
+
+@final
+cdef class LockTemplate:
+    """What the new locks of a profile begin with, and the arguments that have last led to it."""
+
+    cdef dict attributes    # all that a new lock has, so that its dict is a copy that need not grow
+    cdef bytes prefix, side
+    cdef object servers, engine_nodes
+    cdef object layout_type     # None if the class makes its layouts itself
+    cdef bint checks_names, needs_name, is_reentrant
+    cdef tuple nodes, options
+    cdef object engine, thread_kind
+
+    def __cinit__(self, profile, kind):
+        layout_type = kind._layout_type
+        self.prefix = profile.prefix
+        self.side = layout_type.side
+        self.servers = profile.servers
+        self.engine_nodes = profile.attributes["_lock_engine"].nodes
+        self.layout_type = None if kind._has_own_layouts() else layout_type
+        self.checks_names = profile.checks_names
+        self.needs_name = profile.needs_name
+        self.is_reentrant = layout_type.is_reentrant
+        self.attributes = {**profile.attributes, "_lock_profile": profile}
+        self.attributes.update({"name": None, "_server_key": None, "_own_leases": None, "_open_blocks": None})
+        if self.is_reentrant:
+            self.attributes["_reentry_name"] = None
+
+    cdef int apply(self, lock, dict attributes, name, bytes key) except -1:
+        cdef dict earlier = None
+        if attributes:  # only an empty dict is filled by a plain copy
+            earlier = attributes.copy()
+            attributes.clear()
+        PyDict_Update(attributes, self.attributes)
+        if earlier is not None:
+            PyDict_Merge(attributes, earlier, False)
+
+        attributes["name"] = name
+        attributes["_server_key"] = key
+        attributes["_own_leases"] = {}
+        attributes["_open_blocks"] = []
+        if self.checks_names:
+            lock._apply_name()
+        elif self.needs_name:
+            self.apply_name(lock, attributes, key)
+        return 0
+
+    cdef int apply_name(self, lock, dict attributes, bytes key) except -1:
+        """As `LockBase._apply_name`, for a name that needs no check."""
+        if self.layout_type is None:
+            attributes["_lock_layout"] = lock._make_layout(key, self.engine_nodes)
+        else:
+            attributes["_lock_layout"] = self.layout_type(key, self.engine_nodes)
+        if self.is_reentrant:
+            attributes["_reentry_name"] = self.servers, key, self.side
+        return 0
+
+
+cdef LockTemplate template_for(dict known, kind, tuple nodes, tuple options):
+    """The template of a native profile in ``known``; None if there is none.
+
+    ``known`` has it under its profile, and the latest one of a class under that class: to compare identities is faster
+    than to hash the options.
+    """
+    cdef LockTemplate template = known.get(kind)
+    engine = forced_engine()
+    if template is not None and are_identical(template.nodes, nodes) and are_identical(template.options, options):
+        if (template.engine is engine or template.engine == engine) and template.thread_kind is thread_kind():
+            return template
+
+    profile = known_profile(known, kind, nodes, options)
+    if profile is None or profile.engine_kind != "native":
+        return None
+    template = known.get(profile)
+    if template is None:
+        template = known[profile] = LockTemplate(profile, kind)
+    template.nodes = nodes
+    template.options = options
+    template.engine = engine
+    template.thread_kind = thread_kind()
+    known[kind] = template
+    return template
 
 
 def set_up_known(dict known not None, lock, clients, name, tuple options not None):
     """Give a new lock the attributes of its profile. False if the profile is not in ``known``, or if an argument
     is unusual or invalid: the constructor then checks everything.
     """
+    cdef LockTemplate template
     cdef bytes key
     cdef dict attributes
     cdef tuple nodes
@@ -69,24 +182,20 @@ def set_up_known(dict known not None, lock, clients, name, tuple options not Non
         return False
     try:
         key = (<str?>name).encode() if type(name) is not bytes else name
-        nodes = (known_node(clients[0]),) if len(clients) == 1 else tuple([known_node(client) for client in clients])
-        profile = known_profile(known, type(lock), nodes, options)
+        if type(clients) is tuple and len(<tuple>clients) == 1:
+            nodes = (known_node((<tuple>clients)[0]),)
+        else:
+            nodes = tuple([known_node(client) for client in clients])
+        template = template_for(known, type(lock), nodes, options)
     except (AttributeError, TypeError, ValueError):
         return False
-    if profile is None or profile.engine_kind != "native" or not key:
+    if template is None or not key:
         return False
-    key = profile.prefix + key
-    if len(key) > USUAL_KEY:
-        return False
+
+    if template.prefix:
+        key = template.prefix + key
     attributes = vars_of(lock)
-    if "_lock_profile" in attributes:
+    if len(key) > USUAL_KEY or (attributes and "_lock_profile" in attributes):
         return False
-    PyDict_Update(attributes, profile.attributes)
-    attributes["_lock_profile"] = profile
-    attributes["name"] = name
-    attributes["_server_key"] = key
-    attributes["_own_leases"] = {}
-    attributes["_open_blocks"] = []
-    if profile.needs_name:
-        lock._apply_name()
+    template.apply(lock, attributes, name, key)
     return True

@@ -9,17 +9,36 @@
 # tests/steps/test_twins.py holds the two together: the same methods, and the same fields in a lease after each of them.
 
 from cpython.contextvars cimport PyContextVar_Set, get_value
-from cpython.weakref cimport PyWeakref_NewRef
+from cpython.pystate cimport PyThreadState, PyThreadState_Get
+from cpython.weakref cimport PyWeakref_CheckRef, PyWeakref_NewRef
+
+import _thread
 
 from redbolt._base import events as _events
 from redbolt._clients import sameness as _sameness
+
+cdef extern from "Python.h":
+    uint64_t PyThreadState_GetID(PyThreadState* state)
+
+cdef extern from *:
+    """
+    static inline PyObject *rb_referent(PyObject *reference) {
+    #if PY_VERSION_HEX >= 0x030D0000
+        PyObject *found;
+        return PyWeakref_GetRef(reference, &found) == 0 ? Py_NewRef(Py_None) : found;
+    #else
+        return Py_XNewRef(PyWeakref_GetObject(reference));
+    #endif
+    }
+    """
+    object referent "rb_referent"(object reference)     # as a call of the weak reference
 
 cdef int64_t NEVER = _clock.NEVER
 cdef dict of_process = vars(_process)
 cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
 cdef dict of_events = vars(_events), spellings = _sameness.spellings
 cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
-cdef object Lease, Block, Caller, new_one, enclosing, orphan, partial
+cdef object Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
 
 cdef struct LeaseSlots:
     Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
@@ -27,12 +46,16 @@ cdef struct LeaseSlots:
     Py_ssize_t _table, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _queue_key, _caller, _holder_key, _votes
     Py_ssize_t _previous, _previous_holds, _label, _is_of_block, _is_busy, _guards, _loss_code, _abandoned, _awaited
 
+cdef struct LockFields:     # where the dicts of a profile's locks have these attributes; see fields.pxi
+    Py_ssize_t key, engine, layout, terms, own_leases, open_blocks, reentry_name, token_label, on_lost
+
 cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
 
 cdef LeaseSlots L
+cdef Py_ssize_t generation_at = 0, observers_at = 0
 cdef int64_t run_turns, run_ns, most_runs
-cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
+cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE, CALLER
 
 
 def know_generation():
@@ -46,11 +69,11 @@ _process.on_fork(know_generation)
 
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
-    global python, steps, Lease, Block, Caller, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
-    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
+    global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
+    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE, CALLER
     from functools import partial
     from redbolt._holders.blocks import Block, enclosing
-    from redbolt._holders.callers import Caller
+    from redbolt._holders.callers import Caller, Life
     from redbolt._operations import leases, steps
     from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
     from redbolt.lease import Lease
@@ -59,9 +82,29 @@ cdef int load_steps() except -1:
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
     ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
+    CALLER = offset_of(Life, "caller")
     run_turns, run_ns, most_runs = RUN_TURNS, RUN_NS, MOST_RUNS
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
+
+
+cdef inline object process_generation():
+    return field(of_process, "generation", &generation_at)
+
+
+cdef inline bint has_observers() except -1:
+    return field(of_events, "observers", &observers_at)
+
+
+cdef inline object source_of(caller):
+    """The thread or task of a caller."""
+    source = get(caller, SOURCE)
+    return referent(source) if PyWeakref_CheckRef(source) else source()
+
+
+cdef inline bint has_forked() noexcept:
+    """Whether there was a fork that Python has not noticed."""
+    return known_generation != rb_generation
 
 
 cdef inline bint is_as_granted(renewal) noexcept:
@@ -81,13 +124,16 @@ cdef bint has_method(lock, name, original) except -1:
 cdef class Steps:
     """The steps of the locks of one profile."""
 
-    cdef object table, terms, settings, thread_kind, of_thread, wake_event
+    cdef LockFields at
+    cdef uint64_t last_thread   # the id of the thread that has called last, or 0
+    cdef object last_life       # refers to its `Life`
+    cdef object table, terms, lease_ms, settings, thread_kind, of_thread, wake_event
     cdef list first_hold    # of each reentrant lease, if it needs nothing else of `apply_options`
     cdef dict leases, queues, runs
     cdef Settings limits
     cdef int renew_index, restore_index, generation
     cdef int64_t hold_ns
-    cdef bint is_plain, is_renewed, is_reentrant, is_shared, is_per_caller, has_queue, has_options
+    cdef bint is_plain, is_renewed, is_reentrant, is_shared, is_per_caller, has_queue, has_options, labels_tokens
 
     def __cinit__(self, profile, layout):
         from redbolt._holders.callers import lives
@@ -98,33 +144,60 @@ cdef class Steps:
         self.table, self.leases, self.queues = profile.table, profile.table.leases, profile.table.queues
         self.runs = profile.table.runs
         self.terms, self.is_renewed, self.hold_ns = options.terms, options.terms.renewed, options.terms.hold_ns
+        self.lease_ms = options.terms.lease_ms
         self.limits = read_settings(self.settings)
         self.renew_index, self.restore_index = renew_index(self.settings.renew), restore_index(self.settings.restore)
         self.is_plain, self.is_reentrant, self.is_shared = profile.is_plain, layout.is_reentrant, layout.is_shared
         self.is_per_caller, self.has_queue = options.thread_local, options.local_queue
+        self.labels_tokens = layout.labels_tokens
         self.has_options = options.fence or options.replicas is not None
         self.thread_kind, self.of_thread = lives.storage()
         if self.is_reentrant and self.hold_ns == NEVER and not self.has_options:
             self.first_hold = [python.Hold(self.terms, NEVER)]
 
     cdef inline bint is_same_process(self) except -1:
-        """Whether there was no fork that Python has not noticed, and threads have not become greenlets."""
-        return known_generation == rb_generation and of_threading["local"] is self.thread_kind
+        """Whether Python knows of each fork, and threads have not become greenlets."""
+        return not has_forked() and thread_kind() is self.thread_kind
 
     cpdef calling_thread(self):
-        life = getattr(self.of_thread, "value", None) if self.is_same_process() else None
-        return steps.calling_thread() if life is None else life.caller
+        cdef uint64_t thread = PyThreadState_GetID(PyThreadState_Get())
+        if not self.is_same_process():
+            return steps.calling_thread()
+
+        life = referent(self.last_life) if thread == self.last_thread else None
+        if life is None:
+            life = getattr(self.of_thread, "value", None)
+            if life is None:
+                return steps.calling_thread()
+            if self.thread_kind is _thread._local:  # else the greenlets of a thread are its callers
+                self.remember_thread(thread, PyWeakref_NewRef(checked(life, Life), None))
+        return get(checked(life, Life), CALLER)
+
+    cdef inline void remember_thread(self, uint64_t thread, life) noexcept:
+        """No Python code runs between the two assignments, so no other thread does."""
+        self.last_life = life
+        self.last_thread = thread
 
     def check_process(self):
         if not self.is_same_process():
             _process.check_process()
 
+    cdef inline object layout_of(self, lock):
+        return field(vars_of(lock), "_lock_layout", &self.at.layout)
+
+    cdef inline list blocks_of(self, lock):
+        return field(vars_of(lock), "_open_blocks", &self.at.open_blocks)
+
     cdef dict leases_of(self, lock, caller):
         """Where the lease of a caller is stored."""
-        return get(checked(caller, Caller), REENTRANT) if self.is_reentrant else vars_of(lock)["_own_leases"]
+        if self.is_reentrant:
+            return get(checked(caller, Caller), REENTRANT)
+        return field(vars_of(lock), "_own_leases", &self.at.own_leases)
 
-    cdef object slot_of(self, lock, caller):
-        return vars_of(lock)["_reentry_name"] if self.is_reentrant else get(caller, OWNER) if self.is_per_caller else 0
+    cdef object holder_key_of(self, lock, caller):
+        if self.is_reentrant:
+            return field(vars_of(lock), "_reentry_name", &self.at.reentry_name)
+        return get(caller, OWNER) if self.is_per_caller else 0
 
     cpdef lease_of(self, lock, caller):
         cdef dict leases = self.leases_of(lock, caller)
@@ -132,7 +205,7 @@ cdef class Steps:
             return None
         if self.is_reentrant and spellings:
             return python.lease_of(lock, caller)
-        return leases.get(self.slot_of(lock, caller))
+        return leases.get(self.holder_key_of(lock, caller))
 
     # ---- taking ----
 
@@ -140,7 +213,9 @@ cdef class Steps:
         cdef dict attributes = vars_of(lock)
         cdef Py_ssize_t at = FIRST_SLOT
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
-        lease, key, engine = new_instance(Lease), attributes["_server_key"], attributes["_lock_engine"]
+        key = field(attributes, "_server_key", &self.at.key)
+        engine = field(attributes, "_lock_engine", &self.at.engine)
+        lease = new_instance(Lease)
         while at <= LAST_SLOT:
             slot(lease, at)[0] = slot(new_one, at)[0]
             Py_INCREF(<object>slot(lease, at)[0])
@@ -181,9 +256,12 @@ cdef class Steps:
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), get(lease, L.key)
-        layout, caller = None if self.is_plain else attributes["_lock_layout"], checked(get(lease, L._caller), Caller)
-        if layout is None or layout.labels_tokens:
-            label = attributes.get("_token_label") or place_label(get(caller, SOURCE)(), type(caller) is Caller)
+        caller = checked(get(lease, L._caller), Caller)
+        layout = None if self.is_plain else self.layout_of(lock)
+        if self.labels_tokens:
+            label = field(attributes, "_token_label", &self.at.token_label)
+            if not label:
+                label = place_label(source_of(caller), type(caller) is Caller)
             put(lease, L._label, label)
         if get(lease, L._previous) is not None or not key:
             return False
@@ -192,7 +270,7 @@ cdef class Steps:
         if layout is not None and not layout.is_ready:
             return False
         if piggyback is not None and key not in self.leases:
-            put(lease, L.generation, of_process["generation"])
+            put(lease, L.generation, process_generation())
             put(lease, L._is_busy, True)
             self.leases[key] = PyWeakref_NewRef(lease, None)
         elif piggyback is not None and python.is_busy(lease):
@@ -211,11 +289,11 @@ cdef class Steps:
         token = self.first_token(lock, lease, sender, piggyback)
         if token is False:
             return None
-        extra = () if self.is_plain else lock._lock_layout.extra
+        extra = () if self.is_plain else self.layout_of(lock).extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
     cpdef take(self, lock, lease, options=None, piggyback=None):
-        if of_events["observers"] or (options is not None and options.token is not None):
+        if has_observers() or (options is not None and options.token is not None):
             return steps.take(lock, lease, options, piggyback)
         return self.try_first(lock, lease, piggyback) or steps.go_on_taking(lock, lease, options, piggyback)
 
@@ -225,7 +303,7 @@ cdef class Steps:
         token = self.first_token(lock, lease, engine, piggyback)
         if token is False:
             return False
-        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else lock._lock_layout.extra
+        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else self.layout_of(lock).extra
         if type(engine) is Engine and delegate is None:
             (<Engine>engine).new_attempt(&r, -1)
             r.fresh = True  # no connection has to be searched for an earlier write of the token
@@ -247,15 +325,15 @@ cdef class Steps:
         return get(lease, L.fence_agreed)
 
     cpdef hold(self, lock, lease, grant):
-        if type(grant) is not Votes or not self.is_same_process():
+        if type(grant) is not Votes or has_forked() or delegate is not None:
             return python.hold(lock, lease, grant)
         cdef Votes votes = <Votes>grant
         cdef dict attributes = vars_of(lock)
         cdef int64_t until_ns = NEVER if self.hold_ns == NEVER else rb_now_ns() + self.hold_ns
-        cdef bint has_listener = attributes.get("_on_lost") is not None
+        cdef bint has_listener = field(attributes, "_on_lost", &self.at.on_lost) is not None
         engine, key, started_ns = get(checked(lease, Lease), L._engine), get(lease, L.key), <object>votes.started_ns
-        put(lease, L.generation, of_process["generation"])
-        put(lease, L._length_ms, self.terms[0])
+        put(lease, L.generation, process_generation())
+        put(lease, L._length_ms, self.lease_ms)
         put(lease, L.first_written, votes.maybe_written)
         put(lease, L._started_ns, started_ns)
         put(lease, L.acquired_ns, started_ns)
@@ -273,7 +351,8 @@ cdef class Steps:
                 ))  # fmt: skip
             else:
                 put(lease, L.renewal, engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event))
-            put(lease, L.renewal_terms, attributes["_lease_terms"] if self.is_reentrant else self.terms)
+            terms = field(attributes, "_lease_terms", &self.at.terms) if self.is_reentrant else self.terms
+            put(lease, L.renewal_terms, terms)
         self.record(lock, lease)
         if self.first_hold is not None and not has_listener:
             put(lease, L.holds, self.first_hold)
@@ -285,7 +364,7 @@ cdef class Steps:
         if not self.is_per_caller or (self.is_reentrant and get(lease, L._is_of_block) is False):
             python.record(lock, lease)
             return 0
-        put(lease, L._holder_key, self.slot_of(lock, caller))
+        put(lease, L._holder_key, self.holder_key_of(lock, caller))
         self.leases_of(lock, caller)[get(lease, L._holder_key)] = lease
         if not self.is_shared:
             self.leases[get(lease, L.key)] = PyWeakref_NewRef(lease, None)
@@ -299,32 +378,43 @@ cdef class Steps:
 
     # ---- blocks ----
 
-    def enter(self, lock, list begun not None, original):
-        cdef tuple both = self.new_block(lock)
-        begun.append(both)
-        if not (self.take(lock, both[1]) if has_method(lock, "acquire", original) else lock.acquire()):
+    def enter(self, lock, block, lease, original):
+        if not (self.take(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
             return False
-        self.begin_block(lock, both[0], both[1])
+        self.begin_block(lock, block, lease)
         return True
 
     def leave(self, lock, original):
-        block = self.end_usual_block(lock) if has_method(lock, "release", original) else None
-        if block is not None:
-            self.give(lock, get(block, BLOCK_LEASE))
-        return block is not None
+        block = self.usual_block(lock, None) if has_method(lock, "release", original) else None
+        if block is None:
+            return False
+
+        lease = get(block, BLOCK_LEASE)
+        cdef tuple outer = get_value(enclosing)
+        if len(outer) == 1 and outer[0] is block:
+            # The block stays in its context, without its lease, until the next one replaces it. That saves one of two
+            # writes of the context variable; see the row "Lock" of the meter.
+            self.close_block(self.blocks_of(lock), block)
+            put(block, BLOCK_LEASE, None)
+        else:
+            self.forget_block(lock, block)
+        self.give(lock, lease)
+        return True
 
     cpdef begin_block(self, lock, block, lease):
         cdef tuple outer = get_value(enclosing)
+        if len(outer) == 1 and get(checked(outer[0], Block), ANCHOR) is None:  # see `leave`
+            outer = ()
         caller = get(checked(block, Block), BLOCK_CALLER)
         if lease is not None and not get(checked(lease, Lease), L.value):
             lease = self.lease_of(lock, caller)
         if lease is None or len(outer) >= FEW or (outer and not self.are_open(outer)):
             return python.begin_block(lock, block, lease)
         put(block, BLOCK_LEASE, checked(lease, Lease))
-        (<list?>vars_of(lock)["_open_blocks"]).append(block)
+        self.blocks_of(lock).append(block)
         put(lease, L.blocks, get(lease, L.blocks) + 1)
         if type(caller) is Caller:  # a thread
-            PyContextVar_Set(enclosing, outer + (block,))
+            PyContextVar_Set(enclosing, outer + (block,) if outer else (block,))
 
     cdef bint are_open(self, tuple blocks) except -1:
         for block in blocks:
@@ -334,21 +424,39 @@ cdef class Steps:
         return True
 
     cpdef forget_block(self, lock, block):
-        cdef list blocks = vars_of(lock)["_open_blocks"]
+        cdef list blocks = self.blocks_of(lock)
         cdef tuple outer = get_value(enclosing)
         lease = get(checked(block, Block), BLOCK_LEASE)
+        if len(outer) == 1 and outer[0] is not block and get(checked(outer[0], Block), ANCHOR) is None:  # see `leave`
+            outer = ()
         cdef bint is_innermost = not outer or outer[len(outer) - 1] is block
         if len(blocks) != 1 or blocks[0] is not block or type(lease) is not Lease or not is_innermost:
             return python.forget_block(lock, block)
-        del blocks[0]
-        if get(lease, L.blocks):
-            put(lease, L.blocks, get(lease, L.blocks) - 1)
-        put(block, ANCHOR, None)
+        self.close_block(blocks, block)
         if outer:
             PyContextVar_Set(enclosing, outer[: len(outer) - 1])
 
+    cdef int close_block(self, list blocks, block) except -1:
+        """Remove a block that has a lease from the open ``blocks`` of its lock."""
+        lease = get(block, BLOCK_LEASE)
+        if len(blocks) == 1 and blocks[0] is block:
+            blocks.pop()
+        else:  # another thread has begun a block meanwhile
+            blocks.remove(block)
+        if get(lease, L.blocks):
+            put(lease, L.blocks, get(lease, L.blocks) - 1)
+        put(block, ANCHOR, None)
+        return 0
+
     cpdef end_usual_block(self, lock, caller=None):
-        cdef list blocks = vars_of(lock)["_open_blocks"]
+        block = self.usual_block(lock, caller)
+        if block is not None:
+            self.forget_block(lock, block)
+        return block
+
+    cdef object usual_block(self, lock, caller):
+        """The block that `end_usual_block` ends, or None."""
+        cdef list blocks = self.blocks_of(lock)
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
         if len(blocks) != 1:
             return None
@@ -358,14 +466,13 @@ cdef class Steps:
             return None
         if get(checked(lease, Lease), L.owner) != get(caller, OWNER) or not self.is_held(lease):
             return None
-        self.forget_block(lock, block)
         return block
 
     cpdef bint is_held(self, lease) except -1:
         renewal, until_ns = get(checked(lease, Lease), L.renewal), get(lease, L._valid_until_ns)
-        if not until_ns or get(lease, L.release_unknown) or get(lease, L.generation) != of_process["generation"]:
+        if not until_ns or get(lease, L.release_unknown) or get(lease, L.generation) != process_generation():
             return False
-        if not self.is_same_process() or not is_as_granted(renewal):
+        if has_forked() or not is_as_granted(renewal):
             return lease.held
         return renewal is not None or rb_now_ns() < <int64_t>until_ns
 
@@ -376,7 +483,7 @@ cdef class Steps:
         queue, renewal = self.queue_of(lease), get(lease, L.renewal)
         if queue is not None and queue.waiters:
             return False
-        if get(lease, L._engine) is not vars_of(lock)["_lock_engine"]:
+        if get(lease, L._engine) is not field(vars_of(lock), "_lock_engine", &self.at.engine):
             return False
         cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._loss_code)
         if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):
@@ -402,13 +509,13 @@ cdef class Steps:
         if not self.take_from_holder(lock, lease):
             return None
         key, value = get(lease, L.key), get(lease, L.value)
-        command, arguments = (commands.RELEASE, (value,)) if self.is_plain else lock._lock_layout.release(lease)
+        command, arguments = (commands.RELEASE, (value,)) if self.is_plain else self.layout_of(lock).release(lease)
         written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
         votes = self.votes_of_release(lease, sender)
         return votes, command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
 
     cpdef give(self, lock, lease):
-        return steps.give(lock, lease) if lease is None or of_events["observers"] else self.delete(lock, lease)
+        return steps.give(lock, lease) if lease is None or has_observers() else self.delete(lock, lease)
 
     cpdef delete(self, lock, lease):
         engine = get(checked(lease, Lease), L._engine)
@@ -426,7 +533,7 @@ cdef class Steps:
         cdef Request r
         cdef Votes votes
         cdef bint is_untouched = is_as_granted(get(lease, L.renewal))
-        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else lock._lock_layout.release(lease)
+        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else self.layout_of(lock).release(lease)
         votes, key = self.votes_of_release(lease, engine), get(lease, L.key)
         memset(&r, 0, sizeof(r))
         prepare_ask(
@@ -440,7 +547,7 @@ cdef class Steps:
         return votes
 
     cpdef bint after_release(self, lock, lease, sender, votes) except -1:
-        if type(votes) is not Votes or (not self.is_plain and lock._lock_layout.after_release is not None):
+        if type(votes) is not Votes or (not self.is_plain and self.layout_of(lock).after_release is not None):
             return python.after_release(lock, lease, sender, votes)
         if (<Votes>votes).verdict != GRANTED or not (<Votes>votes).deleted:
             return False

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Any, TypeAlias, Union
 
 from redbolt._base.connected import Connected
@@ -258,7 +259,7 @@ def _node_of_client(client: Any) -> Node:
         return _node_of_cluster(client)
     known = getattr(pool, "_redbolt", None)
     if type(known) is tuple:
-        kind, connections, settings, _ = known
+        kind, connections, settings = known[:3]
         node: Node = known[3]
         if (
             kind is type(client)
@@ -270,7 +271,9 @@ def _node_of_client(client: Any) -> Node:
     if pool is None or not is_stock(client):  # a custom class may change key names differently each time
         return node
     # The settings refer to the pool, so a table of ours would keep it alive.
-    pool._redbolt = type(client), pool.connection_class, dict(pool.connection_kwargs), node
+    settings = dict(pool.connection_kwargs)
+    flat = tuple(chain.from_iterable(settings.items()))  # the native constructor compares their identities
+    pool._redbolt = type(client), pool.connection_class, settings, node, flat
     return node
 
 

@@ -101,8 +101,8 @@ class LockBase(ABC):
     _open_blocks: list[Block[Lease]]
     _reentry_name: Name | None = None
     _own_queue: Queue | None = None
-    _on_lost: OnLost | None = None
-    _token_label = b""
+    _on_lost: OnLost | None
+    _token_label: bytes
 
     @constructor_of("Lock")
     def __init__(
@@ -163,7 +163,7 @@ class LockBase(ABC):
 
         attributes = vars(self)
         if "_lock_profile" in attributes:  # the constructor runs again
-            attributes.update(_own_queue=None, _on_lost=None)
+            attributes["_own_queue"] = None
         attributes.update(profile.attributes, _lock_profile=profile, name=name, _server_key=key)
         attributes.update(_own_leases={}, _open_blocks=[])
 
@@ -223,20 +223,38 @@ class LockBase(ABC):
         """How the lock is stored."""
         return self._layout_type(key, nodes)
 
+    @classmethod
+    def _has_own_layouts(cls) -> bool:
+        """Whether the native constructor has to call `_make_layout`."""
+        return cls._make_layout is not LockBase._make_layout
+
     @property
     def _lock_spec(self) -> LockSpec:
         """The arguments of its attempts, for the operations."""
         layout = self._lock_layout
         profile = self._lock_profile
         fence = related_key(layout.fence, self._server_key) if profile.options.fence else b""
-        return profile.spec._replace(
-            key=self._server_key,
-            extra=layout.extra,
-            new_token=layout.new_token if layout.makes_tokens else None,
-            channel=layout.channel,
-            fence=fence,
-            counting=partial(counting, fence, layout.has_fence) if fence else None,
-            reads=layout.reads,
+        spec = profile.spec
+        return LockSpec(  # by position, since `_replace` takes three times as long
+            self._server_key,
+            spec.lease_ms,
+            spec.quorum,
+            spec.drift_ns,
+            spec.node_timeout_ns,
+            spec.command,
+            layout.extra,
+            spec.redis_type,
+            layout.new_token if layout.makes_tokens else None,
+            spec.hand_off,
+            layout.channel,
+            fence,
+            partial(counting, fence, layout.has_fence) if fence else None,
+            spec.retry_ns,
+            spec.methods,
+            spec.confirmation,
+            spec.has_queue,
+            spec.errors,
+            layout.reads,
         )
 
     @property

@@ -192,16 +192,16 @@ class SyncLock(LockBase, SyncTransactions):
         return run(is_owner(self, engine, calling_thread()), engine)
 
     def __enter__(self) -> Self:
-        begun: list[tuple[Block[Lease], Lease]] = []  # `enter` fills it, so that an interrupt can be undone
+        steps = self._lock_steps
+        block, lease = steps.new_block(self)
         try:
-            if not self._lock_steps.enter(self, begun, _ACQUIRE):
+            if not steps.enter(self, block, lease, _ACQUIRE):
                 self._refused_by_mock(self.acquire)
                 run(raise_timeout(self, self._lock_engine), self._lock_engine)
             return self
         except BaseException:
-            for block, lease in begun:
-                forget_block(self, block)
-                undo(self, acquired_since(self, lease), self._lock_engine)
+            forget_block(self, block)
+            undo(self, acquired_since(self, lease), self._lock_engine)
             raise
 
     def __exit__(

@@ -37,6 +37,24 @@ _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock 
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
 # EVAL, since a command that is sent along with an attempt cannot be repeated after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
+_KEY: Final = b"<key>"
+_TIME: Final = b"<time>"
+
+
+def _format_of(last: tuple[bytes, ...]) -> bytes:
+    """The packed commands of `counting`, with ``%b`` in place of each packed key and of the packed time."""
+    packed = pack_command(
+        (b"EVAL", _ADVANCE, b"1", _KEY), (b"SET", _KEY, _TIME, b"NX"), (b"INCR", _KEY), last
+    )
+    packed = packed.replace(b"%", b"%%")
+    for word in (_KEY, _TIME):
+        packed = packed.replace(b"$%d\r\n%b\r\n" % (len(word), word), b"%b")
+    return packed
+
+
+# To pack the commands each time would cost a sixth of the row "Lock, fence" of the meter.
+_EXPIRING: Final = _format_of((b"PEXPIRE", _KEY, _LIFE_MS))
+_LASTING: Final = _format_of((b"PERSIST", _KEY))
 
 
 def counting(key: bytes, forever: bool) -> bytes:
@@ -47,18 +65,23 @@ def counting(key: bytes, forever: bool) -> bytes:
         key: the counter.
         forever: whether it has no end, as Redisson's.
     """
-    return pack_command(
-        (b"EVAL", _ADVANCE, b"1", key),
-        (b"SET", key, b"%d" % max(_LEAST, time.time_ns() // 1_000), b"NX"),
-        (b"INCR", key),
-        (b"PERSIST", key) if forever else (b"PEXPIRE", key, _LIFE_MS),
-    )
+    now_us = time.time_ns() // 1_000
+    digits = b"%d" % (now_us if now_us > _LEAST else _LEAST)
+    start = b"$%d\r\n%b\r\n" % (len(digits), digits)
+    counter = b"$%d\r\n%b\r\n" % (len(key), key)
+    return (_LASTING if forever else _EXPIRING) % (counter, counter, start, counter, counter)
 
 
 def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     """The fencing number of a granted attempt, and whether a quorum has it. 0 if no server has counted."""
+    by_node = votes.replies()
+    first = by_node[0]
+    is_usual = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
+    if is_usual and isinstance(number := first[2], int):  # see the row "Lock, fence" of the meter
+        return number, True
+
     numbers = []
-    for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
+    for (vote, _), replies in zip(votes.outcomes(), by_node, strict=True):
         if vote == YES and len(replies) >= FENCE_COMMANDS and isinstance(replies[2], int):
             numbers.append(replies[2])
             if replies[0] != 1:

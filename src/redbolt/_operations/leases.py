@@ -9,17 +9,18 @@ from functools import partial
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Settings, Votes
-from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Sender
 from redbolt._engine.settings import Grant
 from redbolt._holders import blocks
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.callers import ANYBODY, Caller, calling_thread, lease_of, remove_lease, store_lease
 from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import OnLost, losses_of
-from redbolt._operations.fence import number_of
+from redbolt._operations.fence import counting, number_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
 from redbolt._redis.commands import DELETE_RECEIPT
+from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.table import RUN_NS, RUN_TURNS
@@ -103,11 +104,16 @@ def label_of(lock: RedisLock, caller: Caller) -> bytes:
 def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:
     """The votes of an attempt that sends further commands along."""
     profile = lock._lock_profile
-    depends_on_name = profile.options.fence or lock._lock_layout.reads
-    spec = lock._lock_spec if depends_on_name else profile.spec
-    if piggyback is None:
-        return spec.votes(sender)
-    return spec.votes(sender, piggyback.commands, piggyback.count)
+    layout = lock._lock_layout
+    commands = b"" if piggyback is None else piggyback.commands
+    count = 0 if piggyback is None else piggyback.count
+    if layout.reads:
+        return lock._lock_spec.votes(sender, commands, count)
+
+    if profile.options.fence:  # as the lock's own spec would, which is dear to make
+        commands = counting(related_key(layout.fence, lock._server_key), layout.has_fence) + commands
+        count += FENCE_COMMANDS
+    return profile.spec.votes(sender, commands, count)
 
 
 def is_busy(lease: Lease) -> bool:

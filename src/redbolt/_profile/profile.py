@@ -21,11 +21,11 @@ from redbolt.node import Node, with_grace, with_own_names
 
 __all__ = ["Profile", "known", "profile_for"]
 
-_MOST: Final = 256
+_MOST: Final = 512
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout))
 
 known: Final[dict[Hashable, Profile]] = {}
-"""The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds an entry per class."""
+"""The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds its templates."""
 
 
 class Profile:
@@ -98,6 +98,8 @@ class Profile:
             "_is_per_caller": options.thread_local,
             "_lease_terms": options.terms,
             "_lock_layout": StringLayout(key, nodes),
+            "_on_lost": None,
+            "_token_label": b"",
         }
 
     @property

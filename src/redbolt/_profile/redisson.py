@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
 from redbolt._engine.contract import MAX_KEY
-from redbolt._profile.layout import CommandCall, Layout, related_key
+from redbolt._profile.layout import CommandCall, Layout
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,
     EXTEND,
@@ -37,6 +37,7 @@ from redbolt._redis.commands import (
     WRITE_RENEW,
     Command,
 )
+from redbolt._redis.keys import tagged
 from redbolt.lease import Lease
 from redbolt.node import Node
 
@@ -64,20 +65,37 @@ end
 return false"""
 
 
-_NAME_AT: Final = len("redisson_lock__channel:")
-_recent_forms: tuple[object, int, tuple[bytes, bytes]] = None, 0, (b"", b"")
+_CHANNEL: Final = b"redisson_lock__channel:"
 
 
-def _forms(nodes: tuple[Node, ...]) -> tuple[bytes, bytes]:
-    """The formats of an owner and of a receipt's key. A forked process has others."""
-    global _recent_forms
-    recent, generation, forms = _recent_forms
-    if recent is not nodes or generation != process.generation:  # nodes are slow to hash
-        generation = process.generation
-        latch = b"redisson_unlock_latch:%b:" + process.client_id(nodes)[-12:] + b"%020x"
-        forms = client_id(nodes) + b":%d", latch
-        _recent_forms = nodes, generation, forms
-    return forms
+class _OwnerNames:
+    """The formats of the names under which this process holds locks on some nodes. A forked one has others.
+
+    Attributes:
+        owner: takes a number.
+        receipt_key: takes the key with its hash tag, and a number.
+    """
+
+    __slots__ = ("generation", "nodes", "owner", "receipt_key")
+
+    def __init__(self, nodes: tuple[Node, ...]) -> None:
+        self.generation = process.generation
+        self.nodes = nodes
+        self.owner = client_id(nodes).replace(b"%", b"%%") + b":%d"
+        self.receipt_key = b"redisson_unlock_latch:%b:" + process.client_id(nodes)[-12:] + b"%020x"
+
+
+_MOST_NAMES: Final = 64
+_names: dict[int, _OwnerNames] = {}  # by the id of the nodes, which are slow to hash
+
+
+def _names_on(nodes: tuple[Node, ...]) -> _OwnerNames:
+    names = _names.get(id(nodes))  # the entry keeps the nodes alive, and so their id
+    if names is None or names.generation != process.generation:
+        if len(_names) >= _MOST_NAMES:
+            _names.clear()
+        names = _names[id(nodes)] = _OwnerNames(nodes)
+    return names
 
 
 class _OwnersLayout(Layout):
@@ -111,19 +129,19 @@ class RedissonLayout(_OwnersLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
-        self.channel = channel = related_key("redisson_lock__channel", key)
+        self._tagged_key = tagged(key)
+        self.channel = channel = _CHANNEL + self._tagged_key
         self.extra = (channel,)
         if len(channel) + 32 > MAX_KEY:  # the length of a receipt's key
             raise ValueError(f"prefix and name are too long: {len(key)} bytes leave no room for more")
 
     def new_token(self) -> bytes:
-        return _forms(self._nodes)[0] % process.number()
+        return _names_on(self._nodes).owner % process.number()
 
     def release(self, lease: Lease) -> CommandCall:
-        channel = self.channel
         if not lease.receipt_key:  # created once and reused when the release is repeated
-            lease.receipt_key = _forms(self._nodes)[1] % (channel[_NAME_AT:], process.number())
-        return REENTRANT_RELEASE, (lease.value, channel, lease.receipt_key, _RECEIPT_MS)
+            lease.receipt_key = _names_on(self._nodes).receipt_key % (self._tagged_key, process.number())
+        return REENTRANT_RELEASE, (lease.value, self.channel, lease.receipt_key, _RECEIPT_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:
         return REENTRANT_SET_COUNT, (lease.value, b"%d" % length_ms, b"%d" % lease.count)
@@ -176,7 +194,7 @@ class _ReadWriteLayout(_OwnersLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
-        self.channel = related_key("redisson_rwlock", key)
+        self.channel = b"redisson_rwlock:" + tagged(key)
 
     def release(self, lease: Lease) -> CommandCall:
         return self.delete, (lease.value,)
@@ -200,7 +218,7 @@ class ReadLayout(_ReadWriteLayout):
     is_locked = READ_WRITE_MODE, (b"write",)
 
     def new_token(self) -> bytes:
-        return b"%b:%d" % (client_id(self._nodes), process.number())
+        return _names_on(self._nodes).owner % process.number()
 
     def token_beside(self, other: bytes) -> bytes:
         return b"%b:%d" % (other.removesuffix(b":write"), process.number())
@@ -217,7 +235,7 @@ class WriteLayout(_ReadWriteLayout):
     has_queue = True
 
     def new_token(self) -> bytes:
-        return b"%b:%d:write" % (client_id(self._nodes), process.number())
+        return _names_on(self._nodes).owner % process.number() + b":write"
 
 
 class PermitLayout(Layout):
@@ -236,7 +254,7 @@ class PermitLayout(Layout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int) -> None:
         self.extra = (b"%d" % permits,)
-        self.channel = related_key("redisson_sc", key)
+        self.channel = b"redisson_sc:" + tagged(key)
 
     def release(self, lease: Lease) -> CommandCall:
         return PERMIT_RELEASE, (lease.value,)
@@ -261,7 +279,7 @@ class CountLayout(Layout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self.extra = (b"1",)
-        self.channel = related_key("redisson_sc", key)
+        self.channel = b"redisson_sc:" + tagged(key)
 
 
 class LatchLayout(Layout):
