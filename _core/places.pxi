@@ -1,8 +1,7 @@
 # The places in the code where locks are acquired. To read the function, module and line of a frame takes longer than to
 # look them up.
 
-import sys
-
+from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final
 
 cdef extern from "Python.h":
@@ -10,12 +9,13 @@ cdef extern from "Python.h":
     int PyFrame_GetLasti(PyFrameObject* frame)
     void* class_attribute "_PyType_Lookup"(type kind, object name)
     object frame_code "(PyObject*)PyFrame_GetCode"(PyFrameObject* frame)
+    PyFrameObject* PyEval_GetFrame()
+    PyFrameObject* PyFrame_GetBack(PyFrameObject* frame)
 
 cdef enum:
     PLACES = 251
 
 cdef list places = [None] * PLACES  # a direct-mapped cache
-cdef object get_frame = sys._getframe
 cdef object thread_name = threading.Thread.name
 
 
@@ -27,6 +27,24 @@ cdef class SourceLine:
     cdef bytes label
     cdef int instruction
     cdef bint is_between, is_skipped
+
+
+cdef inline object current_frame():
+    """As ``sys._getframe()``, without a call through the interpreter."""
+    cdef PyFrameObject* frame = PyEval_GetFrame()
+    if frame == NULL:
+        raise ValueError("no Python code is running")
+    return <object><void*>frame
+
+
+cdef inline object frame_above(frame):
+    """As ``frame.f_back``."""
+    cdef PyFrameObject* back = PyFrame_GetBack(<PyFrameObject*>frame)
+    if back == NULL:
+        return None
+    above = <object><void*>back
+    Py_XDECREF(<PyObject*>back)
+    return above
 
 
 cdef SourceLine place_of(frame):
@@ -47,10 +65,10 @@ cdef SourceLine place_of(frame):
 
 cdef bytes place_label(source, bint is_thread):
     """As `redbolt._holders.labels.place_label`, for a thread or a task."""
-    frame = get_frame(0)
+    frame = current_frame()
     cdef SourceLine place = place_of(frame)
     while place.is_skipped:
-        frame = frame.f_back
+        frame = frame_above(frame)
         if frame is None:
             break
         place = place_of(frame)

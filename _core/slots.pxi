@@ -31,13 +31,17 @@ cdef inline object checked(instance, kind):
     return instance
 
 
-cdef object get(instance, Py_ssize_t offset):
+cdef int raise_deleted(instance) except -1:
+    raise AttributeError(f"an attribute of a {type(instance).__name__} was deleted")
+
+
+cdef inline object get(instance, Py_ssize_t offset):
     if slot(instance, offset)[0] == NULL:
-        raise AttributeError(f"an attribute of a {type(instance).__name__} was deleted")
+        raise_deleted(instance)
     return <object>slot(instance, offset)[0]
 
 
-cdef void put(instance, Py_ssize_t offset, value) noexcept:
+cdef inline void put(instance, Py_ssize_t offset, value) noexcept:
     cdef PyObject* before = slot(instance, offset)[0]
     Py_INCREF(value)
     slot(instance, offset)[0] = <PyObject*>value

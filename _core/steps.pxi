@@ -236,8 +236,9 @@ cdef class Steps:
         return lease
 
     cpdef tuple new_block(self, lock, caller=None):
-        lease, block, frame = self.new_lease(lock, caller, True), new_instance(Block), get_frame(0)
-        frame = frame.f_back
+        lease = self.new_lease(lock, caller, True)
+        block = new_instance(Block)
+        frame = frame_above(current_frame())
         put(block, ANCHOR, python.anchor_of_block() if frame is None or place_of(frame).is_between else frame)
         put(block, BLOCK_CALLER, get(lease, L._caller))
         put(block, BLOCK_LEASE, lease)
@@ -339,8 +340,9 @@ cdef class Steps:
         put(lease, L.acquired_ns, started_ns)
         put(lease, L._valid_until_ns, votes.valid_until_ns)
         put(lease, L.value, votes.token)
-        put(lease, L._previous, None)
-        put(lease, L._previous_holds, None)
+        if get(lease, L._previous) is not None:
+            put(lease, L._previous, None)
+            put(lease, L._previous_holds, None)
         if self.is_renewed or has_listener:
             if self.generation != rb_generation:
                 self.wake_event, self.generation = python.losses_of(engine).wake_event, rb_generation
@@ -558,15 +560,17 @@ cdef class Steps:
         return True
 
     cpdef note_release(self, lease):
-        cdef int64_t turns, held_ns, ended_ns, began_ns, now = rb_now_ns()
+        cdef int64_t turns = 0, held_ns = 0, ended_ns = 0, began_ns, now = rb_now_ns()
         queue = self.queue_of(lease)
         if queue is not None and queue.ticket is not None:
             return queue.note_release()
         if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L._table) is not self.table:
             return python.note_release(lease)
         key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
-        turns, held_ns, ended_ns = self.runs.get(key, (0, 0, 0))
-        if began_ns < ended_ns:
+        run = self.runs.get(key)
+        if run is not None:
+            turns, held_ns, ended_ns = <tuple?>run
+        if run is None or began_ns < ended_ns:
             turns = held_ns = 0
         turns, held_ns = turns + 1, held_ns + now - began_ns
         if (turns >= run_turns and held_ns >= run_ns) or len(self.runs) >= most_runs:

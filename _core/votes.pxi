@@ -59,7 +59,7 @@ cdef class Votes:
                 value = (at + 6)[:length]
             else:
                 value = None
-            found[at[0]].append(value)
+            found[<uint8_t>at[0]].append(value)
             at += 6 + length
         return found
 
