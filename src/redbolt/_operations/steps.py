@@ -57,12 +57,10 @@ def is_held(lease: Lease) -> bool:
     return lease.held
 
 
-def enter(lock: BlockingLock, begun: list[tuple[Block, Lease]], original: object) -> bool:
-    """Acquire a lock for a ``with`` block, by its ``acquire`` if that is not the ``original`` method. The
-    block and its lease are added to ``begun`` before anything is sent, so that an interrupt can undo them.
+def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> bool:
+    """Acquire a lock and begin its `new_block`. It calls the lock's ``acquire`` if that is not the
+    ``original`` method.
     """
-    block, lease = new_block(lock)
-    begun.append((block, lease))
     is_original = getattr(lock.acquire, "__func__", None) is original
     acquired = take(lock, lease) if is_original else lock.acquire()
     if not acquired:
