@@ -6,16 +6,17 @@ __all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key", "tagged"
 
 RESULT = b"redbolt_result:"
 """How the key of an idempotent function's result begins."""
+_BRACE = ord("{")  # `in` finds a number in bytes several times as fast as it finds bytes
 
 
 def tagged(key: bytes) -> bytes:
     """A key with a hash tag, so that names that contain it are in its cluster slot."""
-    return key if b"{" in key else b"{%b}" % key
+    return key if _BRACE in key else b"{%b}" % key
 
 
 def related_key(purpose: str, key: bytes) -> bytes:
     """The name of another key or channel of a lock, in the same cluster slot as its key."""
-    return b"%b:%b" % (purpose.encode(), key) if b"{" in key else b"%b:{%b}" % (purpose.encode(), key)
+    return b"%b:%b" % (purpose.encode(), key) if _BRACE in key else b"%b:{%b}" % (purpose.encode(), key)
 
 
 def has_stray_braces(key: bytes) -> bool:
