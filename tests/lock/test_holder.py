@@ -134,3 +134,12 @@ def test_names_stay_in_their_place() -> None:
     """Whatever a thread or a file is called, the label can be read."""
     assert read_label(new_token(b":a:b.py:5"))[3:] == ("a", "b.py:5")  # type: ignore[index]
     assert read_label(b"x" * 32) is None
+
+
+def test_each_token_has_the_second_in_which_it_was_created(monkeypatch: pytest.MonkeyPatch) -> None:
+    for now in (1000.1, 1000.9, 1001.0, 999.5):
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda now=now: now)
+            label = read_label(new_token(b":a:b.py:5"))
+        assert label is not None
+        assert label.since == int(now)

@@ -12,6 +12,7 @@ import re
 import socket
 import time
 from collections.abc import Callable, Hashable
+from functools import lru_cache
 from typing import NamedTuple
 
 from redbolt._base import process
@@ -84,7 +85,16 @@ def read_client_id(token: bytes) -> tuple[str, int] | tuple[()]:
 
 def new_token(label: bytes) -> bytes:
     """A token with a label. ``label`` is ``:CALLER:FILE:LINE``."""
-    return b"%b:%08x%b%b" % (fresh_token(), int(time.time()) & 0xFFFFFFFF, address(), label)
+    return fresh_token() + _origin(time.time() // 1) + label
+
+
+@lru_cache(1)
+def _origin(second: float) -> bytes:
+    """The part of a label that all tokens of one second share: the time, host and process."""
+    return b":%08x%b" % (int(second) & 0xFFFFFFFF, address())
+
+
+process.on_fork(_origin.cache_clear)
 
 
 class Label(NamedTuple):

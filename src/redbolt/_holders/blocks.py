@@ -66,10 +66,10 @@ def anchor_of_block(depth: int = 2) -> object:
         frame = sys._getframe(depth)
     except ValueError:  # only compiled code is above the method
         return object()
-    while frame.f_code.co_name in BETWEEN and frame.f_back is not None:
+    while frame.f_code.co_name in BETWEEN and (outer := frame.f_back) is not None:
         if (stack := _exit_stack_of(frame)) is not None:
             return stack
-        frame = frame.f_back
+        frame = outer
     return frame
 
 
@@ -77,7 +77,10 @@ def _exit_stack_of(frame: FrameType) -> object:
     """The anchor of the exit stack whose method runs in a frame, or None. It is the stack's collection of
     callbacks, because ``pop_all`` moves that to another stack.
     """
-    stack = frame.f_locals.get("self") if frame.f_globals.get("__name__") == "contextlib" else None
+    if frame.f_globals.get("__name__") != "contextlib":
+        return None
+
+    stack = frame.f_locals.get("self")
     if isinstance(stack, (ExitStack, AsyncExitStack)):
         return getattr(stack, "_exit_callbacks", stack)
     return None

@@ -17,11 +17,13 @@ __all__ = ["Holder", "is_library", "label_for", "place_label"]
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
-def place_label(caller: str) -> bytes:
-    """The label for a caller of this name, with the innermost place in the code that is not redbolt's."""
-    frame = sys._getframe(1)
-    while is_library(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
-        frame = frame.f_back
+def place_label(caller: str, depth: int = 1) -> bytes:
+    """The label for a caller of this name, with the innermost place in the code that is not redbolt's. The
+    search begins ``depth`` frames above this function.
+    """
+    frame = sys._getframe(depth)
+    while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
+        frame = outer
     return label_for(caller, frame.f_code.co_filename, frame.f_lineno)
 
 

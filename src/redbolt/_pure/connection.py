@@ -265,7 +265,8 @@ class Connection(Opening):
         size = len(data)
         if request.asking:
             self.ask_first(request)
-        if request.command.writes and request.command.proofs[variant] & ~self.proven:
+        proof = request.command.proofs[variant]
+        if proof and not proof & self.proven and request.command.writes:
             self.has_unproven = True
         self.unanswered.append((request, variant, size))
         if request.companions is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from redbolt import _engine
@@ -90,11 +91,16 @@ class Engine:
 
     def votes(self, commands: bytes = b"", count: int = 0, least: int = 0) -> Votes:
         """Return an empty result."""
-        if len(commands) > MAX_PACKED:
+        if commands and len(commands) > MAX_PACKED:
             raise ValueError(
                 f"the commands of a request have at most {MAX_PACKED} bytes, not {len(commands)}"
             )
-        return Votes(self._size, commands, count, least)
+
+        votes = Votes()
+        votes.nodes = self._size
+        if count:
+            votes.along = (commands, count, least)
+        return votes
 
     def attempt(
         self,
@@ -115,7 +121,9 @@ class Engine:
         fresh = token is None
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
-        arguments = (key, token, *extra, b"%d" % lease_ms) if lease_ms else (key, token, *extra)
+        arguments = (key, token, *extra) if extra else (key, token)
+        if lease_ms:
+            arguments += (_digits(lease_ms),)
         prepared = PREPARED[settings.command.index]
         fresh = fresh and not prepared.after
         request = Request(prepared, arguments, node_timeout_ns, 0, self._size)
@@ -130,13 +138,12 @@ class Engine:
             votes.valid_until_ns = (
                 validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if lease_ms else NEVER
             )
-            late = votes.verdict == GRANTED and votes.ended_ns >= votes.valid_until_ns
-            if late:
-                votes.verdict = UNDECIDED
             if votes.verdict != GRANTED:
                 self.undo_request(conn_set, request)
-                if late:
-                    self.report_late(request)
+            elif votes.ended_ns >= votes.valid_until_ns:
+                votes.verdict = UNDECIDED
+                self.undo_request(conn_set, request)
+                self.report_late(request)
             self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
             return votes.verdict == GRANTED
         except BaseException:
@@ -211,7 +218,7 @@ class Engine:
             self._pool.put_back(conn_set, now, HOLD_NS)
         except BaseException:
             request.queued_elsewhere = ()  # no undo: an earlier write may have set the token
-            self._give_up(Votes(self._size), request)
+            self._give_up(Votes(), request)
             raise
 
     def renew(
@@ -223,8 +230,7 @@ class Engine:
         until_ns: int,
         wake_event: _engine.WakeEvent | None = None,
     ) -> Renewal:
-        """Have the agent renew a lease that was just granted."""
-        process.check_process()
+        """Have the agent renew a lease that was just granted. Its attempt has looked for a fork."""
         if settings.renew is not None:
             check(PREPARED[settings.renew.index], (key, token, b""))  # the TTL does not matter here
         renewals = self._pool.renewals
@@ -365,7 +371,7 @@ class Engine:
                     conn is None
                     or conn.state != READY
                     or conn.fresh_until_ns < now
-                    or conn.backlog > conn.full_backlog
+                    or (conn.backlog and conn.backlog > conn.full_backlog)
                     or conn.has_unproven
                     or (node := conn.node).unresponsive
                     or node.pending_undos
@@ -375,8 +381,9 @@ class Engine:
                 ):
                     rest += (at,)
                     continue
-                if variant != node.variants[prepared.index]:
-                    variant = node.variants[prepared.index]
+                wanted = node.variants[prepared.index]
+                if wanted != variant:
+                    variant = wanted
                     data = prepared.packers[variant](request.arguments)
                 request.maybe_written |= 1 << at
                 request.written[at] = conn
@@ -707,6 +714,11 @@ class Engine:
                 return
             except BaseException:  # a second interrupt; the first one is already being raised
                 continue
+
+
+@lru_cache(64)
+def _digits(number: int) -> bytes:
+    return b"%d" % number
 
 
 def _limit_ms(conn: Connection) -> int:

@@ -121,26 +121,39 @@ class Pool:
         try:
             self.closed_ns = 0
             idle = self.idle
-            while idle and idle[-1].owner is not None:
-                idle.pop()
-            conn_set = idle[-1] if idle else None
-            if not fresh and len(self.conn_sets) > 1:
-                conn_set = self._preferred(request, conn_set)
-            if conn_set is None:
-                conn_set = ConnectionSet(len(self.nodes), request, now_ns())
-                self.conn_sets.add(conn_set)
-            else:
-                if conn_set.outbox:
-                    self.maintenance.send_outbox(conn_set, now_ns())
-                conn_set.owner = request
-                if idle[-1] is conn_set:
+            if idle and (fresh or len(self.conn_sets) == 1):  # for the row "Lock": no order to keep
+                conn_set = idle[-1]
+                if conn_set.owner is None and not conn_set.outbox:
+                    conn_set.owner = request
                     idle.pop()
-                else:
-                    idle.remove(conn_set)
-            if not fresh and len(self.conn_sets) > 1:
-                self._queue_behind(request, conn_set)
+                    return conn_set
+            return self._choose(request, fresh)
         finally:
             lock.release()
+
+    def _choose(self, request: Request, fresh: bool) -> ConnectionSet:
+        """The rest of `check_out`. The lock is held."""
+        idle = self.idle
+        while idle and idle[-1].owner is not None:
+            idle.pop()
+        conn_set = idle[-1] if idle else None
+        if not fresh and len(self.conn_sets) > 1:
+            conn_set = self._preferred(request, conn_set)
+
+        if conn_set is None:
+            conn_set = ConnectionSet(len(self.nodes), request, now_ns())
+            self.conn_sets.add(conn_set)
+        else:
+            if conn_set.outbox:
+                self.maintenance.send_outbox(conn_set, now_ns())
+            conn_set.owner = request
+            if idle[-1] is conn_set:
+                idle.pop()
+            else:
+                idle.remove(conn_set)
+
+        if not fresh and len(self.conn_sets) > 1:
+            self._queue_behind(request, conn_set)
         return conn_set
 
     def _preferred(self, request: Request, best: ConnectionSet | None) -> ConnectionSet | None:

@@ -53,6 +53,11 @@ class Request:
 
     kept = False  # True: each reply is a vote, whichever call reads it; see `redbolt._pure.renewals`
 
+    # Most requests never change these values.
+    rejected = 0  # a bit for each node whose error proves that it was not executed
+    left_out = 0  # a bit for each node that is not asked
+    queued_elsewhere: tuple[tuple[int, ConnectionSet], ...] = ()  # on the sets of other users
+
     def __init__(
         self,
         prepared: PreparedCommand,
@@ -70,7 +75,6 @@ class Request:
         self.generation = process.generation
         self.expires_ns = expires_ns  # its undo is not needed after this time
         self.yes = self.no = self.deleted = 0
-        self.rejected = 0  # a bit for each node whose error proves that it was not executed
         self.doubted = 0  # a bit for each node that may have executed it in spite of an error
         self.open = self.asked = nodes
         self.companions: Companions | None = None  # are sent behind the command
@@ -78,9 +82,7 @@ class Request:
         self.answers: list[Answer | None] = [None] * nodes
         self.written: list[Connection | None] = [None] * nodes  # where the command may have been sent
         self.maybe_written = 0  # a bit for each node to which it was sent or queued, and that did not say no
-        self.left_out = 0  # a bit for each node that is not asked
         self.waiting = 0  # a bit for each node that gets it as soon as its connection is ready
-        self.queued_elsewhere: tuple[tuple[int, ConnectionSet], ...] = ()  # on the sets of other users
 
     @property
     def key(self) -> bytes:
@@ -297,6 +299,9 @@ def check(prepared: PreparedCommand, arguments: tuple[bytes, ...]) -> None:
         raise ValueError(
             f"the command lacks arguments: it needs {prepared.argument_count}, not {len(arguments)}"
         )
+    if len(b"".join(arguments)) <= MAX_KEY:  # for the row "Lock": then none of them is too long
+        return
+
     packed = prepared.packed_argument
     for word in arguments[:packed] if packed else arguments:
         if len(word) > MAX_KEY:

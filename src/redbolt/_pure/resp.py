@@ -53,27 +53,79 @@ _MOST_LISTS = 256  # lists among them: a server may report thousands of keys, bu
 # ---- packing ----
 
 
-def _packer(variant: Sequence[bytes | int]) -> Callable[[Sequence[bytes]], bytes]:
+_Packer: TypeAlias = Callable[[Sequence[bytes]], bytes]
+
+_HEADS: Final = tuple(b"$%d\r\n" % length for length in range(256))
+"""The line that precedes a short string, by its length. A lookup is much faster than formatting."""
+
+
+def _packer(variant: Sequence[bytes | int]) -> _Packer:
+    """Return a function that packs a variant of a command with its arguments."""
     last = variant[-1]
     if isinstance(last, int) and last < 0:
         return partial(_pack_open, variant[:-1])
-    template = b"*%d\r\n" % len(variant)
+
+    texts = [b"*%d\r\n" % len(variant)]  # what stands before, between and after the arguments
     numbers = []
     for part in variant:
         if isinstance(part, int):
-            template += b"$%d\r\n%b\r\n"
             numbers.append(part)
+            texts.append(b"\r\n")
         else:
-            template += b"$%d\r\n%b\r\n" % (len(part), part.replace(b"%", b"%%"))
+            texts[-1] += b"$%d\r\n%b\r\n" % (len(part), part)
+    pack_any = partial(_pack_any, texts[0], tuple(zip(numbers, texts[1:], strict=True)))
 
-    def packer(arguments: Sequence[bytes]) -> bytes:
-        fill: list[int | bytes] = []
-        for number in numbers:
-            word = arguments[number]
-            fill += (len(word), word)
-        return template % tuple(fill)
+    # The release and the attempt of the row "Lock" are packed without a loop.
+    if numbers == [0, 1]:
+        return _packer_of_two(texts, pack_any)
+    if numbers == [0, 1, 2]:
+        return _packer_of_three(texts, pack_any)
+    return pack_any
 
-    return packer
+
+def _pack_any(start: bytes, rest: Sequence[tuple[int, bytes]], arguments: Sequence[bytes]) -> bytes:
+    """Pack any variant with a fixed number of words. ``rest`` has the number of each argument, with the text
+    that follows it.
+    """
+    parts = [start]
+    for number, text in rest:
+        word = arguments[number]
+        parts += (b"$%d\r\n" % len(word), word, text)
+    return b"".join(parts)
+
+
+def _packer_of_two(texts: Sequence[bytes], pack_any: _Packer) -> _Packer:
+    start, after_key, end = texts
+
+    def pack(arguments: Sequence[bytes]) -> bytes:
+        key = arguments[0]
+        token = arguments[1]
+        try:
+            return b"".join((start, _HEADS[len(key)], key, after_key, _HEADS[len(token)], token, end))
+        except IndexError:  # a long argument
+            return pack_any(arguments)
+
+    return pack
+
+
+def _packer_of_three(texts: Sequence[bytes], pack_any: _Packer) -> _Packer:
+    start, after_key, after_token, end = texts
+
+    def pack(arguments: Sequence[bytes]) -> bytes:
+        key = arguments[0]
+        token = arguments[1]
+        third = arguments[2]
+        try:
+            return b"".join((
+                start,
+                _HEADS[len(key)], key, after_key,
+                _HEADS[len(token)], token, after_token,
+                _HEADS[len(third)], third, end,
+            ))  # fmt: skip
+        except IndexError:  # a long argument
+            return pack_any(arguments)
+
+    return pack
 
 
 def _pack_open(variant: Sequence[bytes | int], arguments: Sequence[bytes]) -> bytes:

@@ -11,26 +11,26 @@ __all__ = ["Votes"]
 class Votes:
     """The result of one request; see `redbolt._engine.Votes`."""
 
-    def __init__(self, nodes: int, commands: bytes = b"", count: int = 0, least: int = 0) -> None:
-        self.verdict = UNDECIDED
-        self.token = b""
-        self.asking = False
-        self.started_ns = self.ended_ns = self.valid_until_ns = 0
-        self._nodes = nodes
-        self._request: Request | None = None
-        self._along = (commands, count, least) if count else None
+    # `Engine.votes` sets the first two. A constructor would slow down the row "Lock".
+    nodes = 0
+    along: tuple[bytes, int, int] | None = None  # the further commands, their number, and the least replicas
+    verdict = UNDECIDED
+    token = b""
+    asking = False
+    started_ns = ended_ns = valid_until_ns = 0
+    _request: Request | None = None
 
     def begin(self, request: Request) -> None:
         """Fill the votes by this request."""
         self._request = request
         request.asking = self.asking
-        if self._along is not None:
-            request.companions = Companions(*self._along, self._nodes)
+        if self.along is not None:
+            request.companions = Companions(*self.along, self.nodes)
 
     def replies(self) -> list[list[bytes | int | str | None]]:
         """Per node: the replies to the further commands."""
         companions = None if self._request is None else self._request.companions
-        return [[] for _ in range(self._nodes)] if companions is None else companions.replies
+        return [[] for _ in range(self.nodes)] if companions is None else companions.replies
 
     @property
     def yes(self) -> int:
@@ -55,5 +55,5 @@ class Votes:
 
     def outcomes(self) -> list[tuple[int, str]]:
         """Per node: the vote, and the cause of a fault or the text of a reply."""
-        answers = [None] * self._nodes if self._request is None else self._request.answers
+        answers = [None] * self.nodes if self._request is None else self._request.answers
         return [(OPEN, "") if answer is None else (answer[0], answer[2]) for answer in answers]
