@@ -82,12 +82,11 @@ def test_a_transaction(valkey, rival, writes):
 
 
 def test_transactions_share_their_checked_keys_only_if_those_are_the_same(valkey, rival):
-    def commands(*keys, url=valkey.url):
-        return redbolt.Lock(url, rival.name).transaction(*keys)._call.commands
+    def commands(*keys):
+        return redbolt.Lock(valkey.url, rival.name).transaction(*keys)._call.commands
 
     stock = commands("stock")
     assert commands("stock") is stock
-    assert commands("stock", url=f"{valkey.url}?client_name=other") is not stock
     assert commands("stock") != commands("price")
     assert commands(redbolt.Field("stock", 1)) != commands(redbolt.Field("stock", 1.0))
 

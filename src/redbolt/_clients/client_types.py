@@ -89,7 +89,8 @@ def is_client(thing: object) -> bool:
     """Return whether an object is a ``redis.Redis`` or ``valkey.Valkey`` client, for threads or for asyncio.
     Instances of derived classes count.
     """
-    return issubclass(type(thing), (*_CLIENTS, *_of_valkey("Valkey")))  # a mock can deceive isinstance()
+    kind = type(thing)  # a mock can deceive isinstance()
+    return kind in _CLIENTS or issubclass(kind, (*_CLIENTS, *_of_valkey("Valkey")))
 
 
 def is_pipeline(client: object) -> bool:

@@ -36,7 +36,7 @@ from redbolt._profile.options import (
     polling,
     retry_of,
 )
-from redbolt._profile.profile import Profile, known, profile_for
+from redbolt._profile.profile import Profile, known, latest_profile, profile_for
 from redbolt._redis.keys import check_braces, related_key
 from redbolt._waiting.queue import Queue, SharedQueue, Waiting
 from redbolt._waiting.readers import ReaderQueue, WriterQueue
@@ -159,13 +159,19 @@ class LockBase(ABC):
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
         """Check the arguments of the constructor and set up the lock. Sends nothing."""
         key = self._key_of(options[_PREFIX], name)
-        profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
+        profile = latest_profile(type(self), nodes, options)
+        if profile is None:
+            profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
 
         attributes = vars(self)
         if "_lock_profile" in attributes:  # the constructor runs again
             attributes["_own_queue"] = None
-        attributes.update(profile.attributes, _lock_profile=profile, name=name, _server_key=key)
-        attributes.update(_own_leases={}, _open_blocks=[])
+        attributes.update(profile.attributes)
+        attributes["_lock_profile"] = profile
+        attributes["name"] = name
+        attributes["_server_key"] = key
+        attributes["_own_leases"] = {}
+        attributes["_open_blocks"] = []
 
         if profile.needs_name:
             self._apply_name()

@@ -25,6 +25,7 @@ from redbolt._operations.queries import find_holder
 from redbolt._operations.reenter import acquire_again
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Begun, Turn
 from redbolt._waiting.waiter import Piggyback, Waiter
@@ -233,10 +234,14 @@ class _Acquire:
         if queue is None or queue.waiters or not has_yielded(queue, self._started_ns):
             return True
         waiting = self._lock._lock_profile.options.waiting
+        retry, blocking, timeout, _ = self._options
         if not (yield from let_others_go_first(self._engine, queue, self._spec, waiting)):
+            if not blocking or retry.count is None:  # it has one node timeout in all
+                limit_ns = self._spec.node_timeout_ns
+                spent_ns = min(now_ns() - self._started_ns, longest_ns(limit_ns) // 2)
+                self._spec = self._spec._replace(node_timeout_ns=shortened_ns(limit_ns, spent_ns))
             return True
 
-        retry, blocking, timeout, _ = self._options
         if not blocking or retry.count == 1:
             return False
 

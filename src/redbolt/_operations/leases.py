@@ -53,6 +53,7 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
 def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
     """The block of the ``with`` statement whose method calls this, and its `new_lease`."""
     lease = new_lease(lock, caller, True)
+    lease._label = label_of(lock, lease._caller, 3)  # here, since the fewest frames are in between
     return Block(anchor_of_block(3), lease._caller), lease
 
 
@@ -71,7 +72,7 @@ def first_attempt(
     key = lease.key
     profile = lock._lock_profile
     layout = lock._lock_layout
-    lease._label = label_of(lock, lease._caller)  # here, since few frames are in between
+    lease._label = lease._label or label_of(lock, lease._caller)  # here, since few frames are in between
     if lease._previous is not None or not key or not layout.is_ready:
         return None
 
@@ -94,11 +95,11 @@ def first_attempt(
     return votes, key, token, profile.settings, layout.extra
 
 
-def label_of(lock: RedisLock, caller: Caller) -> bytes:
-    """The label for the tokens of a caller; empty if they have none."""
+def label_of(lock: RedisLock, caller: Caller, depth: int = 2) -> bytes:
+    """The label for the tokens of a caller; empty if they have none. For ``depth``, see `place_label`."""
     if not lock._lock_layout.labels_tokens:
         return b""
-    return lock._token_label or place_label(caller.name)
+    return lock._token_label or place_label(caller.name, depth)
 
 
 def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:

@@ -222,7 +222,7 @@ class _Release:
         if result.outcome is HandOff.DECLINED:
             return
 
-        was_there = result.exchanged >= self._lock._lock_profile.options.quorum
+        was_there = result.exchanged > 0  # as for a delete, one node that has had the token is enough
         self._finding = Finding(was_there, is_repeat=result.outcome is HandOff.UNDONE)
         self._node_timeout_ns = shortened_ns(self._node_timeout_ns, now_ns() - self.began_ns)
 

@@ -11,7 +11,7 @@ import weakref
 from collections import deque
 from enum import StrEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
@@ -26,17 +26,11 @@ from redbolt.lease import Lease
 from redbolt.node import Node
 
 if TYPE_CHECKING:
-    from redbolt._clients.key_names import KeyForm
     from redbolt._operations.hot_turn import Seat
-    from redbolt._transaction.commands import Item
-    from redbolt._transaction.keys import DataKeys
     from redbolt._waiting.server_queue import Ticket
     from redbolt._waiting.table import Table
 
 __all__ = ["PATIENCE_NS", "Method", "Queue", "SharedQueue", "Waiting"]
-
-LastRead: TypeAlias = "tuple[tuple[object, ...], list[KeyForm], DataKeys, dict[Item, None], bytes]"
-"""The keys that a transaction was given, the forms of its locks' keys, and what it has made of both."""
 
 HOT_NS: Final = 1_000_000_000
 """After other processes have waited for a lock, an acquire joins their queue for this long."""
@@ -79,7 +73,6 @@ class Queue:
         engine: the engine for the lock's nodes.
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
         table_key: its key and its engine, under which the table lists it.
-        last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
         seat: what the turns on a hot lock have in common; see `redbolt._operations.hot_turn`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
@@ -110,7 +103,6 @@ class Queue:
         self.engine = engine
         self.table = table
         self.table_key = (key, engine)
-        self.last_read: LastRead | None = None
         self.seat: Seat | None = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED

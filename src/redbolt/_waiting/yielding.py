@@ -10,6 +10,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import HOT_NS, Method, Queue
 from redbolt._waiting.server_queue import keys_of_queue, why_no_queue
 
@@ -24,22 +25,30 @@ def has_yielded(queue: Queue, now: int) -> bool:
 def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None) -> Operation[bool]:
     """Pause for the rest of the yield, then have the queue on the server serve its first waiter.
 
+    The caller may have only one node timeout for this and its attempt. So the pause takes an eighth of it at
+    most, and of several nodes the one with the queue gets no more than the rest of the first half.
+
     Returns:
         Whether other processes wait in that queue. If it cannot be asked, they do not.
     """
-    if now_ns() < queue.yields_until_ns:
-        yield Sleep(queue.yields_until_ns)
+    began_ns = now_ns()
+    limit_ns = longest_ns(spec.node_timeout_ns)
+    if began_ns < queue.yields_until_ns:
+        yield Sleep(min(queue.yields_until_ns, began_ns + limit_ns // 8))
 
+    spared_ns = limit_ns // 2 if len(engine.nodes) > 1 else 0
+    paused_ns = min(now_ns() - began_ns, limit_ns // 4)  # a longer pause is the scheduler's delay
+    timeout_ns = shortened_ns(spec.node_timeout_ns, paused_ns + spared_ns)
     has_queue = (
         spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
     )
-    if has_queue and (yield from _do_others_wait(engine, queue, spec)):
+    if has_queue and (yield from _do_others_wait(engine, queue, spec.key, timeout_ns)):
         return True
     queue.forget_rivals()
     return False
 
 
-def _do_others_wait(engine: Sender, queue: Queue, spec: LockSpec) -> Operation[bool]:
+def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -> Operation[bool]:
     """Leave the queue with a ticket that was never in it. The reply counts as a deletion if others wait."""
     away = engine.unavailable()
     node = next((index for index in queue.order if not away >> index & 1), None)
@@ -47,6 +56,6 @@ def _do_others_wait(engine: Sender, queue: Queue, spec: LockSpec) -> Operation[b
         return False
 
     votes = engine.votes()
-    arguments = new_token(b":::"), *keys_of_queue(spec.key)
-    yield Round(votes, QUEUE_LEAVE, spec.key, arguments, len(engine.nodes), spec.node_timeout_ns, 1 << node)
+    arguments = new_token(b":::"), *keys_of_queue(key)
+    yield Round(votes, QUEUE_LEAVE, key, arguments, len(engine.nodes), timeout_ns, 1 << node)
     return votes.deleted > 0
