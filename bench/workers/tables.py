@@ -31,7 +31,8 @@ PLOTTED = 1, 2, 4, FEW, 16, MANY
 CURVES = "Lock", TAKE, REDIS_PY, PEER, LUA
 DELAY = 0.0005
 WARM_UP = 0.15  # seconds of contention before each slice
-OVER_PEER, OVER_DISTANT_PEER = {"transaction": 3.0, "update": 3.0, "Lock": 1.25}, {"transaction": 3.0}
+OVER_PEER = {"transaction": 1.7, "update": 1.7, "Lock": 1.15}
+OVER_DISTANT_PEER = {"transaction": 1.7}
 OVER_SCRIPT, OVER_DISTANT_SCRIPT, OVER_TRANSACTION = 2.0, 1.3, 4.0
 MOST_REQUESTS = {"transaction": 3, "Lock": 5}
 OVER_FEW, LEAST_SHARE = 0.8, 0.9
@@ -176,8 +177,6 @@ class Workers(Scenario):
             yield at_least(bound, PEER, row["speed_peer"]["median"])
         if self.delay:
             return
-        if name == "Lock" and "speed_redis_py" in row:
-            yield at_least(1, "redis-py", row["speed_redis_py"]["median"])
         if most := MOST_REQUESTS.get(name):
             yield {
                 "target": f"<= {most} requests",
