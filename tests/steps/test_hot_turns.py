@@ -2,16 +2,21 @@
 
 import asyncio
 import os
+import threading
 from functools import partial
 
 import pytest
+import redis
 
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
+from redbolt._engine.listener import board_for
 from redbolt._operations import acquire, hot_turn
+from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting import server_queue
 from redbolt._waiting.server_queue import Ticket
+from tests.lock.test_interrupts import Interrupt, interrupted
 from tests.steps.test_hot_locks import Rival
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
@@ -120,6 +125,15 @@ def test_that_of_a_task_is_short(scene):
 
     asyncio.run(take_turns())
     assert (len(scene.tickets), len(scene.turns)) == (1, 0)
+
+
+def test_each_turn_has_the_label_of_its_caller(scene, monkeypatch):
+    for name in ("before", "after"):
+        monkeypatch.setattr(threading.current_thread(), "name", name)
+        scene.begin().release_when_waited_for()
+        with scene.lock() as lock:
+            assert lock.holder().caller.startswith(name)
+        assert not scene.turns
 
 
 def test_a_free_turn_is_waited_for(scene):
@@ -265,3 +279,78 @@ def test_a_forked_child_leaves_the_reservation_to_its_parent(scene):
 
     assert not has_waited_anew
     assert os.waitpid(children[0], 0)[1] == 0
+
+
+class PromptRival:
+    """Releases as soon as a ticket has heard that it is behind, so that each turn takes the same course."""
+
+    def __init__(self, scene):
+        self.scene = scene
+        self.client = redis.Redis.from_url(scene.server.url, single_connection_client=True)
+        self.keys = scene.name, *scene.rival.keys
+        hear = Ticket.hear
+
+        def hear_and_release(ticket, queue, word, *more):
+            state = hear(ticket, queue, word, *more)
+            if word == b"behind":
+                self.release()
+            return state
+
+        scene.monkeypatch.setattr(Ticket, "hear", hear_and_release)
+
+    def hold(self):
+        self.client.delete(*self.keys)
+        self.client.set(self.scene.name, "rival", px=60_000)
+        self.client.zadd(self.keys[1], {"rival": 1})
+        self.scene.lock()._wait_queue.note_rivals(now_ns())
+        self.scene.tickets.clear()
+        self.scene.turns.clear()
+
+    def release(self):
+        self.client.eval(QUEUE_QUIT.variants[1][1], 3, *self.keys, "quit", "rival")
+
+    def is_alone(self):
+        """Whether nobody else has the key or a place in the queue."""
+        holder = self.client.get(self.scene.name)
+        return {holder, *self.client.zrange(self.keys[1], 0, -1)} <= {None, b"rival"}
+
+
+@pytest.mark.parametrize("engine_kind", ["native"])
+@pytest.mark.parametrize(
+    "block", [lambda lock: lock, lambda lock: lock.transaction("stock")], ids=["lock", "tx"]
+)
+def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
+    scene.lock = partial(scene.lock, engine=engine_kind)
+    rival = PromptRival(scene)
+    lock = scene.lock()
+    queue = lock._wait_queue
+    board = board_for(lock._lock_engine, "queue")
+
+    def usual_turn():
+        rival.hold()
+        with Interrupt() as nowhere:
+            entered = block(scene.lock()).__enter__()
+        entered.__exit__(None, None, None)
+        return nowhere.seen
+
+    for _ in range(3):  # Python 3.12+ traces opcodes from the second call of a function on
+        places = usual_turn()
+    assert (len(scene.tickets), len(scene.turns)) == (1, 0)
+
+    interrupts = 0
+    with rival.client:
+        for at in places:
+            if not (board.tracker._sound and board.heard_ns[0]):  # an interrupt has cost the subscription
+                usual_turn()
+            rival.hold()
+            lock = scene.lock()
+            entering = block(lock)
+            if interrupted(at, entering.__enter__):
+                interrupts += 1
+            else:
+                entering.__exit__(None, None, None)
+
+            assert (lock.lease, queue.lease, queue.ticket) == (None, None, None), at
+            assert not [*queue.waiters, *board.listeners, *board.reader, *board.sleepers], at
+            eventually(rival.is_alone, what=f"no token and no ticket is left after {at}")
+    assert interrupts > len(places) * 3 // 4

@@ -45,7 +45,7 @@ class Scene:
         self._board.notify(what, 0, self._engine.key_id(name) if name else 0, value)
         for watch in self._watches:
             while watch.listener.events:
-                event, index, _, heard = watch.listener.events.popleft()
+                event, index, _, heard = watch.listener.events.pop(0)
                 watch.take(None, event, index, heard, now_ns())
 
     def answer(self, ttl_ms):

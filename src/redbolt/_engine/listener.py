@@ -22,6 +22,7 @@ from redbolt._engine.thread_tracker import ThreadTracker
 __all__ = ["Board", "Listener", "board_for"]
 
 _MOST_CHANNELS: Final = 256  # a connection never unsubscribes, so it is replaced after so many
+_NO_KEYS: Final[frozenset[int]] = frozenset()
 
 
 class Listener:
@@ -39,8 +40,8 @@ class Listener:
         self.board = board
         self.wake_event = wake_event
         self.ticket = ticket
-        self.events: deque[Event] = deque()
-        self.key_ids: set[int] = set()
+        self.events: list[Event] = []
+        self.key_ids = _NO_KEYS
         self.asked = 0
         self.has_channel = False
         board.listeners[ticket or self] = self
@@ -52,7 +53,7 @@ class Listener:
         self.asked |= nodes
         with board.lock:
             for key_id in map(board.engine.key_id, filter(None, (key, channel))):
-                self.key_ids.add(key_id)
+                self.key_ids |= {key_id}
                 board.by_key.setdefault(key_id, {})[self] = None
         if channel:
             board.channels.add(channel)
@@ -114,6 +115,10 @@ class Board(ABC):
         """As `LoopConnections.track`."""
 
     def notify(self, *event: Any) -> None:
+        """As `deliver`, with the fields of the event."""
+        self.deliver(event)
+
+    def deliver(self, event: Event) -> None:
         """Pass an event to the listeners that it concerns."""
         what, index, key_id, value = event
         if what == MESSAGE:
@@ -165,7 +170,7 @@ class _ThreadListener(Listener):
                 while board.to_track:
                     board.tracker.track(*board.to_track.popleft())
                 for event in board.tracker.wait(until_ns):
-                    board.notify(*event)
+                    board.deliver(event)
                 if not self.events and now_ns() >= until_ns:
                     return False
             return True

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 import weakref
+from bisect import insort
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Final
 
@@ -16,6 +18,7 @@ from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, 
 __all__ = ["ThreadTracker"]
 
 _MS: Final = 1_000_000
+_ROUND_UP_NS: Final = _MS - 1
 _SLICE_NS: Final = 50 * _MS  # the longest poll: a signal just before a poll does not end it
 _PIPE: Final = -1  # in place of the index of a node
 
@@ -34,7 +37,7 @@ class ThreadTracker:
         """It connects when it is first used. ``tracking=False``: without CLIENT TRACKING, for channels."""
         self._engine, self._tracking = engine, tracking
         self._inbox: list[Event] = []  # the events that `wait` has not returned yet
-        self._dues: set[int] = set()  # the timers run at the earliest of these times
+        self._dues: list[int] = []  # sorted; the timers run at the first of these times
         self._listened: dict[int, tuple[int, int]] = {}  # by descriptor: the node and the events
         self._pipe = Pipe()
         self._pipe_lock = threading.RLock()  # so that no thread writes to a descriptor that was just closed
@@ -50,7 +53,7 @@ class ThreadTracker:
             if self._closed or not self._sound:
                 self._start()
             self._sound = False
-            if self._dues and min(self._dues) <= clock.now_ns():  # or the new request would seem late, too
+            if self._dues and self._dues[0] <= clock.now_ns():  # or the new request would seem late, too
                 self._dues.clear()
                 self._connections.run_timers()
             self._connections.track(key, nodes, node_timeout_ns, channel)
@@ -74,11 +77,12 @@ class ThreadTracker:
             is_over = False
             while not is_over:
                 now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns  # `now_ns` without a Python call
-                end_ns = now + _SLICE_NS if now + _SLICE_NS < until_ns else until_ns
-                if self._dues:
+                end_ns = now + _SLICE_NS
+                end_ns = end_ns if end_ns < until_ns else until_ns
+                if self._dues and self._dues[0] <= end_ns:
                     end_ns = self._run_due_timers(now, end_ns)
                 left_ns = 0 if inbox or self._woken or end_ns < now else end_ns - now
-                ready = self._poll.poll(-(-left_ns // _MS))
+                ready = self._poll.poll((left_ns + _ROUND_UP_NS) // _MS)
                 if self._forked:
                     raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
                 for fd, events in ready:
@@ -148,7 +152,7 @@ class ThreadTracker:
             future=None,  # a key tracker has no requests
             listen=self._listen,
             flush_soon=self._flush_soon,
-            run_timers_by=self._dues.add,
+            run_timers_by=partial(insort, self._dues),
             wake=self._run_timers_soon,
             notify=lambda *event: self._inbox.append(event),
             inbox=self._inbox,
@@ -157,7 +161,7 @@ class ThreadTracker:
 
     def _run_due_timers(self, now: int, end_ns: int) -> int:
         """Run the timers that are due. Returns when the next is due, or ``end_ns`` if that is earlier."""
-        if min(self._dues) <= now:
+        if self._dues[0] <= now:
             self._dues.clear()
             self._connections.run_timers()
         return min((end_ns, *self._dues))
@@ -193,7 +197,7 @@ class ThreadTracker:
         self._flush_is_due = True
 
     def _run_timers_soon(self) -> bool:
-        self._dues.add(0)
+        self._dues.insert(0, 0)
         self._end_poll()
         return False  # so the connections are closed by the thread that asks for it
 

@@ -55,9 +55,10 @@ class Seat:
     Attributes:
         profile: that of the locks for which it was made.
         form: that of their tickets; None if their turns are never usual.
+        new_token: makes tokens with the label of the last caller.
     """
 
-    __slots__ = ("form", "profile")
+    __slots__ = ("form", "new_token", "profile")
 
     def __init__(self, lock: RedisLock, queue: Queue) -> None:
         profile = self.profile = lock._lock_profile
@@ -67,6 +68,7 @@ class Seat:
         )
         is_usual = joins and not why_no_queue(queue.engine, spec.key)
         self.form = TicketForm(queue, spec) if is_usual else None
+        self.new_token = partial(lock._lock_steps.new_token, b"")
 
 
 def take_hot_turn(
@@ -82,7 +84,8 @@ def take_hot_turn(
     `redbolt._operations.acquire.acquire`. None if its turn is not a usual one from the start.
     """
     queue = lock._lock_steps.queue_of(lease)
-    if queue is None or queue.waiters or queue.outage is not None or lock._lock_profile.has_options:
+    profile = lock._lock_profile
+    if queue is None or queue.waiters or queue.outage is not None or profile.has_options:
         return None
     now = now_ns()
     if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + PATIENCE_NS:
@@ -101,11 +104,11 @@ def take_hot_turn(
     if refused_engines and why_no_queue(queue.engine, lease.key):
         return None
     seat = queue.seat
-    if seat is None or seat.profile is not lock._lock_profile:
+    if seat is None or seat.profile is not profile:
         seat = queue.seat = Seat(lock, queue)
     if seat.form is None:
         return None
-    return _turn(lock, engine, lease, options, piggyback, started_ns, go_on, queue, seat.form, now, until_ns)
+    return _turn(lock, engine, lease, options, piggyback, started_ns, go_on, queue, seat, now, until_ns)
 
 
 def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
@@ -128,16 +131,21 @@ def _turn(
     started_ns: int,
     go_on: GoOn,
     queue: Queue,
-    form: TicketForm,
+    seat: Seat,
     now: int,
     until_ns: int,
 ) -> Operation[bool]:
     """Be in both queues until the caller has the lock, or gives up."""
+    form = seat.form
+    assert form is not None
     label = lease._label or label_of(lock, lease._caller)
-    new_token = partial(lock._lock_steps.new_token, label) if label else None
-    waiter = Waiter(form.spec, engine, True, piggyback, new_token)
+    new_token = seat.new_token
+    if new_token.args[0] != label:
+        new_token = seat.new_token = partial(lock._lock_steps.new_token, label)
+    waiter = Waiter(form.spec, engine, True, piggyback, new_token if label else None)
     vars(lock)["_own_queue"] = queue
-    queue.lookouts.note_sender(engine)
+    if waiter.engine_ref not in queue.lookouts.senders:
+        queue.lookouts.note_sender(engine)
 
     ticket = listener = failed = None
     try:
@@ -145,7 +153,11 @@ def _turn(
         if queue.note_if_first(waiter, now):
             ticket = Ticket(engine, queue, form, waiter.new_token)
             board = board_for(engine, "queue")
-            listener = board.listener_type(board, waiter.wake_event, ticket.value)
+            try:
+                listener = board.listener_type(board, waiter.wake_event, ticket.value)
+            except BaseException:  # it may be on the board already
+                board.listeners.pop(ticket.value, None)
+                raise
             waiter.listener = weakref.ref(listener)
             if len(queue.lookouts.senders) > 1:
                 until_ns = min(until_ns, queue.lookouts.check(queue, waiter, engine, now))
@@ -198,7 +210,8 @@ def _ask(
     else:
         is_its_turn = ticket.state is RESERVED
     # A hand-off and a fork take the waiter out of the queue.
-    if not is_its_turn or listener.events or waiter.dismissed or not queue.is_first(waiter):
+    is_first = queue.known_first is waiter and waiter in queue.waiters
+    if not is_its_turn or listener.events or waiter.dismissed or not is_first:
         return None
 
     spec = waiter.spec
@@ -227,5 +240,6 @@ def _ask(
 def _hear_message(queue: Queue, ticket: Ticket, listener: Listener) -> None:
     """Tell the ticket the next event of its listener, if that is a message."""
     events = listener.events
-    if events and events[0][0] == MESSAGE and len(words := events.popleft()[3].split(b" ")) > 2:
-        ticket.hear(queue, words[1], words[2], now_ns())
+    if events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
+        is_reserved = words[1] == b"reserved"  # that needs no clock
+        ticket.hear(queue, words[1], words[2], 0 if is_reserved else now_ns())

@@ -7,7 +7,7 @@ data, hands the lock to the next waiter of the process, and reads the data of th
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import lru_cache, partial
 
 from redbolt._base import process
 from redbolt._base.tokens import fresh_token
@@ -44,6 +44,9 @@ __all__ = ["HeldLocks"]
 
 _receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
 process.on_fork(_receipt_names.clear)
+
+# For the row "hot transaction" of the meter. A lock without a queue may well have a new name each time.
+_known_related_key = lru_cache(maxsize=64)(related_key)
 
 
 class HeldLocks:
@@ -100,7 +103,7 @@ class HeldLocks:
             return None
         if self.lock._lock_engine.slot is not None and redirection(piggyback.votes):
             return None
-        if piggyback.votes is not lease._votes and not lease.held:
+        if piggyback.votes is not lease._votes and not self.lock._lock_steps.is_held(lease):
             return None
 
         try:
@@ -191,7 +194,8 @@ class HeldLocks:
             holders += next_holder
 
         others = keys[1:]
-        others.append(related_key("redbolt_commit", keys[0]) + self._receipt_name)
+        related = _known_related_key if queue else related_key
+        others.append(related("redbolt_commit", keys[0]) + self._receipt_name)
         try:
             commit.script = Script(changes, self._commits, others, holders)
         except ValueError:

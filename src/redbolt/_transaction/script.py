@@ -21,6 +21,12 @@ def _decimal(number: int) -> bytes:
     return b"%d" % number
 
 
+@lru_cache
+def _head_of_check(number: int, command: bytes) -> bytes:
+    """What precedes a digest: the number of the key, and the initial of the command that has read it."""
+    return b"%d:%.1b:" % (number, command)
+
+
 class Script:
     """What a commit sends.
 
@@ -71,10 +77,9 @@ class Script:
         for item, value, may_expire in changes.expected:
             digest = value or b""
             if value is not None and not (len(value) < 16 and value.isdigit()):  # a count is its own digest
-                digest = sha1(value, usedforsecurity=False).hexdigest().encode()
-            checks.append(
-                b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" if may_expire else b"")
-            )
+                digest = sha1(value, usedforsecurity=False).hexdigest()[:16].encode()
+            check = _head_of_check(numbers[item[1]], item[0]) + digest
+            checks.append(check + b"?" if may_expire else check)
             fields += item[2:]
 
         head = _decimal(number), _decimal(len(others)), b" ".join(checks)

@@ -55,6 +55,18 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
     return tickets, tickets + b":sleepers"
 
 
+@lru_cache(maxsize=64)
+def _place(mailbox: bytes, life_ms: int, terms: bytes) -> bytes:
+    """A place as it is sent. Formatting costs more than the cache (the row "hot Lock" of the meter)."""
+    return b"%b %d %b" % (mailbox, life_ms, terms)
+
+
+@lru_cache(maxsize=8)
+def _pause_ns(pause_us: bytes) -> int:
+    """The pause in an advice of the script. Most waiters behind others get the same one."""
+    return int(pause_us) * 1000 if pause_us.isdigit() else 0
+
+
 def why_no_queue(engine: Engine, key: bytes) -> str:
     """Why the waiters of a lock cannot join a queue on the server; empty if they can."""
     if len(key) > MAX_KEY // 8:
@@ -180,7 +192,7 @@ class Ticket(Piggyback):
         self.is_listed = True
 
         arrival = self.arrival or (b"" if is_refused else b"?")
-        place = b"%b %d %b" % (mailbox, life_ms, form.terms)
+        place = _place(mailbox, life_ms, form.terms)
         tickets, places = form.keys
         extra = tickets, places, arrival, place, b"0" if is_known else b"1"
         arguments = form.key, self.value, form.joining, extra
@@ -217,7 +229,7 @@ class Ticket(Piggyback):
         if state is RESERVED:
             return state
 
-        pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
+        pause_ns = _pause_ns(pause_us)
         if state is BEHIND:
             longest_ns = BEHIND_MS[0] * 1_000_000
             self.confirm_ns = now + (pause_ns if pause_ns < longest_ns else longest_ns)

@@ -359,7 +359,7 @@ class Turn:
     def _take_events(self, watch: Watch, now: int) -> None:
         """Take what the servers have reported."""
         while watch.listener is not None and watch.listener.events:
-            what, index, _, value = watch.listener.events.popleft()
+            what, index, _, value = watch.listener.events.pop(0)
             if what != MESSAGE:
                 watch.take(self._ticket, what, index, value, now)
             elif self._ticket is not None and len(words := value.split(b" ")) > 2:

@@ -50,6 +50,7 @@ class Waiter:
     Attributes:
         spec: the lock that it waits for.
         engine: the engine that acquires and releases it; None if its event loop is gone.
+        engine_ref: the weak reference to it.
         generation: the process generation in which it waits.
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
@@ -76,7 +77,7 @@ class Waiter:
         new_token: Callable[[], bytes] | None = None,
     ) -> None:
         self.spec = spec
-        self._engine = weakref.ref(engine)
+        self.engine_ref = weakref.ref(engine)
         self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
@@ -96,7 +97,7 @@ class Waiter:
     @property
     def engine(self) -> Sender | None:
         """See the class."""
-        return self._engine()
+        return self.engine_ref()
 
     def gives_up_ns(self, since_ns: int) -> int:
         """When it gives up on servers that have been unavailable since ``since_ns``: after one lease length
@@ -146,7 +147,7 @@ class Waiter:
         """A holder with this engine has reserved it. If that is in another event loop, which may stop for
         good, the waiter has to know: it then limits its waiting.
         """
-        if engine is not self._engine():
+        if engine is not self.engine_ref():
             self.wake()
 
     def dismiss(self) -> None:
