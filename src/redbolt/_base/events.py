@@ -34,6 +34,7 @@ What: TypeAlias = Literal["acquired", "refused", "released", "lost", "failed"]
 Observer: TypeAlias = "Callable[[Event], object]"
 Outcome: TypeAlias = Literal[
     "done",
+    "waited",
     "out_of_stock",
     "over_limit",
     "mismatch",
@@ -85,11 +86,11 @@ class Call(NamedTuple):
 
     Attributes:
         method: such as "take". ``with`` and the decorator of a rate limiter count as "acquire".
-        outcome: "done": it has returned; "rate_limited": a rate limiter has refused it; "out_of_stock",
-            "over_limit", "mismatch", "ended", "lock_timeout", "unknown": it has raised `OutOfStock`,
-            `OverLimit`, `OrderMismatch`, `OrderEnded`, `LockTimeout` or `OutcomeUnknown`; "failed":
-            `NodesUnavailable` or `SetupError`; "invalid": ValueError or TypeError; "interrupted": any other
-            exception, such as a cancellation.
+        outcome: "done": it has returned; "waited": a rate limiter has granted it after a wait;
+            "rate_limited": a rate limiter has refused it; "out_of_stock", "over_limit", "mismatch", "ended",
+            "lock_timeout", "unknown": it has raised `OutOfStock`, `OverLimit`, `OrderMismatch`, `OrderEnded`,
+            `LockTimeout` or `OutcomeUnknown`; "failed": `NodesUnavailable` or `SetupError`; "invalid":
+            ValueError or TypeError; "interrupted": any other exception, such as a cancellation.
         name: the prefix of the stock followed by ``*``, or the key of the rate limiter.
         type: the name of its class.
         seconds: how long the call took, with any wait for locks or for its turn.

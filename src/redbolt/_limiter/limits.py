@@ -1,0 +1,153 @@
+"""Limits as people write them: ``"10/s"``, ``"30k tokens per minute"``, ``"5/10s"``."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, TypeAlias
+
+from redbolt._base.arguments import Seconds, milliseconds, whole
+
+__all__ = ["Limit", "check_name", "checked_limits"]
+
+Limit: TypeAlias = str | tuple[int, Seconds]
+"""``"10/s"``, ``"30k per minute"``, ``"5/10s"``, or a count and a period."""
+
+_MOST_LIMITS: Final = 16
+_MOST_COUNT: Final = 10**15  # numbers in Lua are exact up to 2**53
+_MOST_CACHED: Final = 1024
+_LONGEST: Final = 200  # characters
+_FACTORS: Final = {"k": 1000, "K": 1000, "M": 1_000_000}
+
+# The patterns are compiled at their first use, which keeps the import quick.
+_LIMIT: Final = r"(?i)(\d[^/]*?)\s*(?:/|\bper\b)\s*([^/\s][^/]*)"
+_AMOUNT: Final = r"(?P<number>[\d_.,'\s]*[\d_])\s*(?:(?P<factor>[kKM])\b\s*)?(?P<noun>[a-zA-Z]*)"
+_WHOLE: Final = (
+    r"\d[\d_]*"
+    r"|(?!0)\d[\d_]*(?:,\d{3})+"
+    r"|(?!0)\d{1,3}(?:['\s]\d{3})+"
+    r"|(?!0)\d\d?(?:,\d\d)+,\d{3}"  # as in India
+)
+_BEFORE_FACTOR: Final = r"(\d[\d_]*)(?:\.(\d\d?))?"  # "1.500k" and "1,500k" each have two readings
+_COMMON_NOUN: Final = (
+    r"(?:r|x|req|request|call|tok|token|op|msg|message|hit|time|query|querie|rp[smd]|qp[smd])s?"
+)
+_NUMBER_WORD: Final = (
+    r"(?:[bceghklmtw]|kk|mm|[mbt]n|[mb]ln|ml?rd|mld|[mb]io?|[mb]ill?|tsd|thou|cr|doz|dz"
+    r"|ten|hundred|thousand|myriad|dozen|gross|score|grand|pair|couple|half|halve|third|quarter|percent|pct"
+    r"|[a-z]*(?:illion|illiard)(?:en?)?|mill?(?:e|a|on|one|oni|ione|ioni|joen|hao|hoe)|cent|cien|ciento"
+    r"|hundert|tausend|dutzend|douzaine|docena|duizend|lakh|lac|crore|bai|qian|wan|yi|man|oku"
+    r"|(?:hundred|thousand|dozen|[mb]illion|kilo|mega|giga|tera|kibi|mebi|gibi)[a-z]*"
+    rf"|[kmgt]i?(?:b|bit|byte|bp)?|[km]{_COMMON_NOUN})s?"
+)
+"""Words that multiply or divide the number before them, or may be meant to."""
+_CALENDAR_PERIOD: Final = r"(?i)[\d.\s]*(?:mo|mon|month|quarter|y|yr|year)s?"
+
+_cache: Final[dict[tuple[Limit, ...], tuple[tuple[int, int], ...]]] = {}
+
+
+def checked_limits(limits: tuple[Limit, ...]) -> tuple[tuple[int, int], ...]:
+    """The count of each limit, and its period in milliseconds.
+
+    Raises:
+        ValueError, TypeError: a limit is invalid, or can be read in two ways.
+    """
+    try:
+        return _cache[limits]
+    except (KeyError, TypeError):  # TypeError: a limit is not hashable
+        pass
+
+    if not 0 < len(limits) <= _MOST_LIMITS:
+        raise ValueError(f"a RateLimiter needs from 1 to {_MOST_LIMITS} limits, such as '10/s'")
+    checked = tuple(map(_checked, limits))
+
+    # Only text is cached: the invalid (1.0, 1) is equal to the valid (1, 1).
+    if all(type(limit) is str for limit in limits):
+        if len(_cache) >= _MOST_CACHED:
+            _cache.clear()
+        _cache[limits] = checked
+    return checked
+
+
+def check_name(name: object, limits: tuple[Limit, ...] = ()) -> None:
+    """Raise ValueError if the name is a limit, which would not be kept. That is what happens to the first
+    limit if the name is left out. A name that is also one of the ``limits`` is fine.
+    """
+    if (
+        isinstance(name, str) and name < ":" and name not in limits and _reads_as_limit(name)
+    ):  # ":" follows "9"
+        raise ValueError(
+            f"the name {name!r} reads as a limit: the name comes first, as in"
+            f" RateLimiter(client, 'api', {name!r}); if it is the name, pass it as bytes"
+        )
+
+
+def _reads_as_limit(name: str) -> bool:
+    if "/" not in name and "per" not in name.lower():
+        return False
+    parts = _split(name)
+    if parts is None:
+        return False
+
+    amount, period = parts
+    # "42:ann/day", "3fa/d" and "2024/12" are names.
+    if not re.fullmatch(rf"(?i)[\d_.,'\s]+(?:{_NUMBER_WORD}|{_COMMON_NOUN})?(?:\s+[a-z]+)*", amount):
+        return False
+    if not period[-1].isalpha():
+        return False
+    if re.fullmatch(_CALENDAR_PERIOD, period):
+        return True
+    try:
+        _period_ms(period.lower())
+    except ValueError:
+        return False
+    return True
+
+
+def _checked(limit: Limit) -> tuple[int, int]:
+    if isinstance(limit, tuple) and len(limit) == 2:
+        count = whole(limit[0], "the count of a limit")
+        period_ms = milliseconds(limit[1], "the period of a limit")
+    else:
+        text = str(limit)
+        parts = _split(text)
+        if parts is None:
+            raise ValueError(f"each limit is an argument such as '10/s' or '5/10s', not {text[:50]!r}")
+        count = _count(parts[0], text)
+        period_ms = _period_ms(parts[1])
+
+    if not 0 < count <= _MOST_COUNT:
+        raise ValueError("the count of a limit must be from 1 to 10**15")
+    return count, period_ms
+
+
+def _split(text: str) -> tuple[str, str] | None:
+    """What stands before and after the "/" or "per"."""
+    found = re.fullmatch(_LIMIT, text.strip()) if len(text) <= _LONGEST else None
+    return (found[1], found[2]) if found else None
+
+
+def _count(amount: str, limit: str) -> int:
+    """The number that text such as "1,000 calls" or "1.5k" stands for."""
+    found = re.fullmatch(_AMOUNT, amount)
+    if found and not re.fullmatch(_NUMBER_WORD, found["noun"].lower()):
+        if found["factor"] is None:
+            if re.fullmatch(_WHOLE, found["number"]):
+                return int(re.sub(r"\D", "", found["number"]))
+        elif number := re.fullmatch(_BEFORE_FACTOR, found["number"]):
+            decimals = number[2] or ""
+            digits = int(number[1].replace("_", "") + decimals)
+            return digits * _FACTORS[found["factor"]] // int(10 ** len(decimals))
+
+    raise ValueError(
+        f"the count of the limit {limit[:50]!r} is not clear: write a whole number such as '1500', '1,500',"
+        " '1_500', '1.5k' (thousands) or '2M' (millions), and at most one noun, as in '1.5k requests/min'"
+    )
+
+
+def _period_ms(period: str) -> int:
+    if re.fullmatch(_CALENDAR_PERIOD, period):
+        raise ValueError(
+            f"the period of a limit slides, so it needs a fixed length: write days, such as '1.5M per 30 days',"
+            f" not {period!r}"
+        )
+    return milliseconds(period if period[0].isdigit() else "1" + period, "the period of a limit")

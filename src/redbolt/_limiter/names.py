@@ -1,0 +1,64 @@
+"""Names of rate limiters that are made from the arguments of a decorated function."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, TypeAlias
+
+from redbolt._jobs.naming import cached, call_signature, name_maker
+
+__all__ = ["Namer", "namer"]
+
+Namer: TypeAlias = Callable[[tuple[Any, ...], Mapping[str, Any]], str | bytes]
+"""Builds a name from the positional and the keyword arguments of a call."""
+
+_BRACES: Final = r"\{\{|\}\}|\{(?P<root>\w+)(?:[.\[!:](?:[^{}]|\{[^{}]*\})*)?\}|[{}]"
+"""An escaped brace, a field such as ``{user.id:>{width}}``, or a single brace."""
+
+
+def namer(name: str | bytes, function: Callable[..., Any]) -> Namer | None:
+    """Return what fills in the fields that are parameters of the function, or None if there are none.
+
+    Other braces stay, since they may be a hash tag. If the function has ``**kwargs``, a field is also filled
+    in for each call that passes a keyword of its name.
+    """
+    if not isinstance(name, str):
+        return None
+    roots = {found["root"] for found in re.finditer(_BRACES, name)} - {None}
+    if not roots:
+        return None
+    try:
+        parameters = call_signature(function).parameters
+    except ValueError:  # some built-in functions have no signature
+        return None
+
+    declared = roots & parameters.keys()
+    takes_any_keyword = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    optional = sorted(filter(str.isidentifier, roots - declared)) if takes_any_keyword else []
+    if not optional:
+        return _filling(name, declared, function) if declared else None
+
+    @cached
+    def namer_for(*passed: str) -> Namer:
+        return _filling(name, {*declared, *passed}, function)
+
+    def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str | bytes:
+        passed = [root for root in optional if root in kwargs]
+        if not passed and not declared:
+            return name
+        fill: Namer = namer_for(*passed)
+        return fill(args, kwargs)
+
+    return make
+
+
+def _filling(name: str, roots: Collection[str], function: Callable[..., Any]) -> Namer:
+    """A namer for the fields that begin with one of the ``roots``."""
+
+    def escaped(found: re.Match[str]) -> str:
+        if found["root"] in roots or found[0] in ("{{", "}}"):
+            return found[0]
+        return found[0].replace("{", "{{").replace("}", "}}")
+
+    return name_maker(re.sub(_BRACES, escaped, name), function)

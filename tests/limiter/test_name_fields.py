@@ -1,0 +1,48 @@
+"""Which braces in the name of a rate limiter are filled in from the arguments of a call."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from redbolt._limiter.names import namer
+
+
+def login(user, place="web"):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("login:{user}:{place}", "login:ann:web"),
+        ("{shop}:{user}", "{shop}:ann"),
+        ("{shop:1}{42}{a-b}{}:{user!r:>6}", "{shop:1}{42}{a-b}{}: 'ann'"),
+        ("{{shop}}:{{{user}}}", "{shop}:{ann}"),
+        ("}:{user[0]}:{", "}:a:{"),
+    ],
+)
+def test_parameters_are_filled_in_and_other_braces_stay(name, expected):
+    make = namer(name, login)
+
+    assert make(("ann",), {}) == expected
+    assert make((), {"user": "ann"}) == expected
+
+
+def test_a_name_without_parameters_needs_no_namer():
+    for name in ("login", "{shop}:login", "{{user}}", "{users}", "{", b"login:{user}"):
+        assert namer(name, login) is None
+    assert namer("{shop}", dict) is None
+
+
+def test_a_keyword_for_kwargs_is_filled_in_where_it_is_passed():
+    make = namer("{shop}:{user}", lambda **kwargs: None)
+
+    assert make((), {"user": "ann"}) == "{shop}:ann"
+    assert make((), {}) == "{shop}:{user}"
+
+
+def test_an_object_whose_text_is_its_address_is_refused():
+    assert namer("login:{user.id}", login)((SimpleNamespace(id=7),), {}) == "login:7"
+
+    with pytest.raises((TypeError, ValueError), match=r"user\.id"):
+        namer("login:{user}", login)((object(),), {})
