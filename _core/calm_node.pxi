@@ -68,7 +68,10 @@ cdef bint take_usual_reply(Request* r, Connection* conn, uint32_t held, const ch
             return False
         chunk += FLAG_SIZE
         size -= FLAG_SIZE
-    vote = usual_vote(prepared[r.command].decoder, chunk, size, &r.deleted)
+    if prepared[r.command].decoder == TEXT:
+        vote = take_status(r, chunk, size)
+    else:
+        vote = usual_vote(prepared[r.command].decoder, chunk, size, &r.deleted)
     if vote == OPEN:
         return False
 
@@ -79,6 +82,23 @@ cdef bint take_usual_reply(Request* r, Connection* conn, uint32_t held, const ch
     conn.replied_ns = r.started_ns
     set_vote(r, 0, vote)
     return True
+
+
+cdef int take_status(Request* r, const char* reply, size_t size) noexcept nogil:
+    """YES if the bytes are just one short status, whose text is kept; else OPEN. The undo of a join would hold the whole
+    script of the queue, which shows in the row "hot Lock" of the meter.
+    """
+    cdef char[CAUSE] text
+    cdef size_t i
+    if not 3 <= size <= CAUSE or reply[0] != c'+' or reply[size - 2] != c'\r' or reply[size - 1] != c'\n':
+        return OPEN
+    for i in range(1, size - 2):
+        if reply[i] == c'\r' or reply[i] == c'\n':
+            return OPEN
+
+    copy_cause(text, reply + 1, size - 3)
+    set_cause(r, 0, text)
+    return YES
 
 
 cdef inline bint is_flag(const char* reply) noexcept nogil:

@@ -247,6 +247,9 @@ cdef class Steps:
     def new_token(self, bytes label not None):
         return fresh_token(label)
 
+    def pack_arguments(self, list words not None, /):
+        return packed_arguments(words)
+
     cpdef queue_of(self, lease):
         if get(checked(lease, Lease), L._table) is not self.table:
             return python.queue_of(lease)

@@ -6,7 +6,8 @@ import pytest
 
 import redbolt
 from redbolt._engine import engine_for
-from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._redis.commands import TYPE
+from redbolt._redis.quorum import GRANTED, REFUSED, YES
 from tests.support.clients import eventually
 from tests.support.requests import attempt
 from tests.support.resp import OK
@@ -59,4 +60,16 @@ def test_an_attempt_with_any_other_reply_is_undone(engine_kind, reply):
         assert attempt(engine, token=DOUBTFUL, limit=0.12).verdict not in (GRANTED, REFUSED)
 
         eventually(lambda: is_undone(node))
+        engine.close()
+
+
+@pytest.mark.parametrize("text", ["", "behind 3000000 17", "x" * 196, "x" * 197, "x" * 199])
+def test_a_status_reaches_the_caller_whole(engine_kind, text):
+    with ScriptedNode(answer=lambda argv: handshake(argv) or f"+{text}\r\n".encode()) as node:
+        engine = engine_for((redbolt.Node.from_url(node.url),), engine_kind)
+        for _ in range(3):  # the first one proves the command
+            votes = engine.votes()
+            engine.round(votes, TYPE, b"name", (), 1, 20 * 10**9)
+
+            assert votes.outcomes() == [(YES, text)]
         engine.close()

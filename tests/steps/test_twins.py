@@ -65,3 +65,11 @@ def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, is_of_block):
     native = list(states(lock._lock_steps, lock, is_of_block))
 
     assert native == list(states(python_steps, lock, is_of_block))
+
+
+@pytest.mark.parametrize("lengths", [[], [0], [9, 10, 99, 100, 255, 256], [100_000], [1] * 300])
+def test_both_twins_pack_the_same_bytes(valkey, lengths):
+    native = redbolt.Lock(valkey.url, "name")._lock_steps
+    words = [(b"\r\n\0\xff" * length)[:length] for length in lengths]
+
+    assert native.pack_arguments(words) == python_steps.pack_arguments(words)

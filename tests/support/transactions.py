@@ -10,6 +10,7 @@ from typing import Any
 
 import redbolt
 import redbolt.asyncio
+from redbolt._redis.packing import pack_arguments
 from redbolt._transaction.script import Script
 from redbolt.local import LocalNode
 
@@ -221,7 +222,7 @@ def user(data, *rules):
 def commit_by_hand(server, changes, number=1, seen=None, edit=lambda text: text):
     """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
     changes.expected = {(item, value, False): None for item, value in (seen or {}).items()}
-    script = Script(changes, number, (b"receipt",), (b"token", b"", b"", b""))
+    script = Script(changes, number, (b"receipt",), (b"token", b"", b"", b""), pack_arguments)
     _, keys, packed = script.arguments
     words = packed[4:].split(b"\r\n")[1::2]
     return raw(server, "EVAL", edit(script.command.variants[1][1]), keys, NAME, *words)

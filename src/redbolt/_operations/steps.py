@@ -40,6 +40,7 @@ from redbolt._operations.leases import (
 from redbolt._operations.lock_object import BlockingLock, RedisLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
+from redbolt._redis.packing import pack_arguments
 from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -48,7 +49,7 @@ __all__ = [
     "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
     "delete", "end_lease", "end_usual_block", "enter", "first_attempt", "forget", "forget_block", "give",
     "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "new_token", "note_release",
-    "queue_of", "take", "try_first",
+    "pack_arguments", "queue_of", "take", "try_first",
 ]  # fmt: skip
 
 

@@ -197,7 +197,9 @@ class HeldLocks:
         related = _known_related_key if queue else related_key
         others.append(related("redbolt_commit", keys[0]) + self._receipt_name)
         try:
-            commit.script = Script(changes, self._commits, others, holders)
+            commit.script = Script(
+                changes, self._commits, others, holders, self.lock._lock_steps.pack_arguments
+            )
         except ValueError:
             self._keep()
             raise

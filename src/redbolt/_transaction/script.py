@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from hashlib import sha1
 
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
-from redbolt._redis.packing import MAX_PACKED, pack_arguments
+from redbolt._redis.packing import MAX_PACKED
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Words, keys_of, types_of
 from redbolt._transaction.replies import as_sent
@@ -35,6 +35,7 @@ class Script:
         number: of this commit under its token.
         others: the keys of the locks behind the first, and of the receipt.
         holders: the four words for each lock.
+        pack: `redbolt._redis.packing.pack_arguments`, or its native twin.
 
     Attributes:
         command: the script.
@@ -51,7 +52,12 @@ class Script:
     command: Command
 
     def __init__(
-        self, changes: Changes, number: int, others: Sequence[bytes], holders: Sequence[bytes]
+        self,
+        changes: Changes,
+        number: int,
+        others: Sequence[bytes],
+        holders: Sequence[bytes],
+        pack: Callable[[list[bytes]], bytes],
     ) -> None:
         self.commands = changes.commands
         self.receipt_key = others[-1]
@@ -83,7 +89,7 @@ class Script:
             fields += item[2:]
 
         head = _decimal(number), _decimal(len(others)), b" ".join(checks)
-        packed = pack_arguments([*others, *self.keys, *head, *holders, *fields, *words])
+        packed = pack([*others, *self.keys, *head, *holders, *fields, *words])
         if len(packed) > MAX_PACKED:
             raise ValueError(
                 f"a transaction writes at most {MAX_BYTES:,} bytes, with the names of its locks and of the"
