@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias
 
 from redis import RedisError
 
 from redbolt._admin.backends import admin_for
-from redbolt._admin.held import Held
+from redbolt._admin.held import Held, Usage
+from redbolt._admin.servers import literal_pattern
 from redbolt._backends import backend_of
 from redbolt._base.arguments import key_bytes
 from redbolt._base.connected import Connected, prefix_for
@@ -21,17 +21,17 @@ from redbolt.errors import RedboltError, quoted
 from redbolt.lock import RedLock
 from redbolt.node import NodeLike, as_nodes, check_key
 
-__all__ = ["Held", "ls", "reset", "who"]
+__all__ = ["Held", "Usage", "ls", "reset", "who"]
 
 _ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | SessionClient
 
 
 def who(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> list[Held]:
-    """Ask each server who holds a lock, and when a job has run.
+    """Ask each server who holds a lock, when a job has run, or what a rate limiter has booked.
 
     Args:
         servers: one or several, as for `redbolt.connect`.
-        name: the name of the lock or job.
+        name: the name of the lock, job or rate limiter.
         prefix: put before the name. Default: none.
 
     Returns:
@@ -53,8 +53,7 @@ def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes
     """
     nodes, key = _resolve(servers, pattern, prefix)
     start = len(key) - len(key_bytes("", pattern))
-    # SCAN and fnmatch both take a character in brackets literally.
-    key = re.sub(rb"[*?[\\]", rb"[\g<0>\g<0>]", key[:start]) + key[start:]
+    key = literal_pattern(key[:start]) + key[start:]
     for node in nodes:
         admin = admin_for(node)
         try:
@@ -64,15 +63,18 @@ def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes
 
 
 def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> bool:
-    """Forget the last run of a job, so that its next call runs. A run that is under way is not affected.
+    """Forget the last run of a job, or all bookings of a rate limiter and its quotas.
+
+    The next call then goes ahead. A run that is under way is not affected, nor is a call that has booked a
+    time and sleeps until then.
 
     Args:
         servers: one or several, as for `redbolt.connect`.
-        name: the name of the job; see `redbolt.once`.
+        name: the name of the job (see `redbolt.once`) or of the rate limiter.
         prefix: put before the name. Default: none.
 
     Returns:
-        Whether a run was recorded.
+        Whether a run or a booking was recorded.
 
     Raises:
         NodesUnavailable: no majority of the servers has done it.
@@ -82,12 +84,12 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
     for node in nodes:
         admin = admin_for(node)
         try:
-            done.append(admin.reset_job(node, key))
+            done.append(admin.reset(node, key))
         except (RedboltError, RedisError) as error:
             causes[admin.address(node)] = admin.reason(node, error)
     if len(done) <= len(nodes) // 2:
         errors = errors_for_any_client()
-        raise errors.NodesUnavailable(f"job {quoted(key)} could not be reset on enough servers", key, causes)
+        raise errors.NodesUnavailable(f"{quoted(key)} could not be reset on enough servers", key, causes)
     return any(done)
 
 

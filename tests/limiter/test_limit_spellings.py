@@ -24,9 +24,9 @@ COUNTS = {
     1_100_000: ["1.1M", "1.1 M tokens", "1,100,000", "11,00,000", "1100k", "1_100k"],
 }
 UNCLEAR = [
-    "2 million", "2 Millionen", "2million", "3 dozen", "4 hundred", "5 thousands", "2 lakh", "5m", "5 m", "5B",
+    "2 million", "2 Millionen", "2million", "3 dozen", "4 hundred", "5 thousands", "2 lakh", "5m", "5 m",
     "5G", "2bn", "2 mio", "5w", "10kk", "10k k", "2k million", "10kreq", "10 Mtokens", "10 MB", "10KiB",
-    "1,5k", "1,500k", "1.500k", "1.000", "1.5", "1,5", "0,500", "10 20", "1e3", "10万", "2 million calls",
+    "1,5k", "1,500k", "1.500k", "1.000", "1.5", "1,5", "0,500", "10 20", "1e3", "5B", "2 million calls",
 ]  # fmt: skip
 
 

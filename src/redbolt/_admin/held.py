@@ -4,13 +4,33 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypedDict
 
 from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
-__all__ = ["Held", "set_holder", "shown"]
+__all__ = ["Held", "Usage", "set_holder", "shown"]
+
+
+class Usage(TypedDict):
+    """What a rate limiter, or one of its quotas, has booked. The server does not know the limits.
+
+    Attributes:
+        period: the longest period of its limits, in seconds.
+        bookings: how many calls it has granted in the last period, or booked ahead.
+        used: the sum of their weights; for a quota, of their uses.
+        ahead: how many of the bookings are for a later time. Their callers are waiting.
+        booked_for: seconds until the last of those; 0.0 if there is none.
+        left: seconds until the key expires, if no call comes; None if it never does.
+    """
+
+    period: float
+    bookings: int
+    used: int
+    ahead: int
+    booked_for: float
+    left: float | None
 
 
 @dataclass
@@ -33,6 +53,8 @@ class Held:
         needs_force: it is a guess, and not a random token or a Redisson lock that expires.
         rests_until, next_run, last_run: of a job: when it may run again, when it is due, and when its last
             successful run began.
+        limiter: of a rate limiter: what it has booked. Its ``kind`` is None, since nobody holds it.
+        quotas: the same for each of its quotas; None if the user may not scan for them.
     """
 
     name: str
@@ -55,6 +77,8 @@ class Held:
     rests_until: str | None = None
     next_run: str | None = None
     last_run: str | None = None
+    limiter: Usage | None = None
+    quotas: dict[str, Usage] | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """For JSON."""
@@ -63,6 +87,12 @@ class Held:
     def __str__(self) -> str:
         if self.error is not None:
             return f"error: {self.error}"
+        if self.limiter is not None:
+            quotas = [
+                f"quota {quoted(name)}: {_usage_text(one)}" for name, one in (self.quotas or {}).items()
+            ]
+            advice = "not a lock: `redbolt reset` clears it"
+            return "; ".join([f"rate limiter, {_usage_text(self.limiter)}", *quotas, advice])
         if self.next_run and self.kind is None and self.other is None:
             last = f"last run {self.last_run}, " if self.last_run else ""
             return (
@@ -82,6 +112,15 @@ class Held:
         parts += [f"{self.waiting} waiting"] if self.waiting else []
         parts += ["a guess: it may be data"] if self.guess else []
         return ", ".join(parts)
+
+
+def _usage_text(usage: Usage) -> str:
+    calls = "1 booking" if usage["bookings"] == 1 else f"{usage['bookings']} bookings"
+    parts = [f"{usage['used']} used by {calls} in a period of {seconds_text(usage['period'])}"]
+    if usage["ahead"]:
+        parts.append(f"{usage['ahead']} waiting for up to {seconds_text(usage['booked_for'])}")
+    parts.append("never expires" if usage["left"] is None else f"ends in {seconds_text(usage['left'])}")
+    return ", ".join(parts)
 
 
 def shown(name: bytes) -> str:

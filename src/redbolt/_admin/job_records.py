@@ -8,9 +8,7 @@ from typing import Any
 
 import redis
 
-from redbolt._admin.servers import server_for
 from redbolt._operations.once import record_key
-from redbolt.node import NodeLike
 
 __all__ = ["read_record", "reset_job", "times_of"]
 
@@ -44,7 +42,6 @@ def times_of(record: bytes) -> list[str | None]:
     ]
 
 
-def reset_job(target: NodeLike, key: bytes) -> bool:
+def reset_job(client: Any, key: bytes) -> bool:
     """Delete the record of a job. Returns whether there was one."""
-    with server_for(target, key) as server:
-        return bool(server.client.delete(record_key(key)))
+    return bool(client.delete(record_key(key)))

@@ -10,6 +10,7 @@ import redis
 
 from redbolt._admin.held import Held, set_holder, shown
 from redbolt._admin.job_records import read_record, reset_job, times_of
+from redbolt._admin.limiters import read_limiter, reset_leftover_quotas, reset_limiter
 from redbolt._admin.servers import address, reason, server_for, servers
 from redbolt._base.arguments import key_bytes
 from redbolt._base.tokens import read_label
@@ -20,7 +21,7 @@ from redbolt.node import NodeLike
 from redbolt.read_write import ReadWriteLock
 from redbolt.reentrant import FairLock, ReentrantLock
 
-__all__ = ["address", "evict", "find", "matching", "reason", "reset_job"]
+__all__ = ["address", "evict", "find", "matching", "reason", "reset"]
 
 _RANDOM = re.compile(
     rb"[0-9a-f]{32}|[0-9a-f]{40}|[0-9A-Za-z]{22}|[0-9A-Za-z+/]{22}==|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -44,9 +45,18 @@ def find(target: NodeLike, key: bytes) -> Held:
             [held] = read(server.client, node, [key])
             held.waiting = held.waiting or _count_waiting(server.client, key, held) or None
             held.rests_until, held.next_run, held.last_run = times_of(read_record(server.client, key))
+            if held.other == "zset":
+                read_limiter(server.client, key, held)
             return held
     except redis.RedisError as error:
         return Held(shown(key), node, error=reason(target, error))
+
+
+def reset(target: NodeLike, key: bytes) -> bool:
+    """Delete the keys of a rate limiter, or else the record of a job. Returns whether there was either."""
+    with server_for(target, key) as server:
+        client = server.client
+        return reset_limiter(client, key) or reset_job(client, key) or reset_leftover_quotas(client, key)
 
 
 def _count_waiting(client: Any, name: bytes, held: Held) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.host_lists import Address
 from redbolt.node import Node, NodeLike, as_node
 
-__all__ = ["Server", "address", "reason", "server_for", "servers"]
+__all__ = ["Server", "address", "literal_pattern", "reason", "server_for", "servers"]
 
 _LIMIT = 2.0  # seconds that a server may take to answer
 
@@ -44,6 +45,11 @@ def address(target: NodeLike) -> str:
 def reason(target: NodeLike, error: Exception) -> str:
     """The message of an error, without the passwords that some servers repeat."""
     return as_node(target).scrubbed(str(error)) or type(error).__name__
+
+
+def literal_pattern(text: bytes) -> bytes:
+    """A glob pattern that matches only this text. SCAN and fnmatch take a character in brackets literally."""
+    return re.sub(rb"[*?[\\]", rb"[\g<0>\g<0>]", text)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from redbolt._sessions.backend import Entry
 from redbolt._sessions.threads import ThreadLock
 from redbolt.errors import LockError
 
-__all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset_job"]
+__all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset"]
 
 _LIMIT = 4.0  # seconds that the servers may take to answer
 
@@ -78,7 +78,7 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
     return True
 
 
-def reset_job(target: Any, key: bytes) -> bool:
+def reset(target: Any, key: bytes) -> bool:
     """Clear the record of a job. Returns whether there was one."""
     backend = _lock(target, key)._session_backend
     if record := backend.read_record():

@@ -157,8 +157,8 @@ def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait:
 def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Show who holds the lock NAME, and how many wait for it.
 
-    For an idle job, show its last and next run. The exit code is 1 if nobody holds the lock, and 69 if too
-    few servers answer.
+    For an idle job, show its last and next run; for a rate limiter, its bookings and quotas. The exit code
+    is 1 if nobody holds the lock, and 69 if too few servers answer.
     """
     found = [admin.who(url, name)[0] for url in nodes]
     _show_held(found, as_json)
@@ -213,7 +213,8 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
         while True:
             for url in nodes:
                 [held] = admin.who(url, name)
-                now = held.token, held.kind, held.error, held.holds, held.next_run
+                booked = held.limiter and (held.limiter["used"], held.limiter["ahead"])
+                now = held.token, held.kind, held.error, held.holds, held.next_run, booked
                 if before.get(url) != now:
                     before[url] = now
                     at = time.strftime("%H:%M:%S")
@@ -274,13 +275,15 @@ def _released(row: dict[str, Any]) -> str:
 @node_option
 @json_option
 def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
-    """Forget the last run of the job NAME, so that its next call runs.
+    """Forget the last run of the job NAME, or all bookings of the rate limiter NAME.
 
-    The exit code is 1 if no run is recorded, and 69 if too few servers answer.
+    Its next call then goes ahead. The exit code is 1 if no run or booking is recorded, and 69 if too few
+    servers answer.
     """
 
     def line(row: dict[str, Any]) -> str:
-        return f"{row['node']}: {'reset' if row['reset'] else row.get('error', 'no run is recorded')}"
+        outcome = "reset" if row["reset"] else row.get("error", "no run is recorded, and no booking")
+        return f"{row['node']}: {outcome}"
 
     rows = [{"node": admin_for(url).address(url), "reset": False} for url in nodes]
     for url, row in zip(nodes, rows, strict=True):

@@ -34,7 +34,7 @@ _COMMON_NOUN: Final = (
 _NUMBER_WORD: Final = (
     r"(?:[bceghklmtw]|kk|mm|[mbt]n|[mb]ln|ml?rd|mld|[mb]io?|[mb]ill?|tsd|thou|cr|doz|dz"
     r"|ten|hundred|thousand|myriad|dozen|gross|score|grand|pair|couple|half|halve|third|quarter|percent|pct"
-    r"|[a-z]*(?:illion|illiard)(?:en?)?|mill?(?:e|a|on|one|oni|ione|ioni|joen|hao|hoe)|cent|cien|ciento"
+    r"|[a-z]*(?:illion|illiard)(?:en?)?|mille|mila|mill?(?:on|one|oni|ione|ioni|joen|hao|hoe)|cent|cien|ciento"
     r"|hundert|tausend|dutzend|douzaine|docena|duizend|lakh|lac|crore|bai|qian|wan|yi|man|oku"
     r"|(?:hundred|thousand|dozen|[mb]illion|kilo|mega|giga|tera|kibi|mebi|gibi)[a-z]*"
     rf"|[kmgt]i?(?:b|bit|byte|bp)?|[km]{_COMMON_NOUN})s?"
@@ -147,7 +147,7 @@ def _count(amount: str, limit: str) -> int:
 def _period_ms(period: str) -> int:
     if re.fullmatch(_CALENDAR_PERIOD, period):
         raise ValueError(
-            f"the period of a limit slides, so it needs a fixed length: write days, such as '1.5M per 30 days',"
-            f" not {period!r}"
+            "the period of a limit slides, so it needs a fixed length: write days, such as"
+            f" '1.5M per 30 days', not {period!r}"
         )
     return milliseconds(period if period[0].isdigit() else "1" + period, "the period of a limit")
