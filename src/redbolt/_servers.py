@@ -19,6 +19,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.connected import one_server
 from redbolt._base.signatures import lists_options
 from redbolt._connected_calls import WithDecorators, distinct_names, merged_options
+from redbolt._limiter.rules import Quotas
 from redbolt._profile.keywords import (
     CounterKeywords,
     LockKeywords,
@@ -184,9 +185,17 @@ class Servers(
 
     @lists_options(redbolt.rate_limiter.RateLimiter)
     def rate_limiter(
-        self, name: str | bytes, *limits: Limit, **options: Unpack[RateLimiterKeywords]
+        self,
+        name: str | bytes,
+        *limits: Limit,
+        quotas: Quotas | None = None,
+        **options: Unpack[RateLimiterKeywords],
     ) -> RateLimiter:
         """Create a `RateLimiter`."""
         return self._rate_limiter(
-            one_server(self), name, *limits, **merged_options(self, RateLimiterKeywords, options)
+            one_server(self),
+            name,
+            *limits,
+            quotas=quotas,
+            **merged_options(self, RateLimiterKeywords, options),
         )

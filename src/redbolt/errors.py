@@ -194,6 +194,18 @@ class OutcomeUnknown(LockError):
 
 
 class RateLimited(LockTimeout):
-    """A `RateLimiter` has refused a call. ``retry_after`` is the seconds until it would be granted."""
+    """A `RateLimiter` has refused a call. ``retry_after`` is the seconds until it would be granted.
+    ``limit``, ``remaining``, ``reset_after`` and ``headers`` are those of an `Admission`.
+    """
 
     retry_after: float = 0.0
+    limit: int = 0
+    remaining: int = 0
+    reset_after: float = 0.0
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers for a response with the status 429."""
+        from redbolt._limiter.headers import headers_for  # here: few programs need it
+
+        return headers_for(self.retry_after, self.limit, self.remaining, self.reset_after)

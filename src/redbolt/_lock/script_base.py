@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from redbolt._lock.base import LockBase
-from redbolt.node import NodeLike
 
 __all__ = ["ScriptBase"]
 
@@ -17,12 +16,7 @@ class ScriptBase:
     """
 
     _lock_type: ClassVar[type[LockBase]]
-    _option_names: ClassVar[frozenset[str]]
-
-    def __init__(self, client: NodeLike, name: str | bytes, options: Mapping[str, Any]) -> None:
-        if not options.keys() <= self._option_names:
-            raise self._check_keywords(options, self._option_names)
-        self._lock = self._lock_type(client, name, 30, **options)
+    _lock: LockBase
 
     def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
         unknown = min(options.keys() - known)

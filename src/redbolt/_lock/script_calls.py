@@ -58,7 +58,13 @@ class ScriptCall(NamedTuple):
 
 
 def ask(
-    engine: Sender, spec: LockSpec, name: bytes, call: ScriptCall, first: Votes | None = None
+    engine: Sender,
+    spec: LockSpec,
+    name: bytes,
+    call: ScriptCall,
+    first: Votes | None = None,
+    *,
+    is_hasty: bool = False,
 ) -> Operation[str]:
     """Return the answer of a script.
 
@@ -67,6 +73,7 @@ def ask(
         name: what errors call the stock or the limiter.
         call: the script.
         first: the votes of a copy that was sent already, without the reader.
+        is_hasty: whether an outage is reported at once. A connection that was lost is still tried again.
 
     Raises:
         NodesUnavailable, SetupError: the script was not executed, or that does not matter.
@@ -89,7 +96,7 @@ def ask(
                 raise unknown_outcome(spec, name, f"was made, but a failover can lose it: {copies.shortfall}")
             return answer
 
-        copies = copies or _Copies(engine, spec, name, changes, votes.started_ns)
+        copies = copies or _Copies(engine, spec, name, changes, votes.started_ns, is_hasty)
         if votes.verdict == GRANTED:
             copies.add_unread(votes, is_long)
             is_long = True
@@ -137,13 +144,16 @@ class _Copies:
         shortfall: why the replicas have not confirmed the call, or empty.
     """
 
-    def __init__(self, engine: Sender, spec: LockSpec, name: bytes, changes: bool, started_ns: int) -> None:
+    def __init__(
+        self, engine: Sender, spec: LockSpec, name: bytes, changes: bool, started_ns: int, is_hasty: bool
+    ) -> None:
         self.shortfall = ""
         self._engine = engine
         self._spec = spec
         self._name = name
         self._changes = changes
         self._started_ns = started_ns
+        self._is_hasty = is_hasty
 
         self._may_have_run = False
         self._count = 0
@@ -151,7 +161,7 @@ class _Copies:
         self._last_refusal = ""
         self._lacks_proof = False
         self._reader_error = ""
-        self._patience_ns = longest_ns(spec.node_timeout_ns)
+        self._patience_ns = 0 if is_hasty else longest_ns(spec.node_timeout_ns)
         self._pause_ns = _PAUSE_NS
 
     def add_unread(self, votes: Votes, had_reader: bool) -> None:
@@ -200,7 +210,8 @@ class _Copies:
         spent_ns = now - self._started_ns
         if is_in_doubt and spent_ns >= max(self._patience_ns, _RESOLVE_NS):
             raise unknown_outcome(self._spec, self._name, "may have been made", self._faults(votes))
-        needs_second_copy = self._changes and self._count < 2 and votes.maybe_written
+        may_be_passing = self._is_hasty and not votes.outcomes()[0][1].startswith("no answer")
+        needs_second_copy = (self._changes or may_be_passing) and self._count < 2 and votes.maybe_written
         if not is_in_doubt and spent_ns >= self._patience_ns and not needs_second_copy:
             raise self._unavailable(votes)
 

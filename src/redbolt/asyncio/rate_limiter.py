@@ -2,31 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
+from redbolt._limiter.admission import Admission
+from redbolt._limiter.base import LimiterBase
 from redbolt.asyncio.lock import Lock
-from redbolt.rate_limiter import Admission, _Limiter
 
 __all__ = ["Admission", "RateLimiter"]
 
 
-class RateLimiter(_Limiter):
+class RateLimiter(LimiterBase):
     """`redbolt.RateLimiter` for tasks, with the same arguments and key. It is used by ``async with``.
 
-    A task that is cancelled while it waits wastes its turn.
+    A task that is cancelled while it waits passes its turn on.
     """
 
     _lock_type = Lock
 
     async def acquire(
-        self, weight: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+        self,
+        weight: int = 1,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        *,
+        uses: Mapping[str, int] | None = None,
     ) -> Admission:
         """As `redbolt.RateLimiter.acquire`."""
         engine = loop_engine(self._lock._lock_engine)
-        return await run_async(self._acquire_steps(engine, weight, blocking, blocking_timeout), engine)
+        return await run_async(self._acquire_steps(engine, weight, blocking, blocking_timeout, uses), engine)
+
+    async def peek(self, weight: int = 1, *, uses: Mapping[str, int] | None = None) -> Admission:
+        """As `redbolt.RateLimiter.peek`."""
+        engine = loop_engine(self._lock._lock_engine)
+        return await run_async(self._reported("peek", self._peek_steps(engine, weight, uses)), engine)
+
+    async def reset(self) -> None:
+        """As `redbolt.RateLimiter.reset`."""
+        engine = loop_engine(self._lock._lock_engine)
+        await run_async(self._reported("reset", self._reset_steps(engine)), engine)
 
     async def __aenter__(self) -> Self:
         engine = loop_engine(self._lock._lock_engine)

@@ -1,0 +1,46 @@
+"""The result of a call of a rate limiter."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from redbolt._limiter.headers import headers_for
+
+__all__ = ["Admission"]
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The result of `RateLimiter.acquire` or `RateLimiter.peek`. It is true if the call may go ahead.
+
+    Attributes:
+        retry_after: the seconds until a refused call would be granted, unless others come first; else 0.0.
+            Only this attribute counts in a comparison.
+        limit: the count of the limit that has least left. Quotas are not considered.
+        remaining: what is left of that limit. A granted call is already deducted.
+        reset_after: the seconds until the oldest call leaves that limit's window; 0.0 if it is empty.
+    """
+
+    retry_after: float = 0.0
+    limit: int = field(default=0, compare=False)
+    remaining: int = field(default=0, compare=False)
+    reset_after: float = field(default=0.0, compare=False)
+
+    def __bool__(self) -> bool:
+        return not self.retry_after
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """``X-RateLimit-Limit``, ``X-RateLimit-Remaining``, ``X-RateLimit-Reset``, and for a refusal
+        ``Retry-After``. Times are whole seconds from now, rounded up.
+        """
+        return headers_for(self.retry_after, self.limit, self.remaining, self.reset_after)
+
+
+def _set_state(admission: Admission, state: list[float]) -> None:
+    """A pickle of 0.1.0 has only ``retry_after``."""
+    Admission.__init__(admission, *state)  # type: ignore[arg-type]
+
+
+Admission.__setstate__ = _set_state  # type: ignore[attr-defined]  # Python 3.11.0 replaces one in the class
+Admission.__module__ = "redbolt.rate_limiter"  # where pickles look for it

@@ -1,0 +1,219 @@
+"""The base of the rate limiters for threads and for tasks: their constructor, their calls as steps, their
+pickles, and the decorator.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import cached_property, wraps
+from typing import Any, Final, Self, TypeVar, Unpack, cast
+
+from redbolt._base import events
+from redbolt._base.arguments import Seconds, seconds_text
+from redbolt._base.clock import now_ns
+from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._engine import is_of_slot
+from redbolt._engine.drivers import Operation, Round, Sender, new_step, run, run_async
+from redbolt._limiter.admission import Admission
+from redbolt._limiter.limits import Limit, check_name
+from redbolt._limiter.line import lines
+from redbolt._limiter.names import namer
+from redbolt._limiter.requests import Requests
+from redbolt._limiter.rules import OWN, Quotas, Rules, known_rules, new_rules
+from redbolt._limiter.waiting import Call
+from redbolt._lock.call_reports import CallReport
+from redbolt._lock.script_base import ScriptBase
+from redbolt._profile.keywords import RateLimiterKeywords
+from redbolt._redis.commands import RATE_BOOK
+from redbolt._redis.keys import check_braces
+from redbolt._redis.quorum import GRANTED
+from redbolt.errors import quoted
+from redbolt.lock import Lock
+from redbolt.node import NodeLike
+
+__all__ = ["LimiterBase"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
+
+_OPTION_NAMES: Final = frozenset(RateLimiterKeywords.__annotations__)
+
+
+class LimiterBase(ScriptBase):
+    """What does not depend on how a limiter waits."""
+
+    @constructor_of("RateLimiter")
+    @lists_options(Lock)
+    def __init__(
+        self,
+        client: NodeLike,
+        name: str | bytes,
+        *limits: Limit,
+        quotas: Quotas | None = None,
+        **options: Unpack[RateLimiterKeywords],
+    ) -> None:
+        if options and not _OPTION_NAMES.issuperset(options):
+            raise self._check_keywords(options, _OPTION_NAMES)
+        self._lock = self._lock_type(client, name, 30, **options)
+        check_name(name, limits)
+
+        if quotas is None:
+            try:
+                self._rules = known_rules[limits]
+                return
+            except (KeyError, TypeError):  # the checks name a limit that has no hash
+                pass
+        self._rules = new_rules(limits, quotas)
+        if quotas and is_of_slot(self._lock._lock_engine):
+            check_braces(self._lock._server_key)
+
+    def __getstate__(self) -> object:
+        """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
+        rules = self._rules
+        quotas = dict(rules.limits)
+        words = [b"%d" % number for count, period in quotas.pop(OWN) for number in (count, 1000 * period)]
+
+        attributes = dict(vars(self), _most=rules.most[OWN], _limits=tuple(words))
+        del attributes["_rules"]
+        if quotas:
+            attributes["_quotas"] = quotas
+
+        state = super().__getstate__()
+        return (attributes, state[1]) if isinstance(state, tuple) else attributes  # a subclass may have slots
+
+    @cached_property
+    def _rules(self) -> Rules:
+        """Of a limiter that comes from a pickle; the constructor sets them for the others."""
+        words = vars(self)["_limits"]
+        own = tuple((int(count), int(us) // 1000) for count, us in zip(words[::2], words[1::2], strict=True))
+        return Rules({OWN: own, **vars(self).get("_quotas", {})})
+
+    def _acquire_steps(
+        self,
+        engine: Sender,
+        weight: int,
+        blocking: bool | None,
+        blocking_timeout: Seconds | None,
+        uses: Mapping[str, int] | None,
+        report: CallReport | None = None,
+    ) -> Operation[Admission]:
+        """The usual call is sent here, for the row "RateLimiter, new name" of the meter. Unless it is granted
+        at once, it goes on in `Call`.
+        """
+        if events.has_observers and report is None:
+            with CallReport(self, "acquire") as report:
+                steps = self._acquire_steps(engine, weight, blocking, blocking_timeout, uses, report)
+                admission = yield from steps
+                if not admission:
+                    report.outcome = "rate_limited"
+            return admission
+
+        lock = self._lock
+        rules = self._rules
+        key = lock._server_key
+        began_ns = now_ns()
+        options = None
+        if blocking is not None or blocking_timeout is not None or not key:
+            options = lock._acquire_options(None, blocking, blocking_timeout)
+
+        votes = None
+        is_usual = type(weight) is int and weight == 1 and uses is None
+        if is_usual and not (lines and (lock._lock_profile.nodes, key) in lines):
+            votes = engine.votes()
+            timeout_ns = lock._lock_profile.spec.node_timeout_ns
+            yield new_step(Round, (votes, RATE_BOOK, key, rules.usual_arguments, 1, timeout_ns, -1))
+
+            words = votes.outcomes()[0][1].split()
+            if votes.verdict == GRANTED and words[0] == "DONE":
+                if now_ns() - began_ns < rules.stale_ns:
+                    return Admission(0.0, int(words[1]), int(words[2]), int(words[3]) / 1e6)
+                votes = None
+
+        demand = rules.demand(weight, uses, self)
+        options = options or lock._acquire_options()
+        call = Call(
+            Requests(engine, lock, rules), demand, options.timeout if options.blocking else 0, began_ns
+        )
+        admission = yield from call.acquire(votes)
+        if report is not None and call.has_waited:
+            report.outcome = "waited"
+        return admission
+
+    def _peek_steps(
+        self, engine: Sender, weight: int, uses: Mapping[str, int] | None
+    ) -> Operation[Admission]:
+        self._lock._check_named()
+        demand = self._rules.demand(weight, uses, self)
+        return (yield from Call(Requests(engine, self._lock, self._rules), demand, 0, now_ns()).peek())
+
+    def _reset_steps(self, engine: Sender) -> Operation[None]:
+        self._lock._check_named()
+        requests = Requests(engine, self._lock, self._rules)
+        yield from requests.reset()
+        if (line := lines.get(requests.line_name)) is not None:
+            line.forget_bookings()
+
+    def _reported(self, call: str, steps: Operation[T]) -> Operation[T]:
+        if not events.has_observers:
+            return (yield from steps)
+        with CallReport(self, call):
+            return (yield from steps)
+
+    def _enter_calls(self, engine: Sender) -> Operation[None]:
+        """As `_acquire_steps`, for ``with`` and the decorator."""
+        admission = yield from self._acquire_steps(engine, 1, None, None, None)
+        if admission:
+            return
+
+        key = self._lock._server_key
+        wait = seconds_text(admission.retry_after)
+        message = f"the rate limit {quoted(key)} is used up: try again in {wait}"
+        error = self._lock._lock_errors.RateLimited(message, key)
+        error.retry_after = admission.retry_after
+        error.limit = admission.limit
+        error.remaining = admission.remaining
+        error.reset_after = admission.reset_after
+        raise error
+
+    def _with_name(self, name: str | bytes) -> Self:
+        """An equal limiter with another name."""
+        own = self._lock
+        options = {option: own._lock_profile.given[option] for option in ("prefix", "node_timeout", "engine")}
+        options.update(blocking=own.blocking, blocking_timeout=own.blocking_timeout)
+
+        other = object.__new__(type(self))
+        vars(other).update(vars(self), _rules=self._rules)
+        other._lock = self._lock_type(own._lock_profile.nodes[0], name, 30, **options)
+        return other
+
+    def __call__(self, function: F) -> F:
+        """Decorate a function or a coroutine function, so that each call is limited as by ``with``.
+
+        Fields of the limiter's name that are parameters of the function are filled in: with
+        ``"login:{user}"``, each user has a limit.
+        """
+        if not callable(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a RateLimiter decorates a `def` or `async def`; else call acquire(weight)")
+        name_for = namer(self._lock.name, function)
+
+        if inspect.iscoroutinefunction(function):
+            from redbolt._engine.event_loop import loop_engine  # here: it imports asyncio
+
+            @wraps(function)
+            async def limited_task(*args: Any, **kwargs: Any) -> Any:
+                limiter = self if name_for is None else self._with_name(name_for(args, kwargs))
+                engine = loop_engine(limiter._lock._lock_engine)
+                await run_async(limiter._enter_calls(engine), engine)
+                return await function(*args, **kwargs)
+
+            return cast(F, limited_task)
+
+        @wraps(function)
+        def limited(*args: Any, **kwargs: Any) -> Any:
+            limiter = self if name_for is None else self._with_name(name_for(args, kwargs))
+            engine = limiter._lock._lock_engine
+            run(limiter._enter_calls(engine), engine)
+            return function(*args, **kwargs)
+
+        return cast(F, limited)

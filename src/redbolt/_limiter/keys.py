@@ -1,0 +1,15 @@
+"""The names of a limiter's further keys. Its own key is a sorted set of bookings; see ``rate.lua``."""
+
+from redbolt._redis.keys import related_key
+
+__all__ = ["claim_key", "quota_key"]
+
+
+def quota_key(key: bytes, quota: str) -> bytes:
+    """The bookings of a quota, in the same format as those of the limiter."""
+    return related_key("redbolt_quota", key) + b":" + quota.encode()
+
+
+def claim_key(key: bytes) -> bytes:
+    """A sorted set with the token of the process that books next. It expires within a second."""
+    return related_key("redbolt_claim", key)

@@ -1,0 +1,217 @@
+"""The line in which the waiters of one process stand for a limiter's key. Only the first one books."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Hashable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
+from redbolt._engine.drivers import WakeEvent
+from redbolt._limiter.requests import Answer
+from redbolt._limiter.rules import OWN, Demand, Rules
+
+__all__ = ["Booking", "Line", "Waiter", "join", "line_of", "lines"]
+
+_STALLED_NS: Final = 500_000_000  # a first waiter that is so late does not run
+_MOST_IN_GROUP: Final = 256
+
+lines: Final[dict[Hashable, Line]] = {}
+"""The lines that have waiters, by their servers and key."""
+_lock = threading.RLock()  # reentrant: a signal handler or the garbage collector may run in between
+
+
+class Booking(NamedTuple):
+    """A time that the server has booked. By this process's clock, it lies between the two bounds."""
+
+    demand: Demand
+    answer: Answer
+    earliest_ns: int
+    latest_ns: int
+
+
+class Waiter:
+    """A thread or a task in a line.
+
+    Attributes:
+        home: what the tasks of one loop share, since they stall together. A thread has its own.
+        booking: made by the waiter itself, or by one before it.
+        line: where it stands. None once it has left, or was sent away for stalling.
+    """
+
+    def __init__(self, rules: Rules, demand: Demand, event: WakeEvent, home: Hashable) -> None:
+        self.rules = rules
+        self.demand = demand
+        self.event = event
+        self.home = home
+        self.booking: Booking | None = None
+        self.line: Line | None = None
+
+    def can_use(self, booking: Booking, rules: Rules) -> bool:
+        """Whether a booking that was made under these rules covers this call."""
+        covers = all(amount <= booking.demand.get(name, 0) for name, amount in self.demand.items())
+        return covers and rules.limits == self.rules.limits
+
+
+class Line:
+    """Waiters in their order of arrival.
+
+    Attributes:
+        token: names the line in a claim.
+        since_ns: since when the line has waited for its next grant.
+        due_ns: when the first waiter will act again at the latest.
+        ready_ns: no waiter goes before then, as far as is known.
+        room: what was left of the limits after the last grant.
+        outage_ns: since when the server has not answered, or None.
+    """
+
+    def __init__(self, name: Hashable) -> None:
+        self.token = fresh_token()
+        self.since_ns = self.due_ns = now_ns()
+        self.ready_ns = 0
+        self.room = 0
+        self.outage_ns: int | None = None
+
+        self._name = name
+        self._waiters: OrderedDict[Waiter, None] = OrderedDict()
+        self._homes: dict[Hashable, OrderedDict[Waiter, None]] = {}
+        self._unbooked: set[Waiter] = set()
+        self._unbooked_demand: Counter[str] = Counter()
+
+    @property
+    def first(self) -> Waiter | None:
+        with _lock:
+            return next(iter(self._waiters), None)
+
+    def is_lookout(self, waiter: Waiter) -> bool:
+        """Whether a waiter is the first of its home, and so has to notice if another home stalls."""
+        with _lock:
+            return next(iter(self._homes.get(waiter.home, ())), waiter) is waiter
+
+    def demand_with(self, demand: Demand, rules: Rules) -> Demand:
+        """A newcomer's demand, plus what the waiters have yet to book of the limits that it knows."""
+        with _lock:
+            total = {name: demand.get(name, 0) + self._unbooked_demand[name] for name in rules.limits}
+        return {name: amount for name, amount in total.items() if amount}
+
+    def add(self, waiter: Waiter) -> None:
+        waiter.line = self
+        self._waiters[waiter] = None
+        self._homes.setdefault(waiter.home, OrderedDict())[waiter] = None
+        self.set_booked(waiter, waiter.booking is not None)
+
+    def set_booked(self, waiter: Waiter, is_booked: bool) -> None:
+        """Note whether the server knows a waiter's demand, so that an estimate counts it once."""
+        with _lock:
+            if is_booked and waiter in self._unbooked:
+                self._unbooked.remove(waiter)
+                self._unbooked_demand.subtract(waiter.demand)
+            elif not is_booked and waiter not in self._unbooked and waiter.line is self:
+                self._unbooked.add(waiter)
+                self._unbooked_demand.update(waiter.demand)
+
+    def group_of(self, first: Waiter) -> tuple[list[Waiter], Demand]:
+        """The first waiter and the next ones for which there is probably room now, and their demand."""
+        group = [first]
+        total = Counter(first.demand)
+        most = first.rules.most | {OWN: min(self.room, first.rules.most[OWN])}
+        with _lock:
+            others = list(islice(self._waiters, 1, min(self.room + 1, _MOST_IN_GROUP)))
+
+        for waiter in others:
+            if waiter.booking is not None or waiter.rules.limits != first.rules.limits:
+                break
+            if any(total[name] + amount > most[name] for name, amount in waiter.demand.items()):
+                break
+            group.append(waiter)
+            total.update(waiter.demand)
+        return group, dict(total)
+
+    def leave(self, waiter: Waiter) -> None:
+        with _lock:
+            was_first = self.first is waiter
+            self.set_booked(waiter, True)
+            self._waiters.pop(waiter, None)
+            waiter.line = None
+
+            was_lookout = self.is_lookout(waiter)
+            neighbours = self._homes.get(waiter.home, OrderedDict())
+            neighbours.pop(waiter, None)
+            if not neighbours:
+                self._homes.pop(waiter.home, None)
+            elif was_lookout:
+                next(iter(neighbours)).event.wake()
+
+            first = self.first
+            if first is None:
+                if lines.get(self._name) is self:
+                    del lines[self._name]
+            elif was_first:
+                self.due_ns = now_ns()
+                self.ready_ns = 0
+                first.event.wake()
+
+    def give_up(self, waiter: Waiter) -> Booking | None:
+        """Leave, and pass the waiter's booking to the next one. Returns a booking that nobody takes."""
+        with _lock:
+            booking = waiter.booking
+            waiter.booking = None
+            if booking is not None:
+                others = (other for other in self._waiters if other is not waiter and other.booking is None)
+                heir = next(others, None)
+                if heir is not None and heir.can_use(booking, waiter.rules):
+                    heir.booking = booking
+                    self.set_booked(heir, True)
+                    booking = None
+            self.leave(waiter)
+            return booking
+
+    def drop_stalled(self, home: Hashable) -> None:
+        """If the first waiter is overdue, send away all of its home, unless that is the caller's. They join
+        again when they run.
+        """
+        with _lock:
+            first = self.first
+            if first is None or first.home == home or now_ns() < self.due_ns + _STALLED_NS:
+                return
+            stalled = list(self._homes.get(first.home, (first,)))
+            for waiter in stalled:
+                waiter.event.wake()
+            for waiter in stalled:
+                self.leave(waiter)
+
+    def forget_bookings(self) -> None:
+        """The limiter was reset, so the first waiter can book an earlier time."""
+        with _lock:
+            self.ready_ns = 0
+            if (first := self.first) is not None:
+                first.booking = None
+                first.event.wake()
+
+
+def line_of(name: Hashable, home: Hashable) -> Line | None:
+    """The line that a newcomer from ``home`` must not pass, if there is one."""
+    process.check_process()
+    if (line := lines.get(name)) is not None:
+        line.drop_stalled(home)
+    return lines.get(name)
+
+
+def join(name: Hashable, waiter: Waiter) -> Line:
+    with _lock:
+        line = lines.get(name) or lines.setdefault(name, Line(name))
+        line.add(waiter)
+        return line
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = threading.RLock()
+    lines.clear()
+
+
+process.on_fork(_after_fork)

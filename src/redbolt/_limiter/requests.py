@@ -1,0 +1,73 @@
+"""The requests to ``rate.lua``, and its answers."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Operation, Round, Sender
+from redbolt._limiter.admission import Admission
+from redbolt._limiter.keys import quota_key
+from redbolt._limiter.rules import OWN, Demand, Rules
+from redbolt._lock.base import LockBase
+from redbolt._lock.script_calls import ScriptCall, ask
+from redbolt._redis.commands import RATE_BOOK
+from redbolt._redis.packing import pack_arguments
+
+__all__ = ["Answer", "Requests", "answer_in"]
+
+
+class Answer(NamedTuple):
+    """A reply of the script. ``detail`` is the stamp of a booking, or the pause before the next request."""
+
+    word: str
+    limit: int = 0
+    remaining: int = 0
+    reset_us: int = 0
+    wait_us: int = 0
+    detail: int = 0
+
+    @property
+    def is_booked(self) -> bool:
+        return self.word in ("DONE", "BOOKED")
+
+    def admission(self, wait_us: int) -> Admission:
+        """A grant if ``wait_us`` is 0, else a refusal."""
+        return Admission(wait_us / 1e6, self.limit, self.remaining, self.reset_us / 1e6)
+
+
+def answer_in(text: str) -> Answer:
+    word, *numbers = text.split()
+    return Answer(word, *map(int, numbers))
+
+
+class Requests:
+    """Makes the requests of one call. ``lock`` has the key, the server and the options of its limiter."""
+
+    def __init__(self, engine: Sender, lock: LockBase, rules: Rules) -> None:
+        self.engine = engine
+        self.rules = rules
+        self.key = lock._server_key
+        self.spec = lock._lock_profile.spec
+        self.line_name = lock._lock_profile.nodes, self.key
+
+    def arguments(self, demand: Demand, *words: bytes) -> tuple[bytes, ...]:
+        keys = [quota_key(self.key, name) for name in demand if name != OWN]
+        return b"", b"%d" % (1 + len(keys)), pack_arguments((*keys, self.rules.plan(demand), *words))
+
+    def round(self, votes: Votes, arguments: tuple[bytes, ...]) -> Round:
+        return Round(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
+
+    def ask(self, arguments: tuple[bytes, ...], first: Votes | None = None) -> Operation[Answer]:
+        """Send a request, unless ``first`` has its answer. It does not wait for the end of an outage.
+
+        After a lost reply it is sent again, which can waste a booking.
+        """
+        call = ScriptCall(RATE_BOOK, self.key, arguments)
+        return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, is_hasty=True)))
+
+    def peek(self, demand: Demand) -> Operation[Answer]:
+        return self.ask(self.arguments(demand, b"peek"))
+
+    def reset(self) -> Operation[Answer]:
+        return self.ask(self.arguments(dict.fromkeys(self.rules.limits, 1), b"reset"))

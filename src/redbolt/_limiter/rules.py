@@ -1,0 +1,126 @@
+"""The checked limits and quotas of a limiter, and what a call asks of them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Final, TypeAlias
+
+from redbolt._base.arguments import whole
+from redbolt._limiter.limits import Limit, checked_limits
+from redbolt._redis.packing import pack_arguments
+
+__all__ = ["OWN", "Demand", "Limits", "Quotas", "Rules", "known_rules", "new_rules"]
+
+Quotas: TypeAlias = Mapping[str, Limit | Sequence[Limit]]
+"""A limit, or several, for each quota."""
+Limits: TypeAlias = tuple[tuple[int, int], ...]
+"""The count of each limit, and its period in milliseconds."""
+Demand: TypeAlias = dict[str, int]
+"""The weight of a call under `OWN`, which comes first, and what it uses of each quota. No amount is 0."""
+
+OWN: Final = ""
+"""Stands for the limiter's own limits among the names of its quotas."""
+
+_MOST_QUOTAS: Final = 16
+_MOST_KNOWN: Final = 1024
+
+known_rules: Final[dict[object, Rules]] = {}
+"""The rules of limiters without quotas, by their limits. Only for text: as keys, 1 and True are equal."""
+
+
+class Rules:
+    """What equal limiters share.
+
+    Attributes:
+        limits: those of the limiter under `OWN`, and those of each quota.
+        most: for each of these, the smallest count.
+        shortest_ns: the shortest of all periods.
+        stale_ns: a grant whose request began longer ago is not used.
+        usual_arguments: the arguments of the script for a call of weight 1 that does not wait.
+    """
+
+    def __init__(self, limits: dict[str, Limits]) -> None:
+        self.limits = limits
+        self.most = {name: min(each)[0] for name, each in limits.items()}
+        self.shortest_ns = 1_000_000 * min(period for each in limits.values() for _, period in each)
+        self.stale_ns = max(self.shortest_ns // 2, 500_000_000)
+        self.usual_arguments = (b"", b"1", pack_arguments((self.plan({OWN: 1}),)))
+
+    def demand(self, weight: int, uses: Mapping[str, int] | None, limiter: object) -> Demand:
+        """Check the arguments of a call."""
+        demand = {OWN: whole(weight, "weight")}
+        if not 0 < demand[OWN] <= self.most[OWN]:
+            raise ValueError(f"weight must be from 1 to {self.most[OWN]}, the lowest limit of {limiter!r}")
+        if uses is None:
+            return demand
+        if not isinstance(uses, Mapping):
+            raise TypeError(f"uses must be a mapping such as {{'tokens': 1200}}, not {type(uses).__name__}")
+
+        for name, given in uses.items():
+            if name == OWN or name not in self.most:
+                known = ", ".join(repr(quota) for quota in self.most if quota != OWN) or "none"
+                raise ValueError(f"{limiter!r} has no quota {name!r}: it has {known}")
+            amount = whole(given, f"the use of {name!r}")
+            if not 0 <= amount <= self.most[name]:
+                raise ValueError(f"the use of {name!r} must be from 0 to {self.most[name]}, its lowest limit")
+            if amount:
+                demand[name] = amount
+        return demand
+
+    def plan(self, demand: Demand) -> bytes:
+        """The first argument of ``rate.lua``."""
+        numbers: list[int] = []
+        for name, amount in demand.items():
+            limits = self.limits[name]
+            numbers += amount, len(limits)
+            numbers += chain.from_iterable((count, 1000 * period) for count, period in limits)
+        return struct.pack(f">{len(numbers)}d", *numbers)
+
+    def least_span_ns(self, demand: Demand) -> int:
+        """The least time from the first to the last of several calls that have this demand together."""
+        return 1_000_000 * max(
+            (amount - 1) // count * period
+            for name, amount in demand.items()
+            for count, period in self.limits[name]
+        )
+
+
+def new_rules(limits: tuple[Limit, ...], quotas: Quotas | None) -> Rules:
+    """Check the limits and the quotas of a limiter."""
+    checked = {OWN: checked_limits(limits)}
+    if quotas is not None:
+        return Rules(checked | _checked_quotas(quotas))
+
+    rules = Rules(checked)
+    if all(type(limit) is str for limit in limits):
+        if len(known_rules) >= _MOST_KNOWN:
+            known_rules.clear()
+        known_rules[limits] = rules
+    return rules
+
+
+def _checked_quotas(quotas: Quotas) -> dict[str, Limits]:
+    if not isinstance(quotas, Mapping):
+        raise TypeError(
+            f"quotas must be a mapping such as {{'tokens': '30k/min'}}, not {type(quotas).__name__}"
+        )
+    if len(quotas) > _MOST_QUOTAS:
+        raise ValueError(f"a RateLimiter has at most {_MOST_QUOTAS} quotas")
+
+    checked = {}
+    for name, given in quotas.items():
+        if not isinstance(name, str):
+            raise TypeError(f"the name of a quota must be a str, not {type(name).__name__}")
+        if not name:
+            raise ValueError("the name of a quota must not be empty")
+        checked[name] = checked_limits(_as_several(given))
+    return checked
+
+
+def _as_several(given: object) -> tuple[Limit, ...]:
+    """A tuple that begins with a number is one limit."""
+    if isinstance(given, list) or (isinstance(given, tuple) and given and isinstance(given[0], str | tuple)):
+        return tuple(given)
+    return (given,)  # type: ignore[return-value]  # `checked_limits` refuses other types

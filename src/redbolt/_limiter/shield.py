@@ -1,0 +1,43 @@
+"""Lets a cancelled task learn what its request has booked, so that another waiter can use it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from redbolt._engine import Votes
+
+__all__ = ["Shield"]
+
+_GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
+
+
+class Shield:
+    """Stands for the engine of a loop in one `Round`.
+
+    Attributes:
+        has_ended: whether the votes are complete, even if the task was cancelled.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        self.has_ended = False
+        self._engine = engine
+
+    async def round(self, *step: Any) -> None:
+        request = asyncio.ensure_future(self._send(step))
+        try:
+            await asyncio.shield(request)
+        except asyncio.CancelledError:
+            try:
+                await asyncio.wait([request], timeout=_GRACE)
+            finally:
+                request.cancel()
+            raise
+
+    async def _send(self, step: tuple[Any, ...]) -> None:
+        await self._engine.round(*step)
+        self.has_ended = True
+
+    def cancel(self, votes: Votes) -> None:
+        if not self.has_ended:
+            self._engine.cancel(votes)

@@ -1,0 +1,262 @@
+"""A call of a rate limiter that is not simply granted, as steps: it waits in its line, or is refused."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import SLICE_NS, Operation, Round, Sleep, Through, Wait
+from redbolt._limiter.admission import Admission
+from redbolt._limiter.keys import claim_key
+from redbolt._limiter.line import Booking, Line, Waiter, join, line_of
+from redbolt._limiter.requests import Answer, Requests, answer_in
+from redbolt._limiter.rules import OWN, Demand
+from redbolt._redis.quorum import GRANTED
+from redbolt.errors import NodesUnavailable
+
+__all__ = ["Call"]
+
+_LOOKOUT_NS: Final = 250_000_000  # how often a waiter checks that the first one runs
+_REPLY_NS: Final = 500_000_000  # how long the others allow for a request of the first
+_OUTAGE_PAUSE_NS: Final = 100_000_000
+_LONGEST_OUTAGE_NS: Final = 30_500_000_000  # as for a lock with the default lease
+_LEAST_LATENESS_NS: Final = 100_000_000
+_MOST_LATENESS_NS: Final = 1_000_000_000
+_LEAST_RETRY_US: Final = 1000
+
+
+class Call:
+    """One call of ``acquire`` or ``peek``.
+
+    Args:
+        requests: how it reaches the server.
+        demand: what it asks for.
+        patience: for how many seconds it may wait; None for no limit.
+        began_ns: when it began.
+
+    Attributes:
+        has_waited: whether it could not be granted at once.
+    """
+
+    def __init__(self, requests: Requests, demand: Demand, patience: float | None, began_ns: int) -> None:
+        self.has_waited = False
+        self._requests = requests
+        self._demand = demand
+        self._began_ns = began_ns
+        self._deadline_ns = NEVER if patience is None else int(min(began_ns + patience * 1e9, NEVER))
+        self._may_wait = patience != 0
+        self._is_task = hasattr(requests.engine, "sleep_until")
+        self._home = requests.engine if self._is_task else object()
+        self._lateness_ns = min(max(requests.rules.shortest_ns // 10, _LEAST_LATENESS_NS), _MOST_LATENESS_NS)
+
+    def peek(self) -> Operation[Admission]:
+        """What a call that does not wait would be told."""
+        line = line_of(self._requests.line_name, self._home)
+        if line is not None:
+            return (yield from self._refusal(line.demand_with(self._demand, self._requests.rules)))
+        answer = yield from self._requests.peek(self._demand)
+        return answer.admission(answer.wait_us)
+
+    def acquire(self, first: Votes | None) -> Operation[Admission]:
+        """``first`` has the votes of a request to book without a wait, if one was sent."""
+        requests = self._requests
+        ready_ns = 0
+        if first is not None or line_of(requests.line_name, self._home) is None:
+            try:
+                answer = yield from requests.ask(requests.arguments(self._demand), first)
+            except NodesUnavailable:
+                if not self._may_wait or now_ns() >= self._deadline_ns:
+                    raise
+            else:
+                ready_ns = self._began_ns + 1000 * answer.wait_us
+                if answer.is_booked or not self._may_wait or ready_ns > self._deadline_ns:
+                    return answer.admission(answer.wait_us)
+
+        total = None
+        if self._deadline_ns < NEVER and (line := line_of(requests.line_name, self._home)) is not None:
+            total = line.demand_with(self._demand, requests.rules)
+            soonest_ns = max(now_ns(), line.ready_ns) + requests.rules.least_span_ns(total)
+            if not self._may_wait or soonest_ns > self._deadline_ns:
+                return (yield from self._refusal(total))
+
+        self.has_waited = self._may_wait
+        waiter = Waiter(requests.rules, self._demand, requests.engine.wake_event(), self._home)
+        return (yield from self._stand_in_line(waiter, total, ready_ns))
+
+    def _stand_in_line(self, waiter: Waiter, total: Demand | None, ready_ns: int) -> Operation[Admission]:
+        """Wait, and whatever happens leave the line. ``total`` includes the demand of those before it."""
+        try:
+            line = join(self._requests.line_name, waiter)
+            if line.first is waiter:
+                line.ready_ns = ready_ns
+            admission = None if total is None else (yield from self._early_refusal(waiter, total))
+            while admission is None:
+                admission = yield from self._step(waiter)
+        except GeneratorExit:
+            self._leave(waiter)
+            raise
+        except BaseException:
+            yield from self._withdraw(self._leave(waiter))
+            raise
+
+        yield from self._withdraw(self._leave(waiter))
+        return admission
+
+    def _early_refusal(self, waiter: Waiter, total: Demand) -> Operation[Admission | None]:
+        """Ask the server whether the line before a waiter takes too long."""
+        asked_ns = now_ns()
+        with suppress(NodesUnavailable):
+            answer = yield from self._requests.peek(total)
+            is_next = waiter.booking is not None or (waiter.line is not None and waiter.line.first is waiter)
+            if answer.wait_us and not is_next and asked_ns + 1000 * answer.wait_us > self._deadline_ns:
+                return answer.admission(answer.wait_us)
+        return None
+
+    def _refusal(self, total: Demand) -> Operation[Admission]:
+        """Refuse a call because of the waiters before it."""
+        answer = yield from self._requests.peek(total)
+        return answer.admission(max(answer.wait_us, _LEAST_RETRY_US))
+
+    def _step(self, waiter: Waiter) -> Operation[Admission | None]:
+        """Do the next thing that a waiter has to do. Returns None if the call goes on."""
+        line = waiter.line or join(self._requests.line_name, waiter)
+        if line.first is not waiter:
+            return (yield from self._follow(waiter, line))
+        if waiter.booking is not None:
+            return (yield from self._use_booking(waiter, line, waiter.booking))
+
+        try:
+            refusal = yield from self._book(waiter, line)
+        except NodesUnavailable:
+            now = now_ns()
+            line.outage_ns = line.outage_ns or now
+            is_too_long = now >= max(line.outage_ns, self._began_ns) + _LONGEST_OUTAGE_NS
+            if now >= self._deadline_ns or (self._deadline_ns == NEVER and is_too_long):
+                raise
+            line.due_ns = min(now + _OUTAGE_PAUSE_NS, self._deadline_ns)
+            yield Sleep(line.due_ns)
+            return None
+
+        line.outage_ns = None
+        return refusal
+
+    def _follow(self, waiter: Waiter, line: Line) -> Operation[Admission | None]:
+        """Wait behind others."""
+        now = now_ns()
+        if now >= self._deadline_ns:
+            yield from self._withdraw(self._leave(waiter))
+            return (yield from self._refusal(line.demand_with(self._demand, waiter.rules)))
+
+        until_ns = now + _LOOKOUT_NS if line.is_lookout(waiter) else NEVER
+        yield Wait(waiter.event, min(until_ns, self._deadline_ns))
+        line.drop_stalled(waiter.home)
+        return None
+
+    def _use_booking(self, waiter: Waiter, line: Line, booking: Booking) -> Operation[Admission | None]:
+        """Wait for the booked time, and go."""
+        now = now_ns()
+        if now < booking.latest_ns:
+            if booking.earliest_ns > self._deadline_ns:  # it was made for a more patient waiter
+                refusal = booking.answer._replace(remaining=0)
+                return refusal.admission((booking.latest_ns - now) // 1000 + 1)
+            line.due_ns = booking.latest_ns
+            line.ready_ns = booking.earliest_ns
+            yield Wait(waiter.event, min(booking.latest_ns, now + SLICE_NS))
+            return None
+
+        waiter.booking = None
+        if now > booking.earliest_ns + self._lateness_ns:
+            # The call would fall into a window in which it is not counted. The tolerance grows, so that a
+            # caller that is always late gets through in the end.
+            self._lateness_ns *= 2
+            return None
+
+        line.since_ns = now
+        line.room = booking.answer.remaining
+        return booking.answer.admission(0)
+
+    def _book(self, waiter: Waiter, line: Line) -> Operation[Admission | None]:
+        """Ask for a booking. Where there is room, one request serves a group: a line must be able to move
+        faster than one waiter for each round trip.
+        """
+        requests = self._requests
+        group, total = line.group_of(waiter)
+        line.room = 0
+        if len(group) > 1:
+            yield from self._request(line, group, requests.arguments(total))
+            return None
+
+        now = now_ns()
+        patience_us = b"%d" % (max(self._deadline_ns - now, 0) // 1000)
+        waited_us = b"%d" % ((now - line.since_ns) // 1000)
+        words = b"wait", patience_us, waited_us, line.token, claim_key(requests.key)
+        answer = yield from self._request(line, group, requests.arguments(self._demand, *words))
+        if answer.word == "UNBOOKED":
+            return answer.admission(answer.wait_us)
+
+        if answer.word == "LATER":
+            line.ready_ns = now + 1000 * answer.wait_us
+            line.due_ns = now_ns() + 1000 * answer.detail
+            yield Wait(waiter.event, line.due_ns)
+        return None
+
+    def _request(self, line: Line, group: list[Waiter], arguments: tuple[bytes, ...]) -> Operation[Answer]:
+        """Send a request, and give each waiter of the group its part of what is booked."""
+        requests = self._requests
+        votes = requests.engine.votes()
+        step = requests.round(votes, arguments)
+        asked_ns = now_ns()
+        line.due_ns = asked_ns + _REPLY_NS
+        shield = None
+        answer = None
+        for waiter in group:
+            line.set_booked(waiter, True)
+
+        try:
+            if self._is_task:
+                from redbolt._limiter.shield import Shield  # here: it imports asyncio
+
+                shield = Shield(requests.engine)
+                yield Through(shield, _only(step))
+            else:
+                yield step
+            answer = yield from requests.ask(arguments, votes)
+            return answer
+        finally:
+            if answer is None and shield is not None and shield.has_ended and votes.verdict == GRANTED:
+                answer = answer_in(votes.outcomes()[0][1])
+            if answer is not None and answer.is_booked:
+                _share(answer, group, asked_ns)
+            for waiter in group:
+                line.set_booked(waiter, waiter.booking is not None)
+
+    def _leave(self, waiter: Waiter) -> Booking | None:
+        """Leave the line. Returns a booking that nobody will use."""
+        if (line := waiter.line) is not None:
+            return line.give_up(waiter)
+        booking = waiter.booking
+        waiter.booking = None
+        return booking
+
+    def _withdraw(self, booking: Booking | None) -> Operation[None]:
+        """Take a booking back, with one request. If that fails, the booking is wasted."""
+        if booking is not None and booking.answer.detail and now_ns() < booking.latest_ns:
+            requests = self._requests
+            words = b"withdraw", b"%d" % booking.answer.detail, b"%d" % booking.answer.wait_us
+            yield requests.round(requests.engine.votes(), requests.arguments(booking.demand, *words))
+
+
+def _only(step: Round) -> Operation[None]:
+    yield step
+
+
+def _share(answer: Answer, group: list[Waiter], asked_ns: int) -> None:
+    wait_ns = 1000 * answer.wait_us
+    latest_ns = now_ns() + wait_ns
+    remaining = answer.remaining
+    for waiter in reversed(group):
+        own = answer._replace(remaining=remaining)
+        waiter.booking = Booking(waiter.demand, own, asked_ns + wait_ns, latest_ns)
+        remaining += waiter.demand[OWN]

@@ -1,0 +1,52 @@
+-- Of the limiter's own limits, find the one that has least left: its count (limit), what is left (remaining), and the
+-- time until its oldest booking leaves the window (reset). For a call that books, they hold just after its booking.
+local limit, remaining, reset
+do
+  local log = logs[1]
+  local now, latest, sum, weight = log[1], log[2], log[3], 0
+  if books then
+    now, weight = now + wait, log[4]
+  end
+  for index = 1, unpack_from('>d', plan, 9) do
+    local count, period = unpack_from('>dd', plan, 1 + 16 * index)
+    local start = now - period
+    -- The sum before the window, and the time of the first booking in it.
+    local before, first = sum, books and now
+    if oldest and latest > start then
+      before, first = 0, nil
+      for rank = 1, #oldest do
+        local at, up_to = unpack_from('>dd', oldest[rank])
+        if at > start then
+          first = at
+          break
+        end
+        before = up_to
+      end
+      -- Else search from the end, by ranks that double and then by halves.
+      local inside, outside = 1, first and 2
+      first = first or latest
+      while outside ~= inside + 1 do
+        local rank = outside and math.floor((inside + outside) / 2) or 2 * inside
+        local word = format('%d', -rank)
+        local member = call('zrange', KEYS[1], word, word)[1]
+        local at, up_to = start, before
+        if member then
+          at, up_to = unpack_from('>dd', member)
+        end
+        if at > start then
+          inside, first = rank, at
+        else
+          outside, before = rank, up_to
+        end
+      end
+    end
+
+    local left, leaves = count - (sum - before) - weight, first and first - start or 0
+    if left < 0 then
+      left = 0
+    end
+    if not limit or left < remaining or left == remaining and leaves > reset then
+      limit, remaining, reset = count, left, leaves
+    end
+  end
+end
