@@ -38,6 +38,11 @@ SHOWS = {
     "django_pay.py": ["5 clicks: [200, 409, 409, 409, 409]", "charged: 1 time(s)"],
     "idempotency_key.py": ['20 requests got {"charge":1}\n', "another amount: 422", "charged: [4200]"],
     "fill_cache.py": ["30 readers got {49}, queries: 1", "after a change: 39, queries: 2"],
+    "api_rate_limit.py": [
+        "user 1 sends 50 requests: {200: 20, 429: 30}", "user 2 has 19 requests left",
+        "while the server is down: {200: 50}",
+    ],
+    "prompt_batch.py": ["without a limiter: 20 answers, 30 refusals", "with a limiter: 50 answers"],
 }  # fmt: skip
 """What each program prints: text, or a pattern if it has ``.*`` or ``..``."""
 
