@@ -33,6 +33,7 @@ PLACES = {
     for lock_type in re.findall("`(.*?)`", faces)
 }
 ALONE = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
+LOCK_ACL_LINES = re.findall("^ACL SETUSER (?:shop|payments) .*", PAGE.read_text(), re.M)
 LOGIN = ["+hello", "+ping", "+client|setname"]
 WAYS = {"usual way": None, "by channel": "channel"}
 
@@ -183,7 +184,7 @@ def test_a_lock_needs_each_command_on_valkey_or_on_redis(engine_kind: str, valke
     assert set(COMMANDS["Lock"]) - used == set()
 
 
-@pytest.mark.parametrize("line", re.findall("^ACL SETUSER .*", PAGE.read_text(), re.M), ids=["lock", "pay"])
+@pytest.mark.parametrize("line", LOCK_ACL_LINES, ids=["lock", "pay"])
 def test_an_acl_line_works_as_printed(line: str, engine_kind: str, node: LocalNode) -> None:
     raw(node, *line.split())
     raw(node, "ACL", "LOG", "RESET")
