@@ -9,10 +9,10 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt import RateLimited, RateLimiter, rate_limiter
+from redbolt import RateLimited, RateLimiter
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Sleep
 from tests.support.actors import each_way
+from tests.support.bookings import book_ahead
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
@@ -29,21 +29,12 @@ def new_limiter(actors, valkey):
 
 
 @pytest.fixture
-def book(server_clock, monkeypatch):
-    """``book(limiter, weight)`` acquires without sleeping. Returns the booked time in ms; None if refused."""
-    waits_ms = []
-
-    def note_wait(until_ns):
-        waits_ms.append(until_ns // 1_000_000)
-        return Sleep(0)
-
-    monkeypatch.setattr(rate_limiter, "now_ns", lambda: 0)
-    monkeypatch.setattr(rate_limiter, "Sleep", note_wait)
+def book(server_clock):
+    """``book(limiter, weight)`` books without sleeping. Returns the booked time in ms; None if refused."""
 
     def call(limiter, weight=1, patience=None):
-        waits_ms.clear()
-        is_admitted = limiter.acquire(weight, blocking_timeout=patience)
-        return server_clock.ms + sum(waits_ms) if is_admitted else None
+        answer = book_ahead(limiter, {"": weight}, patience)
+        return server_clock.ms + answer.wait_us // 1000 if answer.is_booked else None
 
     return call
 
@@ -66,14 +57,15 @@ def test_a_refusal_says_when_to_try_again_and_uses_up_nothing(new_limiter, valke
 
 
 @each_way
-def test_a_waiter_sleeps_until_its_turn_with_one_request(new_limiter, valkey):
-    limiter = new_limiter("1/30ms")
+def test_a_waiter_sleeps_until_its_turn_without_polling(new_limiter, valkey):
+    limiter = new_limiter("1/100ms")
     started_ns = now_ns()
     limiter.acquire()
     with Monitor(valkey) as monitor:
         assert all(limiter.acquire() for _ in range(3))
-        assert now_ns() - started_ns >= 89_000_000
-        assert [words[0] for words in monitor.seen() if words[0][0] == "E"] == ["EVALSHA"] * 3
+        assert now_ns() - started_ns >= 299_000_000
+        requests = [words for words in monitor.seen() if words[0] == "EVALSHA"]
+        assert 3 <= len(requests) <= 9  # a waiter that wakes late books again
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -93,7 +85,10 @@ def test_each_booking_is_the_earliest_in_order_that_fits_all_windows(book, serve
         first = max(server_clock.ms, *[then for then, _ in booked[-1:]], 0)
         times = sorted({first, *[then + ms for then, _ in booked[-40:] for _, ms in limits]})
         earliest = next(at for at in times if at >= first and fits(at, weight))
-        if patience is not None and earliest - server_clock.ms > 1000 * patience:
+        is_too_far = (
+            earliest > server_clock.ms + 1500 and sum(then > server_clock.ms for then, _ in booked) > 1
+        )
+        if is_too_far or (patience is not None and earliest - server_clock.ms > 1000 * patience):
             assert book(limiter, weight, patience) is None
         else:
             assert book(limiter, weight, patience) == earliest
@@ -124,8 +119,10 @@ def test_a_clock_that_is_set_back_blocks_nobody(book, server_clock, node):
 
 def test_large_weights_stay_exact(book, server_clock, node):
     limiter = RateLimiter(node.url, "bytes", (10**15, 60), node_timeout=5)
+    started = server_clock.ms
     for minute in range(25):
-        assert book(limiter, 10**15 - 1) == server_clock.ms + minute * 60_000
+        server_clock.ms = started + max(minute - 2, 0) * 60_000
+        assert book(limiter, 10**15 - 1) == started + minute * 60_000
 
 
 def test_the_decorator(valkey):
@@ -178,7 +175,7 @@ def test_a_key_that_holds_something_else_is_left_alone(new_limiter, valkey, comm
     ids=str,
 )
 def test_spellings_of_a_limit(limit, expected):
-    words = RateLimiter("redis://127.0.0.1:1", "sms", limit)._limits
+    words = RateLimiter("redis://127.0.0.1:1", "sms", limit).__getstate__()["_limits"]
     assert [int(word) // 1_000_000 ** (at % 2) for at, word in enumerate(words)] == expected
 
 

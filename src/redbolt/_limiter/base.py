@@ -125,10 +125,8 @@ class LimiterBase(ScriptBase):
             yield new_step(Round, (votes, RATE_BOOK, key, rules.usual_arguments, 1, timeout_ns, -1))
 
             words = votes.outcomes()[0][1].split()
-            if votes.verdict == GRANTED and words[0] == "DONE":
-                if now_ns() - began_ns < rules.stale_ns:
-                    return Admission(0.0, int(words[1]), int(words[2]), int(words[3]) / 1e6)
-                votes = None
+            if votes.verdict == GRANTED and words[0] == "DONE" and now_ns() - began_ns < rules.stale_ns:
+                return Admission(0.0, int(words[1]), int(words[2]), int(words[3]) / 1e6)
 
         demand = rules.demand(weight, uses, self)
         options = options or lock._acquire_options()
@@ -195,7 +193,7 @@ class LimiterBase(ScriptBase):
         """
         if not callable(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a RateLimiter decorates a `def` or `async def`; else call acquire(weight)")
-        name_for = namer(self._lock.name, function)
+        name_for = namer(self._lock.name or "", function)
 
         if inspect.iscoroutinefunction(function):
             from redbolt._engine.event_loop import loop_engine  # here: it imports asyncio

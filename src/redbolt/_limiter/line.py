@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable
 from itertools import islice
 from typing import Final, NamedTuple
@@ -18,7 +18,8 @@ from redbolt._limiter.rules import OWN, Demand, Rules
 __all__ = ["Booking", "Line", "Waiter", "join", "line_of", "lines"]
 
 _STALLED_NS: Final = 500_000_000  # a first waiter that is so late does not run
-_MOST_IN_GROUP: Final = 256
+_MOST_USUAL_DELAY_NS: Final = 1_000_000_000
+_MOST_IN_GROUP: Final = 64
 
 lines: Final[dict[Hashable, Line]] = {}
 """The lines that have waiters, by their servers and key."""
@@ -77,6 +78,8 @@ class Line:
         self.outage_ns: int | None = None
 
         self._name = name
+        self._delays_ns: deque[int] = deque(maxlen=2)
+        self._last_due_ns = 0
         self._waiters: OrderedDict[Waiter, None] = OrderedDict()
         self._homes: dict[Hashable, OrderedDict[Waiter, None]] = {}
         self._unbooked: set[Waiter] = set()
@@ -86,6 +89,21 @@ class Line:
     def first(self) -> Waiter | None:
         with _lock:
             return next(iter(self._waiters), None)
+
+    def usual_delay_ns(self, booking: Booking) -> int:
+        """How late waiters usually are, because the server is far away or the process is busy. It is the
+        lesser of two delays, so that one stall does not count.
+        """
+        delays = list(self._delays_ns) or [0]
+        if len(delays) == 1:
+            delays.append(booking.latest_ns - booking.earliest_ns)
+        return min(*delays, _MOST_USUAL_DELAY_NS)
+
+    def note_delay(self, due_ns: int) -> None:
+        """Note that a waiter sees now what happened at ``due_ns`` at the earliest. A group counts once."""
+        if due_ns != self._last_due_ns:
+            self._last_due_ns = due_ns
+            self._delays_ns.append(now_ns() - due_ns)
 
     def is_lookout(self, waiter: Waiter) -> bool:
         """Whether a waiter is the first of its home, and so has to notice if another home stalls."""

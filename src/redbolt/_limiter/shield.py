@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
 from redbolt._engine import Votes
@@ -13,15 +14,16 @@ _GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
 
 
 class Shield:
-    """Stands for the engine of a loop in one `Round`.
+    """Stands for the engine of a loop in one `Round`, and calls ``on_send`` just before that is sent.
 
     Attributes:
         has_ended: whether the votes are complete, even if the task was cancelled.
     """
 
-    def __init__(self, engine: Any) -> None:
+    def __init__(self, engine: Any, on_send: Callable[[], None]) -> None:
         self.has_ended = False
         self._engine = engine
+        self._on_send = on_send
 
     async def round(self, *step: Any) -> None:
         request = asyncio.ensure_future(self._send(step))
@@ -35,6 +37,7 @@ class Shield:
             raise
 
     async def _send(self, step: tuple[Any, ...]) -> None:
+        self._on_send()
         await self._engine.round(*step)
         self.has_ended = True
 

@@ -65,7 +65,7 @@ class Call:
         ready_ns = 0
         if first is not None or line_of(requests.line_name, self._home) is None:
             try:
-                answer = yield from requests.ask(requests.arguments(self._demand), first)
+                answer = yield from self._try_at_once(first)
             except NodesUnavailable:
                 if not self._may_wait or now_ns() >= self._deadline_ns:
                     raise
@@ -85,12 +85,22 @@ class Call:
         waiter = Waiter(requests.rules, self._demand, requests.engine.wake_event(), self._home)
         return (yield from self._stand_in_line(waiter, total, ready_ns))
 
+    def _try_at_once(self, first: Votes | None) -> Operation[Answer]:
+        """Book if there is no wait. A grant that the caller sees much later is booked once more."""
+        requests = self._requests
+        arguments = requests.arguments(self._demand)
+        answer = yield from requests.ask(arguments, first)
+        if answer.is_booked and now_ns() - self._began_ns >= requests.rules.stale_ns:
+            answer = yield from requests.ask(arguments)
+        return answer
+
     def _stand_in_line(self, waiter: Waiter, total: Demand | None, ready_ns: int) -> Operation[Admission]:
         """Wait, and whatever happens leave the line. ``total`` includes the demand of those before it."""
         try:
             line = join(self._requests.line_name, waiter)
             if line.first is waiter:
                 line.ready_ns = ready_ns
+                line.note_delay(self._began_ns)
             admission = None if total is None else (yield from self._early_refusal(waiter, total))
             while admission is None:
                 admission = yield from self._step(waiter)
@@ -167,7 +177,9 @@ class Call:
             return None
 
         waiter.booking = None
-        if now > booking.earliest_ns + self._lateness_ns:
+        is_late = now > booking.earliest_ns + line.usual_delay_ns(booking) + self._lateness_ns
+        line.note_delay(booking.earliest_ns)
+        if is_late:
             # The call would fall into a window in which it is not counted. The tolerance grows, so that a
             # caller that is always late gets through in the end.
             self._lateness_ns *= 2
@@ -211,16 +223,19 @@ class Call:
         line.due_ns = asked_ns + _REPLY_NS
         shield = None
         answer = None
-        for waiter in group:
-            line.set_booked(waiter, True)
+
+        def note_sent() -> None:
+            for waiter in group:
+                line.set_booked(waiter, True)
 
         try:
             if self._is_task:
                 from redbolt._limiter.shield import Shield  # here: it imports asyncio
 
-                shield = Shield(requests.engine)
+                shield = Shield(requests.engine, note_sent)
                 yield Through(shield, _only(step))
             else:
+                note_sent()
                 yield step
             answer = yield from requests.ask(arguments, votes)
             return answer

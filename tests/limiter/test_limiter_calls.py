@@ -1,0 +1,98 @@
+"""The calls of a `RateLimiter` that do not wait: headers, `peek`, `reset`, quotas, and outages."""
+
+import pickle
+
+import pytest
+
+import redbolt
+from redbolt import Admission, RateLimited, RateLimiter
+from redbolt.local import LocalNodes
+from tests.support.actors import each_way
+from tests.support.bookings import book_ahead
+from tests.support.clients import raw
+
+
+@pytest.fixture
+def new_limiter(actors, valkey):
+    def make(*limits, **options):
+        options = {"engine": actors.engine_kind, "node_timeout": 5, "blocking": False} | options
+        return actors.classes.RateLimiter(valkey.url, "llm", *limits, **options)
+
+    return make
+
+
+@each_way
+def test_a_grant_and_a_refusal_have_headers(new_limiter):
+    limiter = new_limiter("9/day", "2/h")
+    admission = limiter.acquire()
+    assert admission == Admission()
+    assert admission.headers == {
+        "X-RateLimit-Limit": "2",
+        "X-RateLimit-Remaining": "1",
+        "X-RateLimit-Reset": "3600",
+    }
+
+    assert limiter.acquire()
+    with pytest.raises(RateLimited) as caught:
+        limiter.__enter__()
+    headers = pickle.loads(pickle.dumps(caught.value)).headers
+    assert headers["X-RateLimit-Remaining"] == "0"
+    assert 3500 < int(headers["Retry-After"]) == int(headers["X-RateLimit-Reset"]) <= 3600
+
+
+@each_way
+def test_quotas_are_booked_together_or_not_at_all(new_limiter, valkey):
+    limiter = new_limiter("3/h", quotas={"tokens": ["100/h", "1k/day"], "images": (1, 3600)})
+    assert limiter.acquire(uses={"tokens": 60, "images": 0})
+    assert not limiter.acquire(uses={"images": 1, "tokens": 41})
+    assert limiter.peek(uses={"images": 1, "tokens": 40}).remaining == 2
+    assert limiter.acquire(uses={"images": 1, "tokens": 40}).remaining == 1
+    assert not limiter.peek(uses={"tokens": 1})
+
+    limiter.reset()
+    assert raw(valkey, "DBSIZE") == 0
+
+
+@pytest.mark.parametrize("uses", [{"words": 1}, {"": 1}, {"tokens": 101}, {"tokens": -1}])
+def test_a_wrong_use_books_nothing(valkey, uses):
+    limiter = RateLimiter(valkey.url, "llm", "3/h", quotas={"tokens": "100/h"})
+    with pytest.raises(ValueError, match=r"quota|use of"):
+        limiter.acquire(uses=uses)
+    assert raw(valkey, "DBSIZE") == 0
+
+
+def test_a_pickle_keeps_the_quotas(valkey):
+    limiter = RateLimiter(
+        valkey.url, "llm", "3/h", quotas={"tokens": "100/h"}, blocking=False, node_timeout=5
+    )
+    assert limiter.acquire(uses={"tokens": 60})
+    assert not pickle.loads(pickle.dumps(limiter)).acquire(uses={"tokens": 60})
+
+
+def test_a_user_with_rights_for_one_key_waits_and_does_not_starve(valkey):
+    commands = "eval evalsha zadd zrange zrangebyscore zremrangebyrank del pexpire time"
+    raw(valkey, "ACL", "SETUSER", "narrow", "on", ">secret", "~sms", *[f"+{one}" for one in commands.split()])
+    try:
+        limiter = RateLimiter(valkey.url.replace("://", "://narrow:secret@"), "sms", "1/h", node_timeout=5)
+        words = [book_ahead(limiter, {"": 1}, waited=waited).word for waited in (0, 0, 0, 0, 2)]
+        assert words == ["DONE", "BOOKED", "BOOKED", "LATER", "BOOKED"]
+    finally:
+        raw(valkey, "ACL", "DELUSER", "narrow")
+
+
+def test_in_an_outage_only_a_call_that_may_wait_tries_again(monkeypatch):
+    pauses = []
+    with LocalNodes(1) as nodes:
+        limiter = RateLimiter(nodes[0].url, "sms", "10/s", node_timeout=5)
+        nodes[0].kill()
+
+        def start_at_third_pause(until_ns):
+            pauses.append(until_ns)
+            if len(pauses) == 3:
+                nodes[0].start()
+
+        monkeypatch.setattr("redbolt._engine.drivers.sleep_until", start_at_third_pause)
+        with pytest.raises(redbolt.NodesUnavailable):
+            limiter.acquire(blocking=False)
+        assert not pauses
+        assert limiter.acquire(blocking_timeout=60)
