@@ -9,6 +9,7 @@ from click.testing import CliRunner
 import redbolt
 from redbolt import RateLimiter, admin
 from redbolt._cli.commands import cli
+from redbolt._limiter.keys import claim_key
 from redbolt.local import LocalCluster
 from tests.support.clients import raw
 
@@ -102,8 +103,14 @@ def test_quotas_are_shown_and_reset_but_not_those_of_a_similar_name(valkey, name
     assert {quota: usage["used"] for quota, usage in held.quotas.items()} == {"tokens": 1200}
     assert "quota 'tokens': 1200 used by 1 booking in a period of 86400 s" in str(held)
 
+    raw(valkey, "ZADD", claim_key(name.encode()), 1, "token")
     assert admin.reset(valkey.url, name)
     assert set(raw(valkey, "KEYS", "*")) == others_keys
+
+
+def test_a_quota_cannot_have_the_key_of_another_limiters_quota(valkey):
+    with pytest.raises(ValueError, match="no colon: write 'ann_tokens'"):
+        RateLimiter(valkey.url, "{shop}:llm", "3/h", quotas={"ann:tokens": "2k/day"})
 
 
 def test_a_quota_that_has_outlived_the_key_of_its_limiter_is_reset(valkey):

@@ -82,6 +82,16 @@ def test_grants_waits_refusals_and_faults_are_counted(valkey, exports):
     assert exported == [counted] * 2
 
 
+def test_peek_and_reset_are_no_grants(valkey, exports):
+    limiter = RateLimiter(valkey.url, "sms", "1/h", node_timeout=5)
+    assert limiter.acquire()
+    assert not limiter.peek()
+    limiter.reset()
+
+    counted = {method: calls.outcomes for method, calls in redbolt.stats().calls.items()}
+    assert counted == {f"RateLimiter.{method}": {"done": 1} for method in ("acquire", "peek", "reset")}
+
+
 @pytest.mark.slow
 def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exports, caplog):
     def serve(numbers):

@@ -11,7 +11,7 @@ import redis
 
 from redbolt._admin.held import Held, Usage, shown
 from redbolt._admin.servers import literal_pattern
-from redbolt._redis.keys import related_key
+from redbolt._limiter.keys import claim_key, quota_key
 
 __all__ = ["read_limiter", "reset_leftover_quotas", "reset_limiter"]
 
@@ -39,10 +39,12 @@ def read_limiter(client: Any, key: bytes, held: Held) -> None:
 
 
 def reset_limiter(client: Any, key: bytes) -> bool:
-    """Delete all keys of a limiter at once. Returns False, and deletes nothing, if the key is no limiter."""
+    """Delete all keys of a limiter. Returns False, and deletes nothing, if the key is no limiter."""
     if _booking(client, key, -1) is None:
         return False
     client.delete(key, *_quota_keys(client, key).values())
+    with suppress(redis.ResponseError):  # a limiter works without the rights for this key
+        client.delete(claim_key(key))
     return True
 
 
@@ -102,7 +104,7 @@ def _usage(client: Any, key: bytes) -> Usage | None:
 
 def _quota_keys(client: Any, key: bytes) -> dict[str, bytes]:
     """The keys of a limiter's quotas, by name. Nothing lists them, so this scans the server."""
-    start = related_key("redbolt_quota", key) + b":"
+    start = quota_key(key, "")
     found = set(client.scan_iter(literal_pattern(start) + b"*", 1000))
     return {
         shown(one.removeprefix(start)): one

@@ -115,6 +115,8 @@ def _checked_quotas(quotas: Quotas) -> dict[str, Limits]:
             raise TypeError(f"the name of a quota must be a str, not {type(name).__name__}")
         if not name:
             raise ValueError("the name of a quota must not be empty")
+        if ":" in name:  # its key could be that of another limiter's quota
+            raise ValueError(f"the name of a quota must have no colon: write {name.replace(':', '_')!r}")
         checked[name] = checked_limits(_as_several(given))
     return checked
 
