@@ -137,7 +137,7 @@ def test_a_limiter_reports_each_way_to_use_it(new, calls, lock_events):
 @each_way
 def test_an_outage_shows_as_for_locks(new, valkey, calls, lock_events):
     stock = new("Stock", node_timeout=0.05)
-    limiter = new("RateLimiter", "rate:ann", "5/s", node_timeout=0.05)
+    limiter = new("RateLimiter", "rate:ann", "5/s", blocking=False, node_timeout=0.05)
     redbolt.stats()
     valkey.kill()
 
