@@ -6,6 +6,7 @@ python -m tests.history --mutants drift quorum
 python -m tests.history --on cluster sentinel    # while slots move, and replicas become primaries
 python -m tests.history --on queue               # only the hot lock with default settings
 python -m tests.history --on turns               # only the turns of waiters, and how long a lock is unused
+python -m tests.history --on limiter             # only the windows of rate limiters, and their use
 python -m tests.history --on stock               # only the counts, reservations and log of a Stock
 python -m tests.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 691c65a
 """
@@ -27,6 +28,8 @@ from tests.history.claims import falling_fences, overlaps
 from tests.history.found import Found
 from tests.history.groups import GROUPS, play_group
 from tests.history.hot_lock import play_hot_lock
+from tests.history.limiter import play_limiter
+from tests.history.limiter_mistakes import LIMITER_MISTAKES
 from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES, STOCK_MISTAKES, TURN_MISTAKES
 from tests.history.removals import play_removals
 from tests.history.stock import STOCKS, play_stock
@@ -53,13 +56,15 @@ NO_GRACE = "no-grace"  # not a mistake of the library: servers lose their data, 
 LEAST = {"acquired": 500, "contended": 20, "lost": 5}
 LEAST_OF_EACH_FAULT = 10
 MOST_HISTORIES = 4
-QUEUE, TURNS, STOCK = "queue", "turns", "stock"
+QUEUE, TURNS, STOCK, LIMITER = "queue", "turns", "stock", "limiter"
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
     """Record and check one history: of locks with transactions beside them, then of locks whose keys are
     removed. Only one of the three can detect a mistake.
     """
+    if mistake in LIMITER_MISTAKES:
+        return play_on(LIMITER, seconds, mistake)
     if mistake in STOCK_MISTAKES:
         return play_on(STOCK, seconds, mistake)
     if mistake in (*QUEUE_MISTAKES, *TURN_MISTAKES):
@@ -100,11 +105,13 @@ def play_enough(play_one: Callable[[], list[Found]]) -> bool:
 
 
 def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Found]:
-    """Record and check a history on servers that change among themselves, of one hot lock, or of a stock."""
+    """Record and check a history on servers that change, of one hot lock, of a stock, or of rate limiters."""
     if group in GROUPS:
         found = play_group(group, seconds)
     elif group in STOCKS:
         found = play_stock(group, seconds, mistake)
+    elif group == LIMITER:
+        found = play_limiter(mistake)
     else:
         found = play_hot_lock(seconds, mistake) if group == QUEUE else play_turns(mistake)
     found.tell()
@@ -152,7 +159,7 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
 
 
 def main() -> int:
-    every = (*MISTAKES, NO_GRACE)
+    every = (*MISTAKES, *LIMITER_MISTAKES, NO_GRACE)
     parser = argparse.ArgumentParser(prog="python -m tests.history", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="how long; default 60")
     parser.add_argument(
@@ -161,15 +168,15 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*GROUPS, QUEUE, TURNS, *STOCKS),
-        help="servers that change among themselves, one hot lock, or a stock, in place of the usual history",
+        choices=(*GROUPS, QUEUE, TURNS, *STOCKS, LIMITER),
+        help="servers that change, one hot lock, a stock, or rate limiters, in place of the usual history",
     )
     wanted = parser.parse_args()
     if wanted.on:
         held = [play_enough(partial(play_on, group, wanted.seconds)) for group in wanted.on]
         return int(not all(held))
     if wanted.mutants is None:
-        groups = [QUEUE, TURNS, *STOCKS]
+        groups = [QUEUE, TURNS, *STOCKS, LIMITER]
         if TWEMPROXY is None:
             print("nutcracker is not installed, so no stock runs behind twemproxy")
             groups.remove("stock-twemproxy")
