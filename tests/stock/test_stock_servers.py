@@ -122,6 +122,16 @@ def test_in_a_cluster(new_stock, actors, cluster):
     use_all(lambda: new_stock(cluster.url, prefix=new_prefix(name)))
     limiter = actors.classes.RateLimiter(cluster.url, tag, "1/h", engine=actors.engine_kind)
     assert limiter.acquire()
+    assert not limiter.acquire(blocking=False)
+
+    options = {
+        "quotas": {"tokens": "5/h"},
+        "blocking": False,
+        "engine": actors.engine_kind,
+        "node_timeout": 5,
+    }
+    llm = actors.classes.RateLimiter(cluster.url, "llm " + name, "9/h", **options)
+    assert [bool(llm.acquire(uses={"tokens": 3})) for _ in range(2)] == [True, False]
 
     move = Move(cluster, tag)
     move.begin()
@@ -129,7 +139,6 @@ def test_in_a_cluster(new_stock, actors, cluster):
     move.keys()
     move.end()
     using.result(30)
-    assert not limiter.acquire(blocking=False)
 
 
 @pytest.mark.slow
