@@ -70,12 +70,12 @@ class RateLimiter(LimiterBase):
     def peek(self, weight: int = 1, *, uses: Mapping[str, int] | None = None) -> Admission:
         """Ask whether `acquire` would grant a call at once, and what is left now. It books nothing."""
         engine = self._lock._lock_engine
-        return run(self._reported("peek", self._peek_steps(engine, weight, uses)), engine)
+        return run(self._reported_steps("peek", self._peek_steps(engine, weight, uses)), engine)
 
     def reset(self) -> None:
         """Forget all calls so far, and what they have used of this limiter's quotas."""
         engine = self._lock._lock_engine
-        run(self._reported("reset", self._reset_steps(engine)), engine)
+        run(self._reported_steps("reset", self._reset_steps(engine)), engine)
 
     def __enter__(self) -> Self:
         engine = self._lock._lock_engine

@@ -34,7 +34,7 @@ ASKING = {
     "ReadWriteLock": set(),
     "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available"}
     | {"release", "change", "refund", "set", "reset_limits", "order", "counts", "reservations"},
-    "RateLimiter": {"acquire"},
+    "RateLimiter": {"acquire", "peek", "reset"},
 }
 """The methods that are awaited: they send commands to a server, or wait."""
 PLAIN = "not to be awaited"

@@ -60,34 +60,34 @@ class LimiterBase(ScriptBase):
 
         if quotas is None:
             try:
-                self._rules = known_rules[limits]
+                self._limiter_rules = known_rules[limits]
                 return
             except (KeyError, TypeError):  # the checks name a limit that has no hash
                 pass
-        self._rules = new_rules(limits, quotas)
+        self._limiter_rules = new_rules(limits, quotas)
         if quotas and is_of_slot(self._lock._lock_engine):
             check_braces(self._lock._server_key)
 
     def __getstate__(self) -> object:
         """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
-        rules = self._rules
+        rules = self._limiter_rules
         quotas = dict(rules.limits)
         words = [b"%d" % number for count, period in quotas.pop(OWN) for number in (count, 1000 * period)]
 
         attributes = dict(vars(self), _most=rules.most[OWN], _limits=tuple(words))
-        del attributes["_rules"]
+        del attributes["_limiter_rules"]
         if quotas:
-            attributes["_quotas"] = quotas
+            attributes["_quota_limits"] = quotas
 
         state = super().__getstate__()
         return (attributes, state[1]) if isinstance(state, tuple) else attributes  # a subclass may have slots
 
     @cached_property
-    def _rules(self) -> Rules:
+    def _limiter_rules(self) -> Rules:
         """Of a limiter that comes from a pickle; the constructor sets them for the others."""
         words = vars(self)["_limits"]
         own = tuple((int(count), int(us) // 1000) for count, us in zip(words[::2], words[1::2], strict=True))
-        return Rules({OWN: own, **vars(self).get("_quotas", {})})
+        return Rules({OWN: own, **vars(self).get("_quota_limits", {})})
 
     def _acquire_steps(
         self,
@@ -110,7 +110,7 @@ class LimiterBase(ScriptBase):
             return admission
 
         lock = self._lock
-        rules = self._rules
+        rules = self._limiter_rules
         key = lock._server_key
         began_ns = now_ns()
         options = None
@@ -142,17 +142,19 @@ class LimiterBase(ScriptBase):
         self, engine: Sender, weight: int, uses: Mapping[str, int] | None
     ) -> Operation[Admission]:
         self._lock._check_named()
-        demand = self._rules.demand(weight, uses, self)
-        return (yield from Call(Requests(engine, self._lock, self._rules), demand, 0, now_ns()).peek())
+        demand = self._limiter_rules.demand(weight, uses, self)
+        return (
+            yield from Call(Requests(engine, self._lock, self._limiter_rules), demand, 0, now_ns()).peek()
+        )
 
     def _reset_steps(self, engine: Sender) -> Operation[None]:
         self._lock._check_named()
-        requests = Requests(engine, self._lock, self._rules)
+        requests = Requests(engine, self._lock, self._limiter_rules)
         yield from requests.reset()
         if (line := lines.get(requests.line_name)) is not None:
             line.forget_bookings()
 
-    def _reported(self, call: str, steps: Operation[T]) -> Operation[T]:
+    def _reported_steps(self, call: str, steps: Operation[T]) -> Operation[T]:
         if not events.has_observers:
             return (yield from steps)
         with CallReport(self, call):
@@ -181,7 +183,7 @@ class LimiterBase(ScriptBase):
         options.update(blocking=own.blocking, blocking_timeout=own.blocking_timeout)
 
         other = object.__new__(type(self))
-        vars(other).update(vars(self), _rules=self._rules)
+        vars(other).update(vars(self), _limiter_rules=self._limiter_rules)
         other._lock = self._lock_type(own._lock_profile.nodes[0], name, 30, **options)
         return other
 

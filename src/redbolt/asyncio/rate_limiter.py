@@ -38,12 +38,12 @@ class RateLimiter(LimiterBase):
     async def peek(self, weight: int = 1, *, uses: Mapping[str, int] | None = None) -> Admission:
         """As `redbolt.RateLimiter.peek`."""
         engine = loop_engine(self._lock._lock_engine)
-        return await run_async(self._reported("peek", self._peek_steps(engine, weight, uses)), engine)
+        return await run_async(self._reported_steps("peek", self._peek_steps(engine, weight, uses)), engine)
 
     async def reset(self) -> None:
         """As `redbolt.RateLimiter.reset`."""
         engine = loop_engine(self._lock._lock_engine)
-        await run_async(self._reported("reset", self._reset_steps(engine)), engine)
+        await run_async(self._reported_steps("reset", self._reset_steps(engine)), engine)
 
     async def __aenter__(self) -> Self:
         engine = loop_engine(self._lock._lock_engine)
