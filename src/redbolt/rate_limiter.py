@@ -68,7 +68,14 @@ class RateLimiter(LimiterBase):
         return run(self._acquire_steps(engine, weight, blocking, blocking_timeout, uses), engine)
 
     def peek(self, weight: int = 1, *, uses: Mapping[str, int] | None = None) -> Admission:
-        """Ask whether `acquire` would grant a call at once, and what is left now. It books nothing."""
+        """Ask whether `acquire` would grant a call at once, and what is left now. It books nothing.
+
+        Args:
+            weight, uses: as for `acquire`.
+
+        Returns:
+            What `acquire` with ``blocking=False`` would return, except that the call is not deducted.
+        """
         engine = self._lock._lock_engine
         return run(self._reported_steps("peek", self._peek_steps(engine, weight, uses)), engine)
 
