@@ -53,9 +53,10 @@ class Waiter:
         self.line: Line | None = None
 
     def can_use(self, booking: Booking, rules: Rules) -> bool:
-        """Whether a booking that was made under these rules covers this call."""
-        covers = all(amount <= booking.demand.get(name, 0) for name, amount in self.demand.items())
-        return covers and rules.limits == self.rules.limits
+        """Whether a booking that was made under these rules is for just this demand. A larger one would
+        waste the difference, and could be later than the call needs.
+        """
+        return booking.demand == self.demand and rules.limits == self.rules.limits
 
 
 class Line:
