@@ -6,6 +6,7 @@ from typing import ClassVar, Final
 
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
+from redbolt._engine import on_close, on_idle
 from redbolt._engine.contract import MAX_KEY
 from redbolt._profile.layout import CommandCall, Layout
 from redbolt._redis.commands import (
@@ -87,6 +88,8 @@ class _OwnerNames:
 
 _MOST_NAMES: Final = 64
 _names: dict[int, _OwnerNames] = {}  # by the id of the nodes, which are slow to hash
+on_close(_names.clear)
+on_idle(lambda is_surplus: _names.clear())  # nodes keep their credential providers alive
 
 
 def _names_on(nodes: tuple[Node, ...]) -> _OwnerNames:
