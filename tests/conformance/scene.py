@@ -28,12 +28,14 @@ class Visit:
         ended: its result is the exception that reached the caller, or None.
         held: the lock's ``held`` at the beginning and at the end of the block, where it has one.
         lock: the lock object, unless a decorator makes it.
+        on_end: called by the holder as the last thing in a block that raises nothing.
     """
 
     def __init__(self, scene, way, kept, name=None):
         self.scene, self.way, self.kept, self.name = scene, way, kept, name or scene.name
         self.entered, self.may_leave, self.ended = Future(), Future(), Future()
         self.held, self.lock = [], None
+        self.on_end = lambda: None
 
     def __repr__(self):
         return f"<{(self.way.threads or self.way.tasks).__name__}, {'kept' if self.kept else 'new'} object>"
@@ -52,6 +54,7 @@ class Visit:
         self.entered.set_result(None)
         yield
         self.held += [lock.held] if has_held else []
+        self.on_end()
 
     def body(self, lock):
         signal = self.may_leave

@@ -34,9 +34,13 @@ class Stall:
         self.clock = clock
         self.points_left = point
         self.is_armed = self.has_happened = False
+        self.may_happen = lambda: True
+
+    def arm(self):
+        self.is_armed = True
 
     def pass_point(self):
-        if not self.is_armed or self.has_happened:
+        if not self.is_armed or self.has_happened or not self.may_happen():
             return
         self.points_left -= 1
         if self.points_left < 0:
@@ -58,6 +62,14 @@ class Stall:
                 self.pass_point()
 
 
+def has_passed_the_lock_on(holder):
+    """Redis does not see the clock move. After an earlier stall it would keep the key of a holder whose lease
+    has run out, or that of a hand-off whose undo is dropped as too old.
+    """
+    queue = getattr(holder.lock, "_wait_queue", None)
+    return holder.ended.done() or (queue is not None and queue.handoffs > 0)
+
+
 def visit_with(scene, stall, way, has_to_wait):
     """Enter the lock despite the stall, and check the block."""
     holders = [scene.enter(STATEMENT, False) for _ in range(scene.type.holders if has_to_wait else 0)]
@@ -65,9 +77,11 @@ def visit_with(scene, stall, way, has_to_wait):
     visit = scene.start(way, False)
     if holders:
         assert not inside([visit], MOMENT)
-        stall.is_armed = True
+        if "redis" in scene.offers and way is not STATEMENT:
+            stall.may_happen = lambda: any(map(has_passed_the_lock_on, holders))
     for holder in holders:
-        holder.leave()  # the stall may cost it its lease, too
+        holder.on_end = stall.arm
+        holder.leave()
 
     try:
         assert inside([visit], LIMIT / 2)

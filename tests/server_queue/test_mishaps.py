@@ -105,5 +105,7 @@ def test_a_redlock_leaves_the_queue_without_the_agent(rivals, monkeypatch):
     """A process that ends by os._exit gives the agent no time to send an undo."""
     rivals.lock_type = "RedLock"
     holder = rivals.holder()
+    # The other nodes may have granted it first. Its release would then leave out the node of the queue.
+    holder.do(lambda: holder.lock.lease.touch((1 << len(rivals.nodes)) - 1))
     monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     rivals.serve(holder)
