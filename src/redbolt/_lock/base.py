@@ -162,6 +162,8 @@ class LockBase(ABC):
         profile = latest_profile(type(self), nodes, options)
         if profile is None:
             profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
+            if profile.engine_kind == "native" and native.set_up_known(known, self, nodes, name, options):
+                return  # that has made the template too, so the second lock is as cheap as all later ones
 
         attributes = vars(self)
         if "_lock_profile" in attributes:  # the constructor runs again
