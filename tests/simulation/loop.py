@@ -34,6 +34,7 @@ from redbolt._pure import (
     pool,
 )
 from redbolt._transaction import lifecycle
+from redbolt._waiting import outage
 
 from .sockets import sockets
 from .world import Violation, World
@@ -259,6 +260,8 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
                     stack.enter_context(mock.patch.object(module, name, stand_in))
         lifecycle._receipt_names.clear()  # made of tokens
         stack.callback(lifecycle._receipt_names.clear)
+        outage._outages.clear()  # their times are those of another clock
+        stack.callback(outage._outages.clear)
         world.wake_agent = mine.wake
         try:
             yield loop
