@@ -1,6 +1,7 @@
 """The native steps have the methods of the Python ones, and leave a lease in the same state."""
 
 import inspect
+import uuid
 
 import pytest
 
@@ -13,14 +14,14 @@ pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 
 METHODS = [name for name in vars(LockSteps) if not name.startswith("_")]
 LOCKS = {
-    "Lock": lambda url: redbolt.Lock(url, "name"),
-    "fixed lease": lambda url: redbolt.Lock(url, "name", 10),
-    "fence": lambda url: redbolt.Lock(url, "name", fence=True),
-    "max_hold": lambda url: redbolt.Lock(url, "name", max_hold=600),
-    "for any thread": lambda url: redbolt.Lock(url, "name", thread_local=False),
-    "ReentrantLock": lambda url: redbolt.ReentrantLock(url, "name"),
-    "read lock": lambda url: redbolt.ReadWriteLock(url, "name").read,
-    "Semaphore": lambda url: redbolt.Semaphore(url, "name", 2),
+    "Lock": lambda url, name: redbolt.Lock(url, name),
+    "fixed lease": lambda url, name: redbolt.Lock(url, name, 10),
+    "fence": lambda url, name: redbolt.Lock(url, name, fence=True),
+    "max_hold": lambda url, name: redbolt.Lock(url, name, max_hold=600),
+    "for any thread": lambda url, name: redbolt.Lock(url, name, thread_local=False),
+    "ReentrantLock": lambda url, name: redbolt.ReentrantLock(url, name),
+    "read lock": lambda url, name: redbolt.ReadWriteLock(url, name).read,
+    "Semaphore": lambda url, name: redbolt.Semaphore(url, name, 2),
 }
 VARYING = {
     "value", "fence", "receipt_key", "acquired_ns", "renewal", "_started_ns", "_valid_until_ns", "_votes",
@@ -60,7 +61,7 @@ def states(steps, lock, is_of_block):
 @pytest.mark.parametrize("is_of_block", [False, True])
 @pytest.mark.parametrize("kind", LOCKS)
 def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, is_of_block):
-    lock = LOCKS[kind](valkey.url)
+    lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # after the turns of earlier tests it might yield
 
     native = list(states(lock._lock_steps, lock, is_of_block))
 
