@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from redbolt._clients.client_types import is_database
 from redbolt._sql.dialect import Connection, Dialect, Settings
-from redbolt._sql.drivers import AlchemyEngine, is_django
+from redbolt._sql.frameworks import AlchemyEngine, is_django
 
 __all__ = ["Address", "read_address"]
 

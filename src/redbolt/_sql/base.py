@@ -25,9 +25,9 @@ from redbolt._sql.drivers import (
     is_alchemy_session,
     is_asyncpg,
     is_db_api,
-    is_django,
     is_in_transaction,
 )
+from redbolt._sql.frameworks import is_django
 from redbolt._sql.row import Row
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, quoted
 

@@ -17,7 +17,8 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Statements, Values
+from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
+from redbolt._sql.table import Table
 from redbolt.errors import SetupError
 
 __all__ = ["Database", "database_at"]
@@ -41,8 +42,9 @@ class Duty(Protocol):
 class _Link:
     """One connection that is opened on demand. Threads take turns on it."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, table: Table) -> None:
         self._address = address
+        self._table = table
         self._turn = threading.RLock()  # it knows its owner, so an interrupt cannot leave it locked
         self._idle: Connection | None = None
         self._opening: Future[Connection] | None = None
@@ -59,7 +61,7 @@ class _Link:
             try:
                 rows = connection.run(statement, values, until_ns)
             except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
-                self._create_table(connection, until_ns)
+                self._table.create(connection, until_ns)
                 rows = connection.run(statement, values, until_ns)
             self._idle, connection = connection, None
             return rows
@@ -71,12 +73,6 @@ class _Link:
                 connection.close()
             with suppress(RuntimeError):
                 self._turn.release()
-
-    def _create_table(self, connection: Connection, until_ns: int) -> None:
-        try:
-            connection.run(self._address.dialect.STATEMENTS.create, {}, until_ns)
-        except SetupError as error:
-            raise SetupError(f"the table redbolt_locks is missing, and cannot be created: {error}") from error
 
     def _open(self, until_ns: int) -> Connection:
         """Connect in a thread, since neither the look-up of a name nor a driver keeps a short deadline."""
@@ -127,14 +123,15 @@ class Database:
 
     def __init__(self, address: Address) -> None:
         self.shown = address.shown
-        self.statements: Statements = address.dialect.STATEMENTS
+        self.table = Table(address)
+        self.statements = self.table.statements
         self.fault = ""
         self.replied_ns = 0
         self.needs_sweep = False
         self.lines: dict[bytes, list[PendingAcquire]] = {}
 
-        self._for_callers = _Link(address)
-        self._for_thread = _Link(address)
+        self._for_callers = _Link(address, self.table)
+        self._for_thread = _Link(address, self.table)
         self._used_ns = 0
 
         self._mutex = threading.RLock()

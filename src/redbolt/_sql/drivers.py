@@ -1,4 +1,4 @@
-"""What is used of the objects of database drivers, Django and SQLAlchemy, none of which is imported here.
+"""What is used of the objects of drivers and SQLAlchemy to verify a lock. None is imported here.
 
 They are recognized by ``hasattr``, since ``isinstance`` does not look through a proxy such as Django's. A
 method whose result is typed ``object`` may return an awaitable.
@@ -6,16 +6,16 @@ method whose result is typed ``object`` may return an awaitable.
 
 from __future__ import annotations
 
-from typing import Any, Protocol, TypeGuard
+from typing import Protocol, TypeGuard
+
+from redbolt._sql.frameworks import AlchemyPooledConnection
 
 __all__ = [
-    "AlchemyEngine",
     "AlchemyResult",
     "Cursor",
     "is_alchemy_session",
     "is_asyncpg",
     "is_db_api",
-    "is_django",
     "is_in_transaction",
 ]
 
@@ -66,54 +66,7 @@ def is_in_transaction(driver: object) -> bool:
     return bool(getattr(driver, "in_transaction", getattr(driver, "autocommit", False) is not True))
 
 
-# ---- Django ----
-
-
-class DjangoConnection(Protocol):
-    """Django's wrapper, whose ``connection`` is the driver's."""
-
-    vendor: str
-    connection: object
-
-    def get_connection_params(self) -> dict[str, Any]: ...
-
-
-def is_django(given: object) -> TypeGuard[DjangoConnection]:
-    return hasattr(given, "vendor")
-
-
 # ---- SQLAlchemy ----
-
-
-class AlchemyPooledConnection(Protocol):
-    dbapi_connection: Any  # of the driver that the user has chosen
-    driver_connection: object
-
-    def detach(self) -> None: ...
-
-
-class AlchemyPool(Protocol):
-    def recreate(self) -> AlchemyPool: ...
-
-    def connect(self) -> AlchemyPooledConnection: ...
-
-
-class AlchemyUrl(Protocol):
-    database: str | None
-
-    def render_as_string(self, hide_password: bool) -> str: ...
-
-
-class AlchemyDialect(Protocol):
-    name: str
-    is_async: bool
-
-
-class AlchemyEngine(Protocol):
-    dialect: AlchemyDialect
-    driver: str
-    pool: AlchemyPool
-    url: AlchemyUrl
 
 
 class AlchemyConnection(Protocol):

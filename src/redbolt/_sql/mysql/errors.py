@@ -1,0 +1,37 @@
+"""What the errors of MySQL and PyMySQL mean for a lock."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pymysql
+
+from redbolt._sessions.backend import Unavailable
+from redbolt._sql.dialect import (
+    Conflict,
+    NoTable,
+)
+from redbolt.errors import SetupError
+
+__all__ = ["STANDBY", "meaning"]
+
+STANDBY: Final = "it is a standby or read-only, and locks need the primary"
+_NO_TABLE: Final = 1146
+_READ_ONLY: Final = (1290, 1792, 1836)
+_CONFLICTS: Final = (1050, 1205, 1213)  # the table was just created, a lock wait, a deadlock
+_OUTAGES: Final = (0, 1040, 1047, 1053, 1152, 1158, 1159, 1160, 1161, 1203, 1226, 1317, 1927, 3024, 4031)
+
+
+def meaning(error: Exception) -> Exception:
+    """The error of `Connection` for one of the driver."""
+    code = error.args[0] if isinstance(error, pymysql.Error) and error.args else None
+    text = str(error.args[-1] if error.args else error) or "the connection is closed"
+    if code == _NO_TABLE:
+        return NoTable()
+    if code in _CONFLICTS:
+        return Conflict(text)
+
+    is_of_network = isinstance(error, OSError) or (isinstance(code, int) and 2000 <= code < 2020)
+    if code in _OUTAGES or (is_of_network and "CERTIFICATE" not in text):
+        return Unavailable(text)
+    return SetupError(f"{STANDBY} ({text})" if code in _READ_ONLY else text)

@@ -1,0 +1,20 @@
+"""PostgreSQL, by psycopg. See `redbolt._sql.dialect.Dialect`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from redbolt._base.extras import missing_extra
+
+try:
+    import psycopg  # noqa: F401
+except ImportError:  # also if it finds no libpq
+    raise missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"') from None
+
+from redbolt._sql.postgresql.connection import Connection
+from redbolt._sql.postgresql.login import DRIVERS, read_settings, read_url
+from redbolt._sql.postgresql.statements import STATEMENTS
+
+__all__ = ["DRIVERS", "PRODUCT", "STATEMENTS", "Connection", "read_settings", "read_url"]
+
+PRODUCT: Final = "PostgreSQL"
