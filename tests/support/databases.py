@@ -90,9 +90,11 @@ class PostgreSQL(Server):
     kind, fatal, _database = "postgresql", signal.SIGQUIT, "postgres"  # it ends without a checkpoint
     now = "extract(epoch FROM statement_timestamp())"
 
-    def __init__(self, fsync=False):
+    def __init__(self, fsync=False, options=()):
+        """``options`` are further arguments for the server's command line."""
         super().__init__()
         self._fsync = fsync
+        self._options = options
 
     def create(self):
         initdb = Path(program("initdb", "postgresql")).resolve()
@@ -100,7 +102,7 @@ class PostgreSQL(Server):
         rules = "host all admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
         (self.home / "data/pg_hba.conf").write_text(rules)
         self.command = [initdb.with_name("postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(self.port)]
-        self.command += ["-k", "", "-N", "200", *([] if self._fsync else ["-F"])]
+        self.command += ["-k", "", "-N", "200", *([] if self._fsync else ["-F"]), *self._options]
         self.start()
         self.admin("CREATE USER shop PASSWORD 'secret'")
         self.admin("CREATE DATABASE shop OWNER shop")
@@ -147,9 +149,11 @@ class MariaDB(Server):
     kind, fatal, _database = "mysql", signal.SIGKILL, None
     now = "UNIX_TIMESTAMP(NOW(6))"
 
-    def __init__(self, fsync=False):
+    def __init__(self, fsync=False, options=()):
+        """``options`` are further arguments for the server's command line."""
         super().__init__()
         self._fsync = fsync
+        self._options = options
 
     def create(self):
         mysqld = os.environ.get("REDBOLT_TEST_MYSQLD")
@@ -163,6 +167,7 @@ class MariaDB(Server):
         self.command = [mysqld or program("mariadbd", "mariadb-server"), *files, f"--port={self.port}"]
         self.command += ["--bind-address=127.0.0.1", f"--socket={self.home}/socket", "--loose-mysqlx=0"]
         self.command += [f"--innodb-flush-log-at-trx-commit={1 if self._fsync else 2}", "--skip-log-bin"]
+        self.command += self._options
         self.start()
         for step in (
             "CREATE DATABASE shop",
