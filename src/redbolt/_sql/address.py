@@ -6,6 +6,7 @@ import re
 from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 from redbolt._clients.client_types import is_database
 from redbolt._sql.dialect import Connection, Dialect, Settings
@@ -26,6 +27,7 @@ class Address(NamedTuple):
         table: differs for addresses that may lead to different tables.
         key: equal for addresses that may share connections.
         engine: opens the connections, so that its hooks run; None to use the settings.
+        schema: where the table is; None for the default of the session.
     """
 
     kind: str
@@ -34,6 +36,7 @@ class Address(NamedTuple):
     table: str
     key: object
     engine: AlchemyEngine | None = None
+    schema: str | None = None
 
     @property
     def dialect(self) -> Dialect:
@@ -57,8 +60,17 @@ def _dialect(kind: str) -> Dialect:
     return import_module(f"redbolt._sql.{kind}")  # each needs its own extra
 
 
-def read_address(given: Any) -> Address:
+def read_address(given: Any, schema: str | None = None) -> Address:
     """Read the settings. Nothing is sent, and the message of an error shows no password."""
+    address = _of_database(given)
+    return address if schema is None else _in_schema(address, schema)
+
+
+def _in_schema(address: Address, schema: str) -> Address:
+    return address._replace(schema=schema, table=f"{address.table} {schema!r}", key=(address.key, schema))
+
+
+def _of_database(given: Any) -> Address:
     if isinstance(given, str):
         return _of_url(given)
     if not is_database(given):
@@ -98,7 +110,13 @@ def _of_url(url: str) -> Address:
     kind = "postgresql" if url[0] in "pP" else "mysql"
     if re.match(r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@)", url):
         raise ValueError("in a user name or password, write @ as %40, / as %2F, ? as %3F and # as %23")
-    return _of_settings(kind, _dialect(kind).read_url(url))
+
+    start, _, query = url.partition("?")
+    options = query.split("&")
+    schemas = [unquote(option.partition("=")[2]) for option in options if option.startswith("schema=")]
+    others = "&".join(option for option in options if not option.startswith("schema="))
+    address = _of_settings(kind, _dialect(kind).read_url(f"{start}?{others}" if others else start))
+    return _in_schema(address, schemas[-1]) if schemas else address
 
 
 def _of_settings(kind: str, settings: Settings) -> Address:
