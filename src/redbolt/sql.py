@@ -16,11 +16,12 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import DatabaseClient
 from redbolt._holders.calls import make_calls
-from redbolt._profile.keywords import SessionConnectKeywords, SessionKeywords
+from redbolt._profile.keywords import SqlConnectKeywords, SqlKeywords
 from redbolt._sessions.holding import hold_count
 from redbolt._sessions.servers import SessionServers
 from redbolt._sessions.threads import Lost, ThreadLock, ThreadMultiLock
-from redbolt._sql.base import SqlBase, call_now
+from redbolt._sql.base import SqlBase
+from redbolt._sql.verify import call_now, verify_calls
 
 __all__ = ["Lock", "Lost", "MultiLock", "ReentrantLock", "Servers", "connect"]
 
@@ -34,6 +35,8 @@ class Lock(SqlBase, ThreadLock):
         name: the name of the lock.
         timeout: the length of the lease in seconds: the lock stays held this long if the process dies. It is
             renewed until the release. None (the default): 30.
+        schema: the schema of the table ``redbolt_locks``; on MySQL, its database. It must exist. None (the
+            default): that of ``?schema=`` in the URL, else the one that the login finds by itself.
         blocking, blocking_timeout, prefix, thread_local, max_hold, on_lost: as for `redbolt.Lock`.
 
     Raises:
@@ -43,6 +46,9 @@ class Lock(SqlBase, ThreadLock):
     def verify(self, connection: Any) -> None:
         """Keep any successor out until your transaction ends. Call it last before the commit.
 
+        If the transaction outlasts the lock, its own thread may acquire the lock again. Others wait for its
+        end, and get `LockTimeout` after the length of a lease.
+
         Args:
             connection: that of the transaction, in the lock's database: a connection of Django or of a
                 driver, or a connection or session of SQLAlchemy.
@@ -50,8 +56,9 @@ class Lock(SqlBase, ThreadLock):
         Raises:
             LockLost: the lock is lost, so the transaction must be rolled back.
             LockError: the caller does not hold the lock, or there is no transaction.
+            TypeError: it is a pool, an engine, or something else that cannot have a transaction.
         """
-        make_calls(self._verify_calls(connection, call_now))
+        make_calls(verify_calls(self, connection, call_now))
 
 
 class ReentrantLock(Lock):
@@ -87,14 +94,14 @@ class Servers(SessionServers[_Multi], Generic[_Lock, _Reentrant, _Multi]):
 
     @lists_options(Lock)
     def lock(
-        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[SessionKeywords]
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[SqlKeywords]
     ) -> _Lock:
         """A `Lock`."""
         return cast(_Lock, self._make("Lock", timeout, options, name))
 
     @lists_options(Lock)
     def reentrant_lock(
-        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[SessionKeywords]
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[SqlKeywords]
     ) -> _Reentrant:
         """A `ReentrantLock`."""
         return cast(_Reentrant, self._make("ReentrantLock", timeout, options, name))
@@ -102,7 +109,7 @@ class Servers(SessionServers[_Multi], Generic[_Lock, _Reentrant, _Multi]):
 
 @lists_options(Lock)
 def connect(
-    database: str | DatabaseClient, **options: Unpack[SessionConnectKeywords]
+    database: str | DatabaseClient, **options: Unpack[SqlConnectKeywords]
 ) -> Servers[Lock, ReentrantLock, MultiLock]:
     """Return an object that creates locks in this database. `redbolt.connect` calls this for a database."""
     Lock(database, "name", **options)  # reject invalid arguments early

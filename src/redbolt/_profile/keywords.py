@@ -50,6 +50,10 @@ class _Path(TypedDict, total=False):
     path: str | None
 
 
+class _Schema(TypedDict, total=False):
+    schema: str | None
+
+
 class LeaseKeywords(_Server, total=False):
     """The keyword-only options that all locks with a lease have."""
 
@@ -133,15 +137,15 @@ class ReentrantRedLockKeywords(UnfencedKeywords, _Quorum):
     """Options of a `redbolt.ReentrantRedLock`."""
 
 
-class ConnectKeywords(_Timeout, RedLockKeywords, SemaphoreKeywords):
+class ConnectKeywords(_Timeout, RedLockKeywords, SemaphoreKeywords, _Schema):
     """Options of `redbolt.connect`."""
 
 
-class LockedKeywords(RedLockKeywords, _Path):
+class LockedKeywords(RedLockKeywords, _Path, _Schema):
     """Options of `redbolt.locked`."""
 
 
-class OnceKeywords(_Timeout, _Common, _Quorum, _Path):
+class OnceKeywords(_Timeout, _Common, _Quorum, _Path, _Schema):
     """Options of `redbolt.once`."""
 
 
@@ -163,10 +167,14 @@ class SessionMemberKeywords(TypedDict, total=False):
 
 
 class SessionKeywords(_Blocking, SessionMemberKeywords):
+    """The options that locks on ZooKeeper and on a database have in common."""
+
+
+class SqlKeywords(SessionKeywords, _Schema):
     """Options of a lock on a database."""
 
 
-class SessionConnectKeywords(_Timeout, SessionKeywords):
+class SqlConnectKeywords(_Timeout, SqlKeywords):
     """Options of `redbolt.sql.connect`."""
 
 

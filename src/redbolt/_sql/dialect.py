@@ -11,7 +11,18 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from redbolt._sessions.backend import Unavailable
 
-__all__ = ["ADD", "COLUMNS", "FREE", "TAKE", "Conflict", "Connection", "Dialect", "NoTable", "Statements"]
+__all__ = [
+    "ADD",
+    "COLUMNS",
+    "FREE",
+    "TABLE",
+    "TAKE",
+    "Conflict",
+    "Connection",
+    "Dialect",
+    "NoTable",
+    "Statements",
+]
 
 Values: TypeAlias = Mapping[str, bytes | int | None]
 Rows: TypeAlias = list[tuple[Any, ...]]
@@ -21,6 +32,7 @@ Settings: TypeAlias = dict[str, Any]
 Borrow: TypeAlias = Callable[[], Any]
 """Returns a new connection of the user's SQLAlchemy engine, whose driver is one of `Dialect.DRIVERS`."""
 
+TABLE: Final = "redbolt_locks"
 COLUMNS: Final = "redbolt_locks (id, name, token, fence, expires, record, heir, heir_since, heir_until)"
 ADD: Final = "%(id)s, %(name)s, %(token)s, {fence}, {{now}} + %(length)s, '', '', 0, 0"
 FREE: Final = "expires <= {now} AND (heir_until <= {now} OR heir = %(heir)s)"
@@ -65,15 +77,24 @@ class Statements(NamedTuple):
     Attributes:
         create: creates the table, and succeeds or is a `Conflict` if another process does so meanwhile.
         take: tried in order, until one returns a fence.
-        verify: for a user's connection, with a hash and a number to be formatted into it.
-        delete: with a list of parameters to be formatted into it.
+        resume: writes a lease into a pinned row that has a given fence; empty if the database cannot.
+        verify: for a user's connection, with a hash and a number to be formatted into it. It returns the
+            number of the transaction, or 0.
+        survey: rows of a kind, a name and a number: "default" for the schema in which the session finds the
+            table, "table" for another schema that has one, "setting" for a setting of the server.
+        quote: writes the name of a schema in SQL.
+        delete, renew_all: with lists of parameters to be formatted into them.
     """
 
     create: str
     take: tuple[str, ...]
+    resume: str
     verify: str
+    survey: str
+    quote: Callable[[str], str]
     delete: str
     renew: str
+    renew_all: str
     release: str
     sign_in: str
     sign_out: str
@@ -84,11 +105,22 @@ class Statements(NamedTuple):
 
     @classmethod
     def of(
-        cls, now: str, update: Callable[[str, str], str], *, take: tuple[str, ...], delete: str, **own: str
+        cls,
+        now: str,
+        update: Callable[[str, str], str],
+        *,
+        take: tuple[str, ...],
+        resume: str,
+        renew_all: str,
+        delete: str,
+        quote: Callable[[str], str],
+        **own: str,
     ) -> Statements:
         """Add the common statements. ``update(changes, condition)`` changes the row with ``%(id)s``."""
         mine = "token = %(token)s"
         common = {
+            "resume": resume,
+            "renew_all": renew_all,
             "delete": f"{delete} WHERE id IN ({{ids}}) AND {_STALE}",
             "renew": update("expires = {now} + %(length)s", mine),
             "release": update("token = '', expires = {now}, record = COALESCE(%(record)s, record)", mine),
@@ -106,4 +138,22 @@ class Statements(NamedTuple):
         }
 
         texts = {name: text.replace("{now}", now) for name, text in common.items()}
-        return cls(take=tuple(text.replace("{now}", now) for text in take), **texts, **own)
+        return cls(take=tuple(text.replace("{now}", now) for text in take), quote=quote, **texts, **own)
+
+    def in_schema(self, schema: str) -> Statements:
+        """The same statements for the table in a schema."""
+        table = f"{self.quote(schema)}.{TABLE}"
+        with_parameters = table.replace("%", "%%")
+
+        texts = {name: text for name, text in self._asdict().items() if isinstance(text, str)}
+        moved: dict[str, Any] = {name: text.replace(TABLE, with_parameters) for name, text in texts.items()}
+        moved["take"] = tuple(text.replace(TABLE, with_parameters) for text in self.take)
+        moved["delete"] = self.delete.replace(TABLE, _for_format(with_parameters))
+        moved["renew_all"] = self.renew_all.replace(TABLE, _for_format(with_parameters))
+        moved["verify"] = self.verify.replace(TABLE, _for_format(table))
+        moved["survey"] = self.survey
+        return self._replace(**moved)
+
+
+def _for_format(text: str) -> str:
+    return text.replace("{", "{{").replace("}", "}}")

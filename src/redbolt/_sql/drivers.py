@@ -17,6 +17,7 @@ __all__ = [
     "is_asyncpg",
     "is_db_api",
     "is_in_transaction",
+    "is_pool",
 ]
 
 # ---- drivers ----
@@ -53,8 +54,13 @@ def is_asyncpg(given: object) -> TypeGuard[AsyncpgConnection]:
     return hasattr(given, "fetchrow")
 
 
-def is_in_transaction(driver: object) -> bool:
-    """Whether a driver's connection has an open transaction."""
+def is_pool(given: object) -> bool:
+    """Whether it lends connections. Some pools also have the methods of one."""
+    return hasattr(given, "acquire") and hasattr(given, "release")
+
+
+def is_in_transaction(driver: object) -> bool | None:
+    """Whether a driver's connection is in a transaction after a statement; None if it does not tell."""
     if hasattr(driver, "is_in_transaction"):  # asyncpg
         return bool(driver.is_in_transaction())
     if hasattr(driver, "get_autocommit"):  # MySQL; the lowest bit is set by BEGIN
@@ -63,7 +69,11 @@ def is_in_transaction(driver: object) -> bool:
     info: object = getattr(driver, "info", None)
     if hasattr(info, "transaction_status"):  # psycopg
         return bool(info.transaction_status)
-    return bool(getattr(driver, "in_transaction", getattr(driver, "autocommit", False) is not True))
+
+    in_transaction: object = getattr(driver, "in_transaction", None)
+    if isinstance(in_transaction, bool):
+        return in_transaction
+    return True if getattr(driver, "autocommit", None) is False else None
 
 
 # ---- SQLAlchemy ----

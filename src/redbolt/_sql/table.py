@@ -1,23 +1,162 @@
-"""The table of the locks in one database."""
+"""The table of the locks in one database, and the warnings about whatever could give a lock two holders."""
 
 from __future__ import annotations
 
+import logging
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final, NamedTuple
+
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Connection
+from redbolt._sql.dialect import TABLE, Connection
 from redbolt.errors import SetupError
 
 __all__ = ["Table"]
+
+_log = logging.getLogger("redbolt")
+_SNAPSHOT_ISOLATION: Final = "innodb_snapshot_isolation"
+_SHOWN_SCHEMAS: Final = 5
+_NOT_DURABLE: Final = {
+    ("innodb_flush_log_at_trx_commit", 0): (logging.WARNING, "database"),
+    ("innodb_flush_log_at_trx_commit", 2): (logging.INFO, "machine"),
+    ("fsync", 0): (logging.INFO, "machine"),
+}
+"""Settings that no statement can override: how loudly each is reported, and whose crash loses commits."""
+
+
+class _Survey(NamedTuple):
+    """What `Statements.survey` has found.
+
+    Attributes:
+        tables: the number of the table in each schema that has one.
+        default: the schema in which the session finds the table by itself; None if it does not.
+        settings: those of the server that matter here.
+    """
+
+    tables: dict[str, int]
+    default: str | None
+    settings: dict[str, int]
+
+
+@dataclass
+class _History:
+    """What a process has seen at one address. It outlasts the connections.
+
+    Attributes:
+        tables: the number that the table in use has last had, by its schema.
+        reported: the messages that were logged.
+    """
+
+    tables: dict[str, int] = field(default_factory=dict)
+    reported: set[str] = field(default_factory=set)
+
+
+@lru_cache(256)
+def _history_of(table: str, login: int) -> _History:
+    return _History()
 
 
 class Table:
     """What a process knows about ``redbolt_locks`` at one address."""
 
     def __init__(self, address: Address) -> None:
+        self._shown = address.shown
+        self._schema = address.schema
+        self._history = _history_of(address.table, hash(address.key))
+        self._has_snapshot_isolation = False
+
         self.statements = address.dialect.STATEMENTS
+        if address.schema is not None:
+            self.statements = self.statements.in_schema(address.schema)
+
+    def verification(self, row_id: bytes, fence: int) -> str:
+        """The statement that pins a row in a user's transaction."""
+        statement = self.statements.verify.format(id=row_id.hex(), fence=fence)
+        if self._has_snapshot_isolation:  # it would refuse a row that was renewed, or that has a new heir
+            return f"SET STATEMENT {_SNAPSHOT_ISOLATION} = OFF FOR {statement}"
+        return statement
+
+    def inspect(self, connection: Connection, until_ns: int) -> None:
+        """Look at the database by a new connection, and report what endangers the locks."""
+        survey = self._survey(connection, until_ns)
+        self._has_snapshot_isolation |= _SNAPSHOT_ISOLATION in survey.settings
+        self._check_durability(survey)
+        self._check_tables(survey)
 
     def create(self, connection: Connection, until_ns: int) -> None:
         """Create the table, which a statement has found missing."""
+        was_in_use = bool(self._history.tables)
         try:
             connection.run(self.statements.create, {}, until_ns)
         except SetupError as error:
-            raise SetupError(f"the table redbolt_locks is missing, and cannot be created: {error}") from error
+            state = "has vanished" if was_in_use else "is missing"
+            place = "" if self._schema is None else f" in the schema {self._schema!r}"
+            raise SetupError(f"the table {TABLE}{place} {state}, and cannot be created: {error}") from error
+
+        self._history.tables.clear()
+        if was_in_use:
+            self._report_loss()
+
+        survey = self._survey(connection, until_ns)
+        self._check_tables(survey)
+        if self._schema is not None and survey.default not in (None, self._schema):
+            self._report_others(self._schema, [str(survey.default)])
+
+    def _survey(self, connection: Connection, until_ns: int) -> _Survey:
+        """Read the catalog. Locks also work for a user who may not."""
+        try:
+            rows = connection.run(self.statements.survey, {"schema": (self._schema or "").encode()}, until_ns)
+        except SetupError as error:
+            _log.debug("the catalog of %s cannot be read: %s", self._shown, error)
+            rows = []
+
+        found: dict[bytes, dict[str, int]] = {b"table": {}, b"default": {}, b"setting": {}}
+        for kind, name, number in rows:
+            found[kind][name.decode(errors="replace")] = int(number)
+        default = next(iter(found[b"default"]), None)
+        return _Survey(found[b"table"] | found[b"default"], default, found[b"setting"])
+
+    def _check_durability(self, survey: _Survey) -> None:
+        for (name, value), (level, what) in _NOT_DURABLE.items():
+            if survey.settings.get(name) == value:
+                self._report_once(
+                    level,
+                    f"{self._shown} runs with {name} = {value}: a crash of the {what} can lose the latest"
+                    " leases, and then a lock has two holders. Set it to 1",
+                )
+
+    def _check_tables(self, survey: _Survey) -> None:
+        """Notice a table that another process has created again, and the tables of other schemas."""
+        schema = self._schema or survey.default
+        if schema is None or schema not in survey.tables:
+            return
+
+        number = survey.tables[schema]
+        if self._history.tables.get(schema, number) != number:
+            self._report_loss()
+        self._history.tables[schema] = number
+
+        if self._schema is None and (others := sorted(survey.tables.keys() - {schema})):
+            self._report_others(schema, others)
+
+    def _report_loss(self) -> None:
+        _log.warning(
+            "the table %s has vanished from %s, and was created again. A lock that was held can have a second"
+            " holder, and jobs have forgotten their last runs. Keep migrations, such as those that Alembic"
+            " generates, from dropping it",
+            TABLE,
+            self._shown,
+        )
+
+    def _report_others(self, own: str, others: list[str]) -> None:
+        listed = ", ".join(map(repr, others[:_SHOWN_SCHEMAS])) + (", ..." if others[_SHOWN_SCHEMAS:] else "")
+        self._report_once(
+            logging.WARNING,
+            f"{self._shown} has the table {TABLE} in more than one schema: this process uses that in {own!r},"
+            f" and its locks do not exclude those in {listed}. Give all processes the same schema=",
+        )
+
+    def _report_once(self, level: int, message: str) -> None:
+        if message not in self._history.reported:
+            self._history.reported.add(message)
+            _log.log(level, "%s", message)

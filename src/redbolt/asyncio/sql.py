@@ -8,10 +8,11 @@ from typing import Any, ClassVar, Unpack
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import DatabaseClient
 from redbolt._connected_calls import leader_method
-from redbolt._profile.keywords import SessionConnectKeywords
+from redbolt._profile.keywords import SqlConnectKeywords
 from redbolt._sessions.holding import hold_count
 from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock, coroutine_function, for_caller
-from redbolt._sql.base import SqlBase, call_and_await
+from redbolt._sql.base import SqlBase
+from redbolt._sql.verify import call_and_await, verify_calls
 from redbolt.asyncio.election import leader
 from redbolt.sql import Servers as ThreadServers
 
@@ -24,7 +25,7 @@ class Lock(SqlBase, TaskLock):
     @coroutine_function
     def verify(self, connection: Any) -> Coroutine[Any, Any, None]:
         """See `redbolt.sql.Lock.verify`. The connection may also be one for asyncio."""
-        return for_caller(self._verify_calls(connection, call_and_await))
+        return for_caller(verify_calls(self, connection, call_and_await))
 
 
 class ReentrantLock(Lock):
@@ -55,7 +56,7 @@ class Servers(ThreadServers[Lock, ReentrantLock, MultiLock]):
 
 
 @lists_options(Lock)
-def connect(database: str | DatabaseClient, **options: Unpack[SessionConnectKeywords]) -> Servers:
+def connect(database: str | DatabaseClient, **options: Unpack[SqlConnectKeywords]) -> Servers:
     """Return an object that creates locks in this database."""
     Lock(database, "name", **options)  # reject invalid arguments early
     return Servers(database, options)

@@ -15,14 +15,30 @@ from redbolt._sql.dialect import (
 __all__ = ["STATEMENTS"]
 
 
-def _update(changes: str, condition: str) -> str:
+def _update(changes: str, condition: str, rows: str = "id = %(id)s LIMIT 1") -> str:
     """A plain UPDATE would wait for a transaction that has verified the lock, and block its connection."""
     return (
-        "UPDATE (SELECT id AS wanted FROM redbolt_locks WHERE id = %(id)s LIMIT 1 FOR UPDATE SKIP LOCKED)"
+        f"UPDATE (SELECT id AS wanted FROM redbolt_locks WHERE {rows} FOR UPDATE SKIP LOCKED)"
         " AS unlocked STRAIGHT_JOIN redbolt_locks FORCE INDEX (PRIMARY) ON id = wanted"
         f" SET {changes} WHERE {condition}"
     )
 
+
+def _quote(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
+
+
+# Other databases of the server belong to other applications. Only MariaDB reads the last part.
+_SURVEY: Final = (
+    "SELECT _binary'default', CAST(table_schema AS BINARY), 1 FROM information_schema.tables"
+    " WHERE table_schema = DATABASE() AND table_name = 'redbolt_locks'"
+    " UNION ALL SELECT _binary'table', %(schema)s, 1 FROM information_schema.tables"
+    " WHERE table_schema = CONVERT(%(schema)s USING utf8) AND table_name = 'redbolt_locks'"
+    " UNION ALL SELECT _binary'setting', _binary'innodb_flush_log_at_trx_commit',"
+    " @@innodb_flush_log_at_trx_commit"
+    " /*M! UNION ALL SELECT _binary'setting', _binary'innodb_snapshot_isolation', 1"
+    " FROM information_schema.session_variables WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION' */"
+)
 
 STATEMENTS: Final = Statements.of(
     "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))",
@@ -35,7 +51,11 @@ STATEMENTS: Final = Statements.of(
         _update(TAKE.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"), FREE),
         f"INSERT IGNORE INTO {COLUMNS} VALUES ({ADD.format(fence='LAST_INSERT_ID({now})')})",
     ),
-    verify="SELECT 1 FROM redbolt_locks WHERE id = x'{id}' AND fence = {fence} AND token <> ''"
+    resume="",
+    verify="SELECT 0 FROM redbolt_locks WHERE id = x'{id}' AND fence = {fence} AND token <> ''"
     " LOCK IN SHARE MODE",
+    renew_all=_update("expires = {now} + %(length)s", "token IN ({tokens})", "id IN ({ids}) LIMIT 1000"),
     delete="DELETE redbolt_locks FROM redbolt_locks FORCE INDEX (PRIMARY)",
+    survey=_SURVEY,
+    quote=_quote,
 )

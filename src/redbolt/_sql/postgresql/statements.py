@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from redbolt._sql.dialect import (
@@ -14,23 +15,53 @@ from redbolt._sql.dialect import (
 
 __all__ = ["STATEMENTS"]
 
-_TAKE = TAKE.format(fence="GREATEST(fence + 1, {now})")
+_TAKE: Final = TAKE.format(fence="GREATEST(fence + 1, {now})")
+# The commit of a change waits for the disk, whatever the session does otherwise. The setting ends with it.
+_RETURNING: Final = (
+    "RETURNING fence, set_config('synchronous_commit',"
+    " replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
+)
+_SURVEY: Final = (
+    "SELECT CASE WHEN pg_table_is_visible(own.oid) THEN 'default' ELSE 'table' END::bytea,"
+    " convert_to(nspname, 'UTF8'), own.oid::bigint FROM pg_class AS own JOIN pg_namespace AS place"
+    " ON place.oid = relnamespace WHERE relname = 'redbolt_locks' AND relkind IN ('r', 'p')"
+    " UNION ALL SELECT 'setting', 'fsync', current_setting('fsync')::boolean::int::bigint"
+)
+
+
+def _update(changes: str, condition: str) -> str:
+    return f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} {_RETURNING}"
+
+
+def _quote(name: str) -> str:
+    """With escapes, so that no driver or encoding finds a meaning in any character."""
+    escaped = re.sub(r"[^A-Za-z0-9_]", lambda found: f"\\+{ord(found[0]):06X}", name)
+    return f'"{name}"' if escaped == name else f'U&"{escaped}"'
+
+
 STATEMENTS: Final = Statements.of(
     "(extract(epoch FROM statement_timestamp()) * 1000000)::bigint",
-    lambda changes, condition: (
-        f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} RETURNING fence"
-    ),
+    _update,
     # As part of a key, the fence cannot change while `verify` shares the row; the expiry can.
     create="CREATE TABLE redbolt_locks (id bytea PRIMARY KEY, name bytea NOT NULL, token bytea NOT NULL,"
     " fence bigint NOT NULL, expires bigint NOT NULL, record bytea NOT NULL, heir bytea NOT NULL,"
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL, UNIQUE (id, fence))",
     take=(
         f"WITH taken AS (UPDATE redbolt_locks SET {_TAKE} WHERE id = (SELECT id FROM redbolt_locks"
-        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) RETURNING fence), added AS (INSERT INTO"
+        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) {_RETURNING}), added AS (INSERT INTO"
         f" {COLUMNS} SELECT {ADD.format(fence='{now}')} WHERE NOT EXISTS (SELECT FROM taken) ON CONFLICT"
-        " DO NOTHING RETURNING fence) SELECT fence FROM taken UNION ALL SELECT fence FROM added",
+        f" DO NOTHING {_RETURNING}) SELECT fence FROM taken UNION ALL SELECT fence FROM added",
     ),
-    verify="SELECT 1 FROM redbolt_locks WHERE id = decode('{id}', 'hex') AND fence = {fence} AND token <> ''"
-    " FOR KEY SHARE",
+    resume=_update(
+        "token = %(token)s, expires = {now} + %(length)s",
+        "fence = %(fence)s AND expires <= {now}"
+        " AND NOT EXISTS (SELECT FROM redbolt_locks WHERE id = %(id)s FOR UPDATE SKIP LOCKED)",
+    ),
+    verify="SELECT txid_current() FROM redbolt_locks WHERE id = decode('{id}', 'hex') AND fence = {fence}"
+    " AND token <> '' FOR KEY SHARE",
+    renew_all="UPDATE redbolt_locks SET expires = {now} + %(length)s"
+    f" WHERE id IN ({{ids}}) AND token IN ({{tokens}}) {_RETURNING}",
     delete="DELETE FROM redbolt_locks",
+    survey=_SURVEY,
+    quote=_quote,
 )

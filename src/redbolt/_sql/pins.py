@@ -1,0 +1,226 @@
+"""The rows that `verify` has pinned in open transactions, and how their callers enter again.
+
+A pin keeps every successor out until its transaction ends, also the caller that is to end it. That caller
+gets a real lease again, with the same fence, since nobody else has held the lock in between:
+
+- On PostgreSQL all of a pinned row but its fence can change, so a new lease is written into it.
+- On MySQL nothing can change. The release has been refused, so the rest of the former lease is taken over.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import new_token
+from redbolt._holders.callers import Caller
+from redbolt._holders.requests import Request, current_request
+from redbolt._sessions.backend import PendingAcquire, Unavailable
+from redbolt._sql.dialect import Conflict
+from redbolt._sql.drivers import is_in_transaction
+from redbolt._sql.row import Row, RowGrant
+from redbolt.errors import LockError, quoted
+
+__all__ = ["Pin", "Transaction", "note_pin", "pins_by_owner"]
+
+_ANSWER_S: Final = 0.002  # between two looks at a release that is under way
+
+
+class Transaction(NamedTuple):
+    """The user's transaction in which a lock was verified.
+
+    Attributes:
+        driver: gives the driver's connection; None once that is gone.
+        number: tells it from other transactions of that connection; 0 if the database has none.
+        framework: "django", "sqlalchemy", or empty for a bare driver.
+    """
+
+    driver: Callable[[], object]
+    number: int
+    framework: str
+
+    @property
+    def may_be_open(self) -> bool:
+        """False if the driver knows that it has ended. Sends nothing."""
+        return self._is_open() is not False
+
+    @property
+    def is_surely_open(self) -> bool:
+        """Whether Django is still in ``atomic()``. MySQL's drivers by themselves do not show a commit."""
+        return self.framework == "django" and self._is_open() is True
+
+    def _is_open(self) -> bool | None:
+        driver = self.driver()
+        try:
+            return driver is not None and is_in_transaction(driver)
+        except Exception:  # the connection is closed, or back in its pool
+            return False
+
+    def replaces(self, earlier: Transaction) -> bool:
+        """Whether it is known to be a later transaction of the same connection."""
+        return self.driver() is earlier.driver() and self.number != earlier.number
+
+
+class Pin:
+    """A row that a transaction has verified, and the latest grant of its caller.
+
+    Attributes:
+        valid_until_ns: the end of the lease that the row had then.
+        is_resumed: whether its caller has entered again.
+    """
+
+    def __init__(self, grant: RowGrant, transaction: Transaction, caller: Caller) -> None:
+        self.transaction = transaction
+        self.is_resumed = False
+        self._grant = weakref.ref(grant)  # a lock that nobody can release must not be renewed
+        self._database = weakref.ref(grant.row.database)
+        self._fence = grant.fence
+        self.valid_until_ns = grant.confirmed_until_ns()
+        self._is_writable = bool(grant.row.statements.resume)
+
+        # A thread of a pool may serve the next request before the commit. Django has one connection for both.
+        is_shared = caller.is_thread and transaction.framework != "django"
+        self._request: Request | None = current_request(caller.owner) if is_shared else None
+
+        self._mutex = threading.RLock()
+        self._releases = 0  # those that were sent, and not refused
+
+    @property
+    def is_over(self) -> bool:
+        """Whether its caller can no longer enter by it."""
+        if not self._is_writable and (self._grant() is None or now_ns() >= self.valid_until_ns):
+            return True
+        return not self.transaction.may_be_open
+
+    def admits(self, caller: Caller, row: Row, waits: bool) -> bool:
+        """Whether an acquire of its caller belongs to the same transaction.
+
+        One that does not wait is told that the lock is taken, unless it comes by the same framework.
+        """
+        grant = self._grant()
+        if self.is_over or (grant is not None and not grant.ended):
+            return False
+        if not waits and not (self.transaction.framework and row.database is self._database()):
+            return False
+        return self._request is None or self._request == current_request(caller.owner)
+
+    def release(self, grant: RowGrant, send: Callable[[], bool]) -> bool:
+        """Send the release of a grant, unless a later one has taken its token over."""
+        with self._mutex:
+            if not self._is_writable and self._grant() is not grant:
+                return True
+            self._releases += 1
+
+        try:
+            return send()
+        except Conflict:
+            with self._mutex:
+                self._releases -= 1
+            raise
+
+    def resume(self, row: Row, label: bytes, pending: PendingAcquire) -> None:
+        """Grant the lock if the row is still pinned. Otherwise the caller has to acquire it as usual."""
+        grant = self._write_lease(row, label) if self._is_writable else self._take_over(row)
+        if grant is not None:
+            self.is_resumed = True
+            grant.pin = self
+            grant.row.database.keep(grant)
+            pending.grant(grant)
+
+    def _write_lease(self, row: Row, label: bytes) -> RowGrant | None:
+        """Put a new token into the row, if it is pinned with the same fence."""
+
+        def write(until_ns: int) -> RowGrant | None:
+            grant = RowGrant(row, new_token(label), fence=self._fence)
+            grant.confirm(now_ns())
+            length_us = row.length_ns // 1000
+            try:
+                statement = row.statements.resume
+                changed = row.run(statement, until_ns, token=grant.token, fence=self._fence, length=length_us)
+            except BaseException:
+                grant.abandon()
+                raise
+            return grant if changed else None
+
+        with suppress(Unavailable):  # the usual acquire knows how long to keep trying
+            if grant := row.persist(write):
+                self._grant = weakref.ref(grant)
+                return grant
+        return None
+
+    def _take_over(self, row: Row) -> RowGrant | None:
+        """Continue the former lease, if its release is still refused and no other one can arrive later."""
+        former = self._grant()
+        until_ns = now_ns() + row.patience_ns
+        if former is None or former.lost or not _is_refused(former, until_ns):
+            return None
+
+        grant = RowGrant(row, former.token, fence=self._fence)
+        grant.until_ns = self.valid_until_ns
+        grant.due_ns = now_ns()
+        while now_ns() < min(until_ns, self.valid_until_ns):
+            with self._mutex:
+                if not self._releases:
+                    self._grant = weakref.ref(grant)
+                    return grant
+            time.sleep(_ANSWER_S)
+        return None
+
+
+def _is_refused(grant: RowGrant, until_ns: int) -> bool:
+    """Try to release a grant, and return whether a transaction prevents that."""
+    try:
+        grant.remove(until_ns)
+    except Unavailable as error:
+        return isinstance(error, Conflict)
+    return False
+
+
+pins_by_owner: Final[dict[int, dict[object, Pin]]] = {}
+"""The pins of each thread or task by the identity of their locks, the oldest first."""
+
+process.on_fork(pins_by_owner.clear)
+
+
+def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Transaction) -> None:
+    """Remember that a caller has verified a lock.
+
+    Raises:
+        LockError: it has entered ahead of the commit of another transaction.
+    """
+    pin = getattr(grant, "pin", None)
+    if pin is None:
+        pin = grant.pin = Pin(grant, transaction, caller)
+    elif pin.is_resumed and pin.transaction.driver() is not transaction.driver() and not pin.is_over:
+        raise LockError(
+            f"lock {quoted(grant.name)} was verified in another open transaction of this {caller.noun}, whose"
+            " changes this one cannot see: commit that transaction first",
+            grant.name,
+        )
+    pin.transaction = transaction
+    pin.valid_until_ns = grant.confirmed_until_ns()
+
+    pins = _pins_of(caller)
+    pins.pop(identity, None)
+    while pins:
+        name, oldest = next(iter(pins.items()))
+        if not oldest.is_over and not transaction.replaces(oldest.transaction):
+            break
+        del pins[name]
+    pins[identity] = pin
+
+
+def _pins_of(caller: Caller) -> dict[object, Pin]:
+    """The pins of a caller, which are kept for as long as it runs."""
+    life = caller.life()
+    if life is None:
+        return {}
+    if caller.owner not in pins_by_owner:
+        weakref.finalize(life, pins_by_owner.pop, caller.owner, None)
+    return pins_by_owner.setdefault(caller.owner, {})

@@ -1,0 +1,156 @@
+"""Checks in the user's transaction that a lock is held, and pins its row until that transaction ends."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from redbolt._holders.calls import Calls
+from redbolt._sessions.holding import SessionLock
+from redbolt._sql.drivers import (
+    AlchemyResult,
+    Cursor,
+    is_alchemy_session,
+    is_asyncpg,
+    is_db_api,
+    is_in_transaction,
+    is_pool,
+)
+from redbolt._sql.frameworks import is_django
+from redbolt._sql.pins import Transaction, note_pin
+from redbolt._sql.row import RowGrant
+from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, quoted
+
+__all__ = ["call_and_await", "call_now", "verify_calls"]
+
+Finish: TypeAlias = Callable[[Callable[[], object]], object]
+"""`call_now` or `call_and_await`: makes a call of the user's driver, which may return an awaitable."""
+
+_UNSEEN: Final = "the transaction does not see it: begin that inside the lock, and in the lock's database"
+_NO_TRANSACTION: Final = "verify() protects nothing in autocommit mode: call it inside a transaction"
+
+
+class _Answer(NamedTuple):
+    """The first row of a statement or None, and the connection of the driver on which it has run."""
+
+    row: Any  # a sequence or a mapping, as the user has set up the driver
+    driver: object
+    framework: str = ""
+
+
+def verify_calls(lock: SessionLock, connection: object, finish: Finish) -> Calls:
+    """The algorithm of `redbolt.sql.Lock.verify`."""
+    grant = lock._last_grant()
+    if not isinstance(grant, RowGrant):
+        raise LockNotOwned(
+            f"cannot verify lock {quoted(lock.name)}: the caller does not hold it", lock._server_key
+        )
+
+    answer = _Answer(None, None)
+    failure: Exception | None = None
+    if grant.held:
+        statement = grant.row.database.table.verification(grant.row.id, grant.fence)
+        try:
+            answer = yield from _execute(connection, statement, finish)
+        except TypeError:
+            raise
+        except Exception as error:  # under REPEATABLE READ, PostgreSQL reports a successor as a conflict
+            failure = error
+
+    if answer.row is None:
+        with suppress(NodesUnavailable):
+            yield partial(lock._call_blocking, partial(lock._is_owned, grant))
+        if failure is not None and grant.held:
+            raise failure
+        reason = grant.reason or _UNSEEN
+        raise LockLost(f"lock {quoted(lock.name)} cannot be verified: {reason}", grant.name) from failure
+
+    yield from _require_transaction(connection, answer.driver, finish)
+    transaction = Transaction(_reference_to(answer.driver), _only_value(answer.row), answer.framework)
+    note_pin(lock._current_caller(), lock._lock_identity, grant, transaction)
+
+
+def _require_transaction(connection: object, driver: object, finish: Finish) -> Calls:
+    """Raise `LockError` unless the statement has left a transaction open."""
+    is_open = is_in_transaction(driver)
+    if is_open is False:
+        raise LockError(_NO_TRANSACTION)
+
+    if is_open is None:  # the driver does not tell, but only a transaction keeps a savepoint
+        try:
+            for statement in ("SAVEPOINT redbolt_verify", "RELEASE SAVEPOINT redbolt_verify"):
+                yield from _execute(connection, statement, finish, has_rows=False)
+        except Exception as error:
+            raise LockError(_NO_TRANSACTION) from error
+
+
+def _execute(connection: object, statement: str, finish: Finish, has_rows: bool = True) -> Calls:
+    """Run a statement on the user's connection, and return its `_Answer`."""
+    if is_pool(connection):
+        raise TypeError(
+            f"verify() needs the connection or session of a transaction, not {type(connection).__name__}:"
+            " a pool commits each statement at once, so it would protect nothing"
+        )
+
+    if is_asyncpg(connection):
+        row = yield partial(finish, partial(connection.fetchrow, statement))
+        return _Answer(row, connection)
+
+    if is_db_api(connection):
+        cursor: Cursor = yield partial(finish, connection.cursor)
+        yield partial(finish, partial(cursor.execute, statement))
+        row = (yield partial(finish, cursor.fetchone)) if has_rows else None
+        yield partial(finish, cursor.close)
+        return (
+            _Answer(row, connection.connection, "django")
+            if is_django(connection)
+            else _Answer(row, connection)
+        )
+
+    if is_alchemy_session(connection) and (sqlalchemy := sys.modules.get("sqlalchemy")):
+        text = sqlalchemy.text(statement.replace(":", r"\:"))  # a colon would begin a parameter
+        result: AlchemyResult = yield partial(finish, partial(connection.execute, text))
+        row = result.first() if has_rows else None
+        return _Answer(row, result.connection.connection.driver_connection, "sqlalchemy")
+
+    raise TypeError(
+        f"verify() needs the connection or session of a transaction, not {type(connection).__name__}"
+    )
+
+
+def _only_value(row: Any) -> int:
+    """The number in a row of one column; 0 if a row factory of the user has hidden it."""
+    if isinstance(row, int):
+        return row
+    with suppress(TypeError, ValueError):
+        [value] = row.values() if hasattr(row, "values") else row
+        return int(value)
+    return 0
+
+
+def _reference_to(driver: object) -> Callable[[], object]:
+    """A weak reference if possible: a connection that the user has dropped must end its transaction."""
+    try:
+        return weakref.ref(driver)
+    except TypeError:
+        return lambda: driver
+
+
+def call_now(call: Callable[[], object]) -> object:
+    """Make a call of a driver for threads."""
+    result = call()
+    if inspect.isawaitable(result):
+        getattr(result, "close", bool)()
+        raise TypeError("this connection is for asyncio: use a lock of redbolt.asyncio.sql")
+    return result
+
+
+async def call_and_await(call: Callable[[], object]) -> object:
+    """Make a call of any driver."""
+    result = call()
+    return await result if inspect.isawaitable(result) else result
