@@ -20,7 +20,7 @@ from tls cimport rb_tls, rb_tls_settings
 cdef enum:
     MOST_NODES = 64
     MOST_PENDING_UNDOS = 1024
-    MOST_COMMANDS = 96
+    MOST_COMMANDS = 112
     MOST_VARIANTS = 4
     MOST_CHUNKS = 20
     MOST_ARGS = 8

@@ -1,5 +1,8 @@
 """Proxies, Kvrocks, managed servers, and URLs as other tools spell them."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import redis
 
@@ -38,6 +41,33 @@ def test_the_first_releases_behind_twemproxy(engine_kind, lock_class, valkeys, t
             with lock_class(client, name):
                 pass
             assert not any(raw(node, "EXISTS", name) for node in valkeys)
+
+
+def take_when_free(client, name):
+    deadline = time.monotonic() + 30
+    while not client.set(name, "rival", nx=True):
+        assert time.monotonic() < deadline
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lock_class", [redbolt.Lock, redbolt.compat.redis_py.Lock])
+def test_the_first_release_behind_twemproxy_beside_a_quick_rival(
+    engine_kind, lock_class, valkey, tmp_path, monkeypatch
+):
+    """The rival has the key by the time that the release is repeated."""
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+    with (
+        sharding_proxy([valkey], tmp_path) as url,
+        redis.Redis.from_url(url, protocol=2) as client,
+        redis.Redis.from_url(valkey.url) as rival,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        for name in "abcde":
+            redbolt.close()  # forgets what the proxy does not know
+            with lock_class(client, name):
+                taken = pool.submit(take_when_free, rival, name)
+            taken.result()
+            assert rival.get(name) == b"rival"
 
 
 @pytest.mark.slow

@@ -32,7 +32,8 @@ class Finding(NamedTuple):
         is_overdue: the lease had ended before this request was sent.
         is_doubt_reported: the earlier request belongs to a call that has ended with an exception, so the
             caller knows that its result is open.
-        is_undisputed: the servers show that no other holder has followed.
+        is_undisputed: the servers show that no other holder has followed, or that no fault has delayed
+            the earlier request.
     """
 
     was_there: bool

@@ -55,17 +55,18 @@ class ByKey(NamedTuple):
         """
         spec = self.spec_for(name)
         token = token_bytes(given)
+        call = RELEASE, (token,)
 
-        votes = sender.votes()
+        first = votes = sender.votes()
         yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
         started_ns = votes.started_ns
         is_repeat = votes.verdict != GRANTED
         is_undisputed = is_repeat and is_only_queued(sender, votes)
         if is_repeat:
-            votes = yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, started_ns)
+            votes = yield from repeat_delete(sender, spec, call, -1, votes, started_ns)
 
         finding = Finding(votes.deleted > 0, is_repeat=is_repeat, is_undisputed=is_undisputed)
-        outcome = yield from judge_delete(sender, spec, finding, started_ns)
+        outcome = yield from judge_delete(sender, spec, call, first, finding, started_ns)
         if outcome is Outcome.UNCONFIRMED:
             raise in_doubt(spec)
         return outcome is Outcome.RELEASED

@@ -17,14 +17,17 @@ from redbolt._operations.ownership import is_foreign, required, through_engine_o
 from redbolt._operations.reenter import release_once
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._profile.layout import CommandCall
-from redbolt._redis.commands import EXISTS, RELEASE, UNDO_HAND_OFF
+from redbolt._redis.commands import EXISTS, NATIVE_DELETE, RELEASE, UNDO_HAND_OFF
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lease import Lease
 
-__all__ = ["after_hang_up", "in_doubt", "is_only_queued", "judge_delete", "release", "repeat_delete"]
+__all__ = [
+    "after_hang_up", "hangs_up_again", "in_doubt", "is_only_queued", "judge_delete", "release",
+    "repeat_delete",
+]  # fmt: skip
 
 _BEHIND: Final = "queued behind"  # the engine's cause for a node whose reply another thread will read
 _CLOSED: Final = "the server closed the connection"
@@ -36,9 +39,30 @@ def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
     native variant that they do not know.
     """
     command, arguments = call
-    if command is RELEASE and any(text == _CLOSED for _, text in votes.outcomes()):
+    if command is RELEASE and _hung_up(votes):
         return UNDO_HAND_OFF, arguments * 2
     return None
+
+
+def _hung_up(votes: Votes) -> set[int]:
+    """The indexes of the nodes that have closed the connection instead of answering."""
+    return {index for index, (_, text) in enumerate(votes.outcomes()) if text == _CLOSED}
+
+
+def hangs_up_again(
+    engine: Sender, key: bytes, token: bytes, release: Votes, timeout_ns: int
+) -> Operation[bool]:
+    """Whether each node that has hung up on a release is a proxy that does so on every native delete.
+
+    Then no fault has delayed the release: the engine has deleted the token by a script a moment later.
+    """
+    suspects = _hung_up(release)
+    if not suspects:
+        return False
+
+    votes = engine.votes()
+    yield Round(votes, NATIVE_DELETE, key, (token,), len(engine.nodes), timeout_ns)
+    return suspects <= _hung_up(votes)
 
 
 def is_only_queued(engine: Sender, votes: Votes) -> bool:
@@ -47,17 +71,28 @@ def is_only_queued(engine: Sender, votes: Votes) -> bool:
     return bool(reasons) and all(text.startswith(_BEHIND) for text in reasons)
 
 
-def judge_delete(engine: Sender, spec: LockSpec, finding: Finding, started_ns: int) -> Operation[Outcome]:
-    """`judge_release`. Where it leaves a doubt, the nodes are asked whether somebody else has the key, within
-    the node timeout of the release that began at ``started_ns``.
+def judge_delete(
+    engine: Sender, spec: LockSpec, call: CommandCall, first: Votes, finding: Finding, started_ns: int
+) -> Operation[Outcome]:
+    """`judge_release`. Where it leaves a doubt, the nodes are asked whether somebody else has the key, and
+    then whether they are proxies, within the node timeout of the release that began at ``started_ns``.
+    ``first`` are the votes of the first request for ``call``.
     """
+    outcome = judge_release(finding)
     spent_ns = now_ns() - started_ns
-    if judge_release(finding) is Outcome.UNCONFIRMED and spent_ns < longest_ns(spec.node_timeout_ns):
-        votes = engine.votes()
-        enough = len(engine.nodes) - spec.quorum + 1  # so many keys leave no quorum for anybody else
-        yield Round(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
-        finding = finding._replace(is_undisputed=votes.verdict == REFUSED)
-    return judge_release(finding)
+    if outcome is not Outcome.UNCONFIRMED or spent_ns >= longest_ns(spec.node_timeout_ns):
+        return outcome
+
+    votes = engine.votes()
+    enough = len(engine.nodes) - spec.quorum + 1  # so many keys leave no quorum for anybody else
+    yield Round(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
+    is_undisputed = votes.verdict == REFUSED
+
+    command, arguments = call
+    if votes.verdict == GRANTED and command is RELEASE:
+        timeout_ns = shortened_ns(spec.node_timeout_ns, now_ns() - started_ns)
+        is_undisputed = yield from hangs_up_again(engine, spec.key, arguments[0], first, timeout_ns)
+    return judge_release(finding._replace(is_undisputed=is_undisputed))
 
 
 def in_doubt(spec: LockSpec) -> ReleaseUnconfirmed:
@@ -258,6 +293,7 @@ class _Release:
         engine = self._engine
         lease = self._lease
         finding = self._finding
+        first = votes
         began_ns = self.began_ns or votes.started_ns
 
         if votes.verdict != GRANTED:
@@ -275,7 +311,7 @@ class _Release:
             # After a stall a free key proves nothing: another holder may have come and gone.
             outcome = judge_release(finding)
         else:
-            outcome = yield from judge_delete(engine, lock._lock_spec, finding, began_ns)
+            outcome = yield from judge_delete(engine, lock._lock_spec, self._call, first, finding, began_ns)
         if outcome is Outcome.UNCONFIRMED:
             raise in_doubt(lock._lock_spec)
 

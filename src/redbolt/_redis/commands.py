@@ -40,6 +40,7 @@ __all__ = [
     "LATCH_WAIT",
     "MOST_AT_ONCE",
     "MULTI_ACQUIRE",
+    "NATIVE_DELETE",
     "MULTI_RELEASE",
     "ONCE_ACQUIRE",
     "ONCE_RECORD",
@@ -128,6 +129,8 @@ def _attempt(
 
 # Arguments: 1 token. Valkey 9 has DELIFEQ, Redis 8.4 has DELEX.
 RELEASE = _delete("release", ((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1)))
+# Arguments: 1 token. It has no fallback, so it shows what a node does with the first variant of a release.
+NATIVE_DELETE = _command("native delete", Decoder.GONE, RELEASE.variants[:1])
 # Arguments: 1 token, 2 TTL in ms. If the TTL is an extra argument, without a lease, validity is not checked.
 ACQUIRE = _attempt("acquire", ((b"SET", KEY, 1, b"NX", b"PX", 2),), undo=RELEASE, decoder=Decoder.OK)
 # Arguments: 1 token, 2 remaining TTL in ms. The native variant is in Valkey 8.1 and Redis 8.4.

@@ -24,7 +24,7 @@ from redbolt._base.tokens import fresh_token
 from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Round, Sender, Sleep
 from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
-from redbolt._operations.release import after_hang_up
+from redbolt._operations.release import after_hang_up, hangs_up_again
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
@@ -296,8 +296,12 @@ class Common(ABC, Generic[C]):
             return votes
 
         exists = yield from self._ask_server((EXISTS, ()), engine)
-        is_free = exists is not None and exists.verdict == REFUSED
-        if judge_release(Finding(False, is_repeat=True, is_undisputed=is_free)) is not Outcome.RELEASED:
+        is_undisputed = exists is not None and exists.verdict == REFUSED
+        if not is_undisputed:
+            _, (token, *_) = scripted
+            key = self._server_key()
+            is_undisputed = yield from hangs_up_again(engine, key, token, hung_up, self._limit_ns)
+        if judge_release(Finding(False, is_repeat=True, is_undisputed=is_undisputed)) is not Outcome.RELEASED:
             raise self._error_of(hung_up)
         return None
 
