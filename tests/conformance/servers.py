@@ -159,7 +159,7 @@ class DatabaseServers:
 
     def __init__(self, server):
         self.urls, self._server = [server.url], server
-        self._connection = server.connect()
+        self._connection = server.connect(admin=True)
         redbolt.sql.Lock(server.url, "first").locked()  # creates the table
         self.erase()
 

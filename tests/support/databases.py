@@ -5,6 +5,7 @@ the password ``secret``. REDBOLT_TEST_MYSQLD names a ``mysqld`` of MySQL to use 
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 from contextlib import closing, suppress
@@ -68,7 +69,7 @@ class Server:
     def start(self):
         def answers():
             assert self.process.poll() is None, (self.home / "log").read_text()
-            with suppress(psycopg.OperationalError, pymysql.OperationalError):
+            with suppress(OSError, psycopg.OperationalError, pymysql.OperationalError):
                 return self.admin("SELECT 1")
 
         self.process = self._popen(*self.command)
@@ -99,14 +100,22 @@ class PostgreSQL(Server):
     def create(self):
         initdb = Path(program("initdb", "postgresql")).resolve()
         self._call(initdb, "-D", "data", "-U", "admin", "--no-sync", "--no-locale", "-E", "UTF8")
-        rules = "host all admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+        rules = "host all,replication admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
         (self.home / "data/pg_hba.conf").write_text(rules)
-        self.command = [initdb.with_name("postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(self.port)]
-        self.command += ["-k", "", "-N", "200", *([] if self._fsync else ["-F"]), *self._options]
-        self.start()
+        self._start_from(initdb.parent)
         self.admin("CREATE USER shop PASSWORD 'secret'")
         self.admin("CREATE DATABASE shop OWNER shop")
         self._database = "shop"
+
+    def _start_from(self, programs):
+        self.command = [programs / "postgres", "-D", "data", "-h", "127.0.0.1", "-p", str(self.port)]
+        self.command += ["-k", "", "-N", "200", *([] if self._fsync else ["-F"]), *self._options]
+        self.start()
+
+    def configure(self, setting, value):
+        """Change a setting of the running server."""
+        self.admin(f"ALTER SYSTEM SET {setting} = '{value}'")
+        self.admin("SELECT pg_reload_conf()")
 
     def connect(self, admin=False, autocommit=False):
         as_admin = f"postgresql://admin@127.0.0.1:{self.port}/{self._database}"
@@ -117,6 +126,46 @@ class PostgreSQL(Server):
 
     def end_sessions(self):
         self.admin("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
+
+
+class Standby(PostgreSQL):
+    """Follows a primary by streaming replication, which is asynchronous at first."""
+
+    _database = "shop"
+
+    def __init__(self, primary):
+        super().__init__()
+        self.primary = primary
+
+    def create(self):
+        programs = Path(program("initdb", "postgresql")).resolve().parent
+        source = ["-h", "127.0.0.1", "-p", str(self.primary.port), "-U", "admin", "--checkpoint=fast"]
+        self._call(programs / "pg_basebackup", *source, "-D", "data", "--write-recovery-conf", "--no-sync")
+        self._start_from(programs)
+        self._wait_for_replication([("streaming", "async")])
+
+    def _wait_for_replication(self, wanted):
+        question = "SELECT state, sync_state FROM pg_stat_replication"
+        eventually(lambda: self.primary.admin(question) == wanted, 30, f"the replication is {wanted}")
+
+    def catch_up(self):
+        [(position,)] = self.primary.admin("SELECT pg_current_wal_lsn()")
+        question = "SELECT 1 WHERE pg_last_wal_replay_lsn() >= %s"
+        eventually(lambda: self.admin(question, position), 30, "the standby has caught up")
+
+    def fall_behind(self):
+        """Receive nothing from now on."""
+        self.configure("primary_conninfo", "")
+        self._wait_for_replication([])
+
+    def become_synchronous(self):
+        self.primary.configure("synchronous_standby_names", "*")
+        self._wait_for_replication([("streaming", "sync")])
+
+    def take_over(self):
+        """Crash the primary, and be promoted."""
+        self.primary.crash()
+        assert self.admin("SELECT pg_promote()") == [(True,)]
 
 
 class PgBouncer(Server):
@@ -178,10 +227,18 @@ class MariaDB(Server):
         self._database = "shop"
 
     def connect(self, admin=False, autocommit=False):
-        login = {"user": "root"} if admin else {"user": "shop", "password": "secret"}
-        return pymysql.connect(
-            host="127.0.0.1", port=self.port, database=self._database, autocommit=autocommit, **login
+        settings = {"host": "127.0.0.1", "port": self.port, "database": self._database}
+        if not admin:
+            return pymysql.connect(user="shop", password="secret", autocommit=autocommit, **settings)
+
+        # Preparing TLS takes PyMySQL a tenth of a second, and no server demands it on its Unix socket.
+        connection = pymysql.connect(
+            user="root", ssl_disabled=True, defer_connect=True, autocommit=autocommit, **settings
         )
+        with socket.socket(socket.AF_UNIX) as link:  # PyMySQL would leave its own open if this fails
+            link.connect(f"{self.home}/socket")
+            connection.connect(link.dup())
+        return connection
 
     def sessions(self):
         return [
