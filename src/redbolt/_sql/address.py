@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from redbolt._clients.client_types import is_database
-from redbolt._sql.dialect import Connection, Dialect, Settings
-from redbolt._sql.frameworks import AlchemyEngine, is_django
+from redbolt._sql import django_login, engine_login
+from redbolt._sql.dialect import Borrow, Connection, Settings
+from redbolt._sql.frameworks import AlchemyEngine, DjangoConnection, is_django
+from redbolt._sql.logins import ENCODE, Logins
 
 __all__ = ["Address", "read_address"]
 
 _FORMS: Final = "postgresql://user:password@host/database or mysql://user:password@host/database"
+# An @ that follows a character which ends the login, unless it is in the value of an option.
+_UNENCODED: Final = re.compile(
+    r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@|[^?]*\?(.*&)?[^=&]*@|[^/?]*#.*@)"
+)
 
 
 class Address(NamedTuple):
@@ -26,8 +33,9 @@ class Address(NamedTuple):
         shown: for messages; it has no password.
         table: differs for addresses that may lead to different tables.
         key: equal for addresses that may share connections.
-        engine: opens the connections, so that its hooks run; None to use the settings.
+        borrow: lets the application open a connection, so that its hooks run; None to use the settings.
         schema: where the table is; None for the default of the session.
+        follow: returns the address that a connection of Django has now; None if it cannot change.
     """
 
     kind: str
@@ -35,44 +43,37 @@ class Address(NamedTuple):
     shown: str
     table: str
     key: object
-    engine: AlchemyEngine | None = None
+    borrow: Borrow | None = None
     schema: str | None = None
+    follow: Callable[[], Address] | None = None
+
+    def __repr__(self) -> str:
+        return f"<Address {self.shown}>"
+
+    def __reduce__(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
+        if isinstance(self.follow, _Follower):
+            return self.follow.pickled()
+        return Address, tuple(self)
 
     @property
-    def dialect(self) -> Dialect:
+    def dialect(self) -> Logins:
         """The module of its kind."""
         return _dialect(self.kind)
 
     def connect(self) -> Connection:
         """Open a connection that belongs to no pool. Blocks."""
-        borrow = None if self.engine is None else partial(_borrow, self.engine)
-        return self.dialect.Connection(self.settings, borrow)
-
-
-def _borrow(engine: AlchemyEngine) -> object:
-    pooled = engine.pool.recreate().connect()  # works even while the engine's pool is exhausted
-    pooled.detach()
-    return pooled.dbapi_connection
+        return self.dialect.Connection(self.settings, self.borrow)
 
 
 @lru_cache
-def _dialect(kind: str) -> Dialect:
+def _dialect(kind: str) -> Logins:
     return import_module(f"redbolt._sql.{kind}")  # each needs its own extra
 
 
 def read_address(given: Any, schema: str | None = None) -> Address:
     """Read the settings. Nothing is sent, and the message of an error shows no password."""
-    address = _of_database(given)
-    return address if schema is None else _in_schema(address, schema)
-
-
-def _in_schema(address: Address, schema: str) -> Address:
-    return address._replace(schema=schema, table=f"{address.table} {schema!r}", key=(address.key, schema))
-
-
-def _of_database(given: Any) -> Address:
     if isinstance(given, str):
-        return _of_url(given)
+        return _of_url(given, schema)
     if not is_database(given):
         raise TypeError(
             "the database must be a URL, a connection of Django or an engine of SQLAlchemy, not"
@@ -80,49 +81,126 @@ def _of_database(given: Any) -> Address:
         )
 
     if is_django(given):
-        _check_kind(given.vendor)
-        settings = _dialect(given.vendor).read_settings(given.get_connection_params())
-        return _of_settings(given.vendor, settings)
-    return _of_engine(given)
+        return _Follower(given, schema).first_address()
+    return _of_engine(getattr(given, "sync_engine", given), schema)
 
 
-def _check_kind(kind: str) -> None:
-    if kind not in ("postgresql", "mysql", "mariadb"):
-        raise ValueError(f"locks need PostgreSQL, MySQL or MariaDB, not {kind}")
+def _kind_of(vendor: str) -> str:
+    if vendor not in ("postgresql", "mysql", "mariadb"):
+        raise ValueError(f"locks need PostgreSQL, MySQL or MariaDB, not {vendor}")
+    return "mysql" if vendor == "mariadb" else vendor
 
 
-def _of_engine(engine: AlchemyEngine) -> Address:
-    _check_kind(engine.dialect.name)
-    address = _of_url(engine.url.render_as_string(hide_password=False))
-    if engine.dialect.is_async or engine.driver not in address.dialect.DRIVERS:
-        return address
+def _names(kind: str, settings: Mapping[str, Any], schema: str | None) -> tuple[str, str]:
+    """`Address.shown` and `Address.table`."""
+    parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
+    place = ":".join(filter(None, parts))
+    shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
 
-    # If the URL names no database, only a creator or a hook of the engine knows it.
-    table = address.table if engine.url.database else f"engine {id(engine)}"
-    return address._replace(engine=engine, table=table, key=engine)
+    # On PostgreSQL, these choose the schema.
+    more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]
+    return shown, f"{shown} {more}" if schema is None else f"{shown} {more} {schema!r}"
+
+
+# ---- URLs ----
 
 
 @lru_cache(64)
-def _of_url(url: str) -> Address:
+def _of_url(url: str, schema: str | None) -> Address:
     if not is_database(url):
         raise ValueError(f"the URL of a database has the form {_FORMS}")
     url = url.strip()
-    kind = "postgresql" if url[0] in "pP" else "mysql"
-    if re.match(r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@)", url):
-        raise ValueError("in a user name or password, write @ as %40, / as %2F, ? as %3F and # as %23")
+    if _UNENCODED.match(url):
+        raise ValueError(ENCODE)
+    if re.search("[\0\ud800-\udfff]", url):
+        raise ValueError("the URL of a database must be text in UTF-8, without NUL")
 
+    url, named_schema = _split_schema(url)
+    if schema is None:
+        schema = named_schema
+
+    kind = "postgresql" if url[0] in "pP" else "mysql"
+    settings = _dialect(kind).read_url(url)
+    key = f"{kind} {settings} {schema!r}"
+    return Address(kind, settings, *_names(kind, settings, schema), key, schema=schema)
+
+
+def _split_schema(url: str) -> tuple[str, str | None]:
+    """A URL without ``schema=``, which no driver knows, and the value of that."""
     start, _, query = url.partition("?")
     options = query.split("&")
     schemas = [unquote(option.partition("=")[2]) for option in options if option.startswith("schema=")]
     others = "&".join(option for option in options if not option.startswith("schema="))
-    address = _of_settings(kind, _dialect(kind).read_url(f"{start}?{others}" if others else start))
-    return _in_schema(address, schemas[-1]) if schemas else address
+    return f"{start}?{others}" if others else start, schemas[-1] if schemas else None
 
 
-def _of_settings(kind: str, settings: Settings) -> Address:
-    parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
-    place = ":".join(filter(None, parts))
-    shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
-    # On PostgreSQL, these choose the schema.
-    more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]
-    return Address(kind, settings, shown, f"{shown} {more}", f"{kind} {settings}")
+# ---- SQLAlchemy ----
+
+
+def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
+    kind = _kind_of(engine.dialect.name)
+    settings = engine_login.settings_in(engine.url)
+    if kind == "mysql":
+        settings.setdefault("port", 3306)
+
+    shown, table = _names(kind, settings, schema)
+    if not engine.url.database:  # only a creator or a hook of the engine knows it
+        table = f"engine {id(engine.dialect)} {schema!r}"
+
+    key = (engine.dialect, schema)  # the engines that execution_options() returns have the same dialect
+    borrow = partial(_borrow, kind, schema, partial(engine_login.connect, engine))
+    return Address(kind, settings, shown, table, key, borrow, schema)
+
+
+def _borrow(kind: str, schema: str | None, connect: Callable[[Logins], object]) -> object:
+    dialect = _dialect(kind)
+    opened = connect(dialect)
+    if schema is None:
+        dialect.keep_former_rights(opened)
+    return opened
+
+
+# ---- Django ----
+
+
+class _Follower:
+    """Returns the address of a connection of Django, whose test runner changes the settings in place."""
+
+    def __init__(self, given: DjangoConnection, schema: str | None) -> None:
+        self._wrapper, self._origin = django_login.unwrap(given)
+        self._kind = _kind_of(self._wrapper.vendor)
+        self._schema = schema
+        self._latest = self._read()
+
+    def __call__(self) -> Address:
+        login, address = self._latest
+        if login.is_outdated():
+            login, address = self._latest = self._read()
+        return address
+
+    def first_address(self) -> Address:
+        """The address for a new lock. The follower's own ones do not refer to it, which would be a cycle."""
+        return self._latest[1]._replace(follow=self)
+
+    def _read(self) -> tuple[django_login.Login, Address]:
+        kind = self._kind
+        schema = self._schema
+        login = django_login.Login(self._wrapper)
+        key = (self._origin, login.key, schema)
+        borrow = partial(_borrow, kind, schema, login.connect)
+        return login, Address(kind, login.params, *_names(kind, login.params, schema), key, borrow, schema)
+
+    def pickled(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
+        """What `pickle` stores: the alias, and the settings for a process that lacks it."""
+        address = self()
+        settings = address.dialect.read_settings(address.settings)
+        key = f"{address.kind} {settings} {address.schema!r}"
+        return _unpickle, (self._wrapper.alias, address._replace(settings=settings, key=key, borrow=None))
+
+
+def _unpickle(alias: str, plain: Address) -> Address:
+    wrapper = django_login.configured(alias)
+    if wrapper is None or wrapper.vendor != plain.kind:
+        return plain
+    address = read_address(wrapper, plain.schema)
+    return address if address.table == plain.table else plain

@@ -2,20 +2,54 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from types import ModuleType
 from typing import Any, Protocol, TypeGuard
 
-__all__ = ["AlchemyEngine", "AlchemyPooledConnection", "is_django"]
+__all__ = [
+    "AlchemyEngine",
+    "AlchemyPooledConnection",
+    "AlchemyUrl",
+    "DjangoConnection",
+    "DjangoConnections",
+    "is_django",
+]
 
 # ---- Django ----
+
+
+class DjangoOperations(Protocol):
+    connection: DjangoConnection
 
 
 class DjangoConnection(Protocol):
     """Django's wrapper, whose ``connection`` is the driver's."""
 
     vendor: str
+    alias: str
+    settings_dict: dict[str, Any]
     connection: object
+    isolation_level: object
+    ops: DjangoOperations
+    Database: ModuleType
+    get_connection_params: Callable[[], dict[str, Any]]
+    get_new_connection: Callable[[dict[str, Any]], object]
 
-    def get_connection_params(self) -> dict[str, Any]: ...
+    def __init__(self, settings_dict: dict[str, Any], alias: str) -> None: ...
+
+    def connect(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class DjangoConnections(Protocol):
+    """``django.db.connections``: for each alias, the wrapper of the current thread."""
+
+    settings: Mapping[str, object]
+
+    def __getitem__(self, alias: str) -> DjangoConnection: ...
+
+    def __setitem__(self, alias: str, wrapper: DjangoConnection) -> None: ...
 
 
 def is_django(given: object) -> TypeGuard[DjangoConnection]:
@@ -33,20 +67,30 @@ class AlchemyPooledConnection(Protocol):
 
 
 class AlchemyPool(Protocol):
+    _creator: object
+
     def recreate(self) -> AlchemyPool: ...
 
     def connect(self) -> AlchemyPooledConnection: ...
 
 
 class AlchemyUrl(Protocol):
+    username: str | None
+    password: object
+    host: str | None
+    port: int | None
     database: str | None
+    query: Mapping[str, str | tuple[str, ...]]
 
-    def render_as_string(self, hide_password: bool) -> str: ...
+
+class AlchemyHooks(Protocol):
+    do_connect: Iterable[Callable[..., Any]]
 
 
 class AlchemyDialect(Protocol):
     name: str
     is_async: bool
+    dispatch: AlchemyHooks
 
 
 class AlchemyEngine(Protocol):

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB, by PyMySQL. See `redbolt._sql.dialect.Dialect`."""
+"""MySQL and MariaDB, by PyMySQL. See `redbolt._sql.logins.Logins`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,20 @@ try:
 except ModuleNotFoundError:
     raise missing_extra("a lock on MySQL", "pymysql", '"PyMySQL[rsa]"') from None
 
+from redbolt._sql.mysql.adoption import adopt, connect_django, keep_former_rights
 from redbolt._sql.mysql.connection import Connection
-from redbolt._sql.mysql.login import DRIVERS, read_settings, read_url
+from redbolt._sql.mysql.login import read_settings, read_url
 from redbolt._sql.mysql.statements import STATEMENTS
 
-__all__ = ["DRIVERS", "PRODUCT", "STATEMENTS", "Connection", "read_settings", "read_url"]
+__all__ = [
+    "PRODUCT",
+    "STATEMENTS",
+    "Connection",
+    "adopt",
+    "connect_django",
+    "keep_former_rights",
+    "read_settings",
+    "read_url",
+]
 
 PRODUCT: Final = "MySQL"

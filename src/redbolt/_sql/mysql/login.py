@@ -3,71 +3,146 @@
 from __future__ import annotations
 
 import inspect
+import re
+import ssl
 from collections.abc import Mapping
-from functools import partial
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pymysql
+from pymysql.constants import CLIENT, ER
 
-from redbolt._sql.dialect import (
-    Borrow,
-    Settings,
-)
+from redbolt._sessions.backend import Unavailable
+from redbolt._sql.dialect import Borrow, Settings
+from redbolt._sql.logins import ENCODE, describe, is_about_tls
 from redbolt._sql.mysql.errors import meaning
+from redbolt._sql.mysql.option_file import options_in_file
+from redbolt._sql.mysql.tls import read_tls, unchecked_context
+from redbolt.errors import SetupError
 
-__all__ = ["DRIVERS", "log_in", "read_settings", "read_url"]
+__all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
 
-DRIVERS: Final = ("pymysql",)
+TIMEOUTS: Final = {"connect_timeout": 10, "read_timeout": 10, "write_timeout": 10}
 _KEYWORDS: Final = frozenset(inspect.signature(pymysql.connections.Connection).parameters)
-_OURS: Final = {"autocommit": True, "connect_timeout": 10, "read_timeout": 10, "write_timeout": 10}
-_SSL_MODES: Final[dict[str, dict[str, Any]]] = {
-    "DISABLED": {"ssl_disabled": True},
-    "PREFERRED": {},
-    "REQUIRED": {"ssl": {"check_hostname": False}},
-    "VERIFY_CA": {"ssl_verify_cert": True},
-    "VERIFY_IDENTITY": {"ssl_verify_cert": True, "ssl_verify_identity": True},
-}
+_RENAMED: Final = {"db": "database", "passwd": "password"}
+_FOR_RESULTS: Final = ("conv", "cursorclass")  # they may belong to another driver
+
+
+class _Connection(pymysql.connections.Connection):
+    """A connection whose ``ssl`` is a context, or is left out to use TLS where it is offered."""
+
+    client_flag: int
+    server_capabilities: int
+
+    def _create_ssl_ctx(self, given: object) -> ssl.SSLContext:
+        """PyMySQL would load the system's authorities although it checks nothing, which is slow."""
+        return given if isinstance(given, ssl.SSLContext) else unchecked_context()
+
+    def _get_server_information(self) -> None:
+        """Before version 1.2, PyMySQL would go on without TLS."""
+        super()._get_server_information()  # type: ignore[misc]
+        if self.client_flag & CLIENT.SSL and not self.server_capabilities & CLIENT.SSL:
+            raise SetupError("TLS is required, but the server does not offer it")
 
 
 def read_url(url: str) -> Settings:
     """The settings in a URL."""
-    parts = urlsplit(url)
+    login, rest = _split_login(url)
+    user, _, password = login.partition(":")
+    parts = None
+    with suppress(ValueError):  # its message may have a part of the password
+        split = urlsplit(f"//{rest}")
+        port = split.port or 3306
+        parts = split
+    if parts is None:
+        raise ValueError("the URL of MySQL has one host, and a port from 1 to 65535")
+    if re.search("[=@]", parts.fragment):
+        raise ValueError(ENCODE)
+
+    texts = {"host": parts.hostname, "user": user, "password": password, "database": parts.path[1:]}
+    named = {name: unquote(text, errors="surrogateescape") for name, text in texts.items() if text}
+    options = {name.replace("-", "_"): text for name, text in parse_qsl(parts.query)}
+
     try:
-        port = parts.port or 3306
-    except ValueError:
-        raise ValueError("the URL of MySQL has one host, and a port from 1 to 65535") from None
+        return _read_options({"port": port, **named, **options})
+    except ValueError as error:
+        if "no option" not in str(error) or not re.search("@|passw(or)?d=", parts.query):
+            raise
+    raise ValueError(f"PyMySQL does not know one of the options; {ENCODE}")  # it may be part of a password
 
-    texts = {"host": parts.hostname, "user": parts.username, "password": parts.password}
-    named = {name: unquote(text) for name, text in {**texts, "database": parts.path[1:]}.items() if text}
 
-    booleans = {"true": True, "1": True, "false": False, "0": False}
-    options = {
-        name.replace("-", "_"): booleans.get(text.lower(), text) if name.startswith("ssl") else text
-        for name, text in parse_qsl(parts.query)
-    }
-    return read_settings({"port": port, **named, **options})
+def _split_login(url: str) -> tuple[str, str]:
+    """``user:password``, and what follows. `urlsplit` would take brackets in a password for those of IPv6."""
+    rest = url.partition("://")[2]
+    login = re.match("([^/?#]*)@", rest)
+    return (login[1], rest[login.end() :]) if login else ("", rest)
+
+
+def _read_options(given: Mapping[str, Any]) -> Settings:
+    if unknown := sorted(name for name in given.keys() - _KEYWORDS if not is_about_tls(name)):
+        raise ValueError(f"PyMySQL has no option {unknown[0]!r}")
+    return read_settings(given)
 
 
 def read_settings(given: Mapping[str, Any]) -> Settings:
-    """The arguments for PyMySQL, from its own or from those of mysqlclient."""
-    settings = {name: value for name, value in given.items() if name not in ("conv", "ssl_mode")}
-    mode = _SSL_MODES.get(str(given.get("ssl_mode", "PREFERRED")).upper())
-    if mode is None:
-        raise ValueError(f"ssl_mode must be one of {', '.join(_SSL_MODES)}")
-    if unknown := sorted(settings.keys() - _KEYWORDS):
-        raise ValueError(f"PyMySQL has no option {unknown[0]!r}")
-    if mode.get("ssl_verify_cert") and isinstance(files := settings.get("ssl"), dict):
-        mode = mode | {f"ssl_{name}": files.get(name) for name in ("ca", "cert", "key")}  # they replace `ssl`
-    return mode | settings
+    """Those of a driver's arguments that have a meaning for PyMySQL. None about TLS is left out."""
+    settings = {
+        _RENAMED.get(name, name): value
+        for name, value in given.items()
+        if (name in _KEYWORDS and name not in _FOR_RESULTS) or is_about_tls(name)
+    }
+    read_tls(_about_tls(settings), {})
+    return settings
+
+
+def _about_tls(settings: Mapping[str, Any]) -> Settings:
+    return {name: value for name, value in settings.items() if is_about_tls(name)}
+
+
+def connect(given: Mapping[str, Any]) -> Any:
+    """Open a connection with settings alone. Raises the errors of the driver."""
+    in_file = options_in_file(given)
+    tls = read_tls(_about_tls(given), _about_tls(in_file))
+    arguments = {name: value for name, value in given.items() if not is_about_tls(name)}
+    arguments |= {**tls.arguments(), **TIMEOUTS, "autocommit": True}
+
+    password = arguments.pop("password", None) or in_file.get("password", "")
+    if isinstance(password, bytes):
+        return _Connection(password=password, **arguments)
+    try:
+        return _Connection(password=password.encode("utf-8", "surrogateescape"), **arguments)
+    except pymysql.OperationalError as error:
+        if error.args[0] != ER.ACCESS_DENIED_ERROR or not "\x7f" < max(password, default="") <= "\xff":
+            raise
+    return _Connection(password=password.encode("latin-1"), **arguments)  # as PyMySQL itself sends it
 
 
 def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> Any:
     """Open a connection in autocommit mode. Blocks, and raises `SetupError` or `Unavailable`."""
     try:
-        connect: Borrow = borrow or partial(pymysql.connect, **{**settings, **_OURS})
-        opened = connect()
+        opened = connect(settings) if borrow is None else borrow()
         opened.autocommit(True)
-    except Exception as error:
-        raise meaning(error) from error
-    return opened
+    except Exception as error:  # it may refer to the password, so it does not become a cause
+        failure = _meaning(error, settings)
+    else:
+        return opened
+    raise failure
+
+
+def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
+    if isinstance(error, SetupError):
+        return SetupError(str(error))
+    if isinstance(error, TimeoutError):
+        return Unavailable("not connected in time")
+
+    cause = error.__cause__ or error.__context__
+    if isinstance(cause, OSError) and "CERTIFICATE" in str(cause):  # aiomysql does not say so
+        return SetupError(str(cause))
+    if isinstance(error, (pymysql.Error, OSError)):
+        return meaning(error)
+
+    error = getattr(error, "orig", None) or error  # of SQLAlchemy
+    if len(error.args) > 1 and isinstance(error.args[0], int):  # all drivers use the same numbers
+        return meaning(pymysql.OperationalError(*error.args[:2]))
+    return SetupError(describe(error, settings))

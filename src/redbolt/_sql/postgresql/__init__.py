@@ -1,4 +1,4 @@
-"""PostgreSQL, by psycopg. See `redbolt._sql.dialect.Dialect`."""
+"""PostgreSQL, by psycopg. See `redbolt._sql.logins.Logins`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,20 @@ try:
 except ImportError:  # also if it finds no libpq
     raise missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"') from None
 
+from redbolt._sql.postgresql.adoption import adopt, connect_django, keep_former_rights
 from redbolt._sql.postgresql.connection import Connection
-from redbolt._sql.postgresql.login import DRIVERS, read_settings, read_url
+from redbolt._sql.postgresql.login import read_settings, read_url
 from redbolt._sql.postgresql.statements import STATEMENTS
 
-__all__ = ["DRIVERS", "PRODUCT", "STATEMENTS", "Connection", "read_settings", "read_url"]
+__all__ = [
+    "PRODUCT",
+    "STATEMENTS",
+    "Connection",
+    "adopt",
+    "connect_django",
+    "keep_former_rights",
+    "read_settings",
+    "read_url",
+]
 
 PRODUCT: Final = "PostgreSQL"

@@ -9,56 +9,91 @@ from typing import Any, Final
 import psycopg
 
 from redbolt._sessions.backend import Unavailable
-from redbolt._sql.dialect import (
-    Borrow,
-    Settings,
-)
+from redbolt._sql.dialect import Borrow, Settings
+from redbolt._sql.logins import ENCODE, describe, is_about_tls
 from redbolt.errors import SetupError
 
-__all__ = ["DRIVERS", "log_in", "read_settings", "read_url"]
+__all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
 
-DRIVERS: Final = ("psycopg", "psycopg2")  # those of SQLAlchemy whose connections `Connection` can start from
+TIMEOUTS: Final = {"connect_timeout": 10}
 _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
+_ASYNCPG_MODE: Final = re.compile(
+    r"(?<=[?&])ssl=(?=(disable|allow|prefer|require|verify-ca|verify-full)(&|$))"
+)
+_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")  # of any driver
 # A failure to connect has no code.
 _REFUSED: Final = (
-    "password|authentication failed|does not exist|pg_hba|permission denied for|not permitted|no such "
-    "(database|user)|certificate|not support SSL|invalid .* value|unsupported startup"
+    "password|authentication failed|does not exist|pg_hba|permission denied (for|to)|not permitted|no such "
+    "(database|user)|certificate|not support SSL|rejected SSL|invalid .* value|unsupported startup"
 )
 
 
 def read_url(url: str) -> Settings:
     """The settings in a URL."""
+    if "sslmode=" not in url:
+        url = _ASYNCPG_MODE.sub("sslmode=", url)
+
     try:
-        return psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
-    except psycopg.ProgrammingError as error:  # its message may have the password
-        option = re.search(r'query parameter: "(\w+)"', str(error))
-        problem = f"libpq has no option {option[1]!r}" if option else "encode special characters, as in %25"
-        raise ValueError(f"the URL of PostgreSQL cannot be read: {problem}") from None
+        settings = psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
+    except (psycopg.ProgrammingError, UnicodeError) as error:  # it may have the password, so it is no context
+        problem = _problem_of(url, str(error))
+    else:
+        if re.fullmatch(r"[\d, ]*", str(settings.get("port", ""))):
+            return settings
+        problem = "its port is not a number"
+    raise ValueError(f"the URL of PostgreSQL cannot be read: {problem}")
+
+
+def _problem_of(url: str, message: str) -> str:
+    option = re.search(r'query parameter: "(\w+)"', message)
+    if option is None:
+        return "encode special characters in UTF-8, and % as %25"
+    if re.search("@|password=", url.partition("?")[2]):  # the option may be a part of a password
+        return f"libpq does not know one of its options; {ENCODE}"
+    return f"libpq has no option {option[1]!r}"
 
 
 def read_settings(given: Mapping[str, Any]) -> Settings:
-    """Those of a driver's arguments that are for libpq."""
+    """Those of a driver's arguments that are for libpq. None about TLS is left out."""
+    if lost := [name for name in given if name not in _KEYWORDS and is_about_tls(name)]:
+        raise ValueError(f"libpq has no option {lost[0]!r}")
     return {name: value for name, value in given.items() if name in _KEYWORDS}
+
+
+def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
+    """Open a connection with settings alone. Raises the errors of the driver."""
+    arguments: Settings = {**TIMEOUTS, **settings}
+    return psycopg.connect(**arguments)
 
 
 def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> psycopg.Connection:
     """Open a connection. Blocks, and raises `SetupError` or `Unavailable`."""
     try:
-        opened = _connect(settings, borrow)
-        opened.commit()  # what the hooks of an engine have set
-    except Exception as error:
-        refusal = re.search(f".*({_REFUSED}).*", str(error))  # it has a line for each address
-        raise SetupError(refusal[0]) if refusal else Unavailable(str(error).partition("\n")[0]) from error
-    return opened
+        opened: psycopg.Connection = connect(settings) if borrow is None else borrow()
+        opened.commit()  # what the hooks of the application have set
+    except Exception as error:  # it may refer to the password, so it does not become a cause
+        failure = _meaning(error, settings)
+    else:
+        return opened
+    raise failure
 
 
-def _connect(settings: Mapping[str, Any], borrow: Borrow | None) -> psycopg.Connection:
-    if borrow is not None:
-        borrowed = borrow()
-        if isinstance(borrowed, psycopg.Connection):
-            return borrowed
+def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
+    if isinstance(error, SetupError):
+        return SetupError(str(error))
 
-        # A connection of psycopg2 only shows the settings that the hooks of its engine have chosen.
-        settings = {**read_settings(borrowed.get_dsn_parameters()), "password": borrowed.info.password}
-        borrowed.close()
-    return psycopg.connect(**{"connect_timeout": 10, **settings})
+    error = error.__cause__ if _is_wrapper(error) and isinstance(error.__cause__, Exception) else error
+    has_code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    is_of_login = has_code or isinstance(error, OSError) or type(error).__name__ in _CONNECTION_ERRORS
+    text = (str(error) or "not connected in time") if is_of_login else describe(error, settings)
+
+    if refusal := re.search(f".*({_REFUSED}).*", text):  # it has a line for each address
+        return SetupError(refusal[0])
+    if not is_of_login and isinstance(error, (TypeError, ValueError, psycopg.ProgrammingError)):
+        return SetupError(text)
+    return Unavailable(text.partition("\n")[0])
+
+
+def _is_wrapper(error: Exception) -> bool:
+    """Whether an error is a framework's copy of a driver's."""
+    return type(error).__module__.startswith(("django.db", "sqlalchemy."))

@@ -1,0 +1,109 @@
+"""Connections that a backend of Django opens for us, with its role, its signals and its current password."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+
+from redbolt._sql.frameworks import DjangoConnection, DjangoConnections
+from redbolt._sql.logins import Logins
+
+__all__ = ["Login", "configured", "unwrap"]
+
+_SERVER: Final = ("host", "hostaddr", "unix_socket", "port", "service")
+_PLACE: Final = (*_SERVER, "dbname", "database", "options")
+_SECRETS: Final = ("password", "passwd")
+_CREDENTIALS: Final = ("user", *_SECRETS)
+
+
+class Login:
+    """The database that a wrapper leads to at one time. Its credentials are read for each connection.
+
+    Attributes:
+        params: the arguments for the driver at that time.
+        key: what decides whether connections can be shared. It has no password, which may expire.
+    """
+
+    def __init__(self, wrapper: DjangoConnection) -> None:
+        self._wrapper = wrapper
+        self._settings = {**wrapper.settings_dict, "OPTIONS": {**wrapper.settings_dict["OPTIONS"]}}
+        self.params = wrapper.get_connection_params()
+
+        options = [item for item in self._settings["OPTIONS"].items() if item[0] not in _SECRETS]
+        self.key = f"{_place(self.params)} {self._settings['USER']} {options}"
+
+    def is_outdated(self) -> bool:
+        """Whether the settings have changed."""
+        return self._wrapper.settings_dict != self._settings
+
+    def connect(self, dialect: Logins) -> object:
+        """Open a connection of our driver, by a wrapper of its own."""
+        settings: Mapping[str, Any] = self._wrapper.settings_dict
+        params = self._wrapper.get_connection_params()
+        if _place(params) != _place(self.params):  # Django has moved on, but our leases are here
+            settings = self._settings
+            is_same_server = _place(params, _SERVER) == _place(self.params, _SERVER)
+            credentials = {name: params[name] for name in _CREDENTIALS if is_same_server and name in params}
+            params = self.params | credentials
+
+        options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+        own = type(self._wrapper)({**settings, "OPTIONS": options, "AUTOCOMMIT": True}, self._wrapper.alias)
+        own.get_connection_params = params.copy
+        own.isolation_level = getattr(self._wrapper, "isolation_level", None)  # set along with the params
+
+        try:
+            with _standing_in(own):
+                return dialect.connect_django(own)
+        except BaseException:
+            own.close()
+            raise
+        finally:
+            own.connection = None
+
+
+def _place(params: Mapping[str, Any], names: tuple[str, ...] = _PLACE) -> list[object]:
+    return list(map(params.get, names))
+
+
+def unwrap(given: DjangoConnection) -> tuple[DjangoConnection, int]:
+    """The wrapper behind a proxy, and a number for its settings that is the same in all threads."""
+    wrapper = given.ops.connection
+    settings = wrapper.settings_dict if wrapper is given else _connections().settings[wrapper.alias]
+    return wrapper, id(settings)
+
+
+def configured(alias: str) -> DjangoConnection | None:
+    """The wrapper for an alias, if this process has set up Django with it."""
+    return _connections()[alias] if _is_configured(alias) else None
+
+
+def _is_configured(alias: str) -> bool:
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return False
+    return alias in _connections().settings
+
+
+def _connections() -> DjangoConnections:
+    connections: DjangoConnections = sys.modules["django.db"].connections
+    return connections
+
+
+@contextmanager
+def _standing_in(own: DjangoConnection) -> Iterator[None]:
+    """Put a wrapper in the place of its alias, for this thread.
+
+    Receivers of ``connection_created`` may look it up there, and would open a connection that nobody closes.
+    """
+    if not _is_configured(own.alias):
+        yield
+        return
+
+    connections = _connections()
+    former = connections[own.alias]
+    connections[own.alias] = own
+    try:
+        yield
+    finally:
+        connections[own.alias] = former

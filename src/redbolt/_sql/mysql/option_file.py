@@ -1,0 +1,59 @@
+"""What an option file such as ``my.cnf`` says about TLS and the password. PyMySQL reads only a part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from redbolt._sql.logins import is_about_tls
+
+__all__ = ["options_in_file"]
+
+_SWITCHES: Final = {"ssl": ("ssl_mode", "REQUIRED"), "skip_ssl": ("ssl_mode", "DISABLED")}
+_DEEPEST: Final = 10  # of !include, as in MySQL
+
+
+def options_in_file(settings: Mapping[str, Any]) -> dict[str, str]:
+    """The options from the file that ``read_default_file`` or ``read_default_group`` stands for."""
+    path = settings.get("read_default_file") or (settings.get("read_default_group") and "/etc/my.cnf")
+    if not path:
+        return {}
+
+    groups = ("client", settings.get("read_default_group"))
+    options: dict[str, str] = {}
+    for group, name, value in _entries(Path(path).expanduser(), _DEEPEST):
+        if group not in groups:
+            continue
+        if name in _SWITCHES and value.lower() in ("1", "on", "true"):
+            options.setdefault(*_SWITCHES[name])
+        elif name == "ssl_password":
+            options["ssl_key_password"] = value
+        elif name == "password" or is_about_tls(name):
+            options[name] = value
+    return options
+
+
+def _entries(path: Path, depth: int) -> Iterator[tuple[str, str, str]]:
+    """The group, name and value of each option."""
+    if not depth or not path.is_file():
+        return
+
+    group = ""
+    for line in map(str.strip, path.read_text("utf-8", "surrogateescape").splitlines()):
+        directive, _, target = line.partition(" ")
+        if directive == "!include":
+            yield from _entries(Path(target.strip()), depth - 1)
+        elif directive == "!includedir":
+            for included in sorted(Path(target.strip()).glob("*.cnf")):
+                yield from _entries(included, depth - 1)
+        elif line.startswith("["):
+            group = line[1:].partition("]")[0].strip()
+        elif line and line[0] not in "#;":
+            name, equals, value = map(str.strip, line.partition("="))
+            yield group, name.replace("-", "_").removeprefix("loose_"), _unquoted(value) if equals else "1"
+
+
+def _unquoted(value: str) -> str:
+    is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "'\""
+    return value[1:-1] if is_quoted else value

@@ -1,0 +1,136 @@
+"""From a connection that the application has opened with any driver to one of psycopg for threads.
+
+One of psycopg is taken over. Any other shows how to log in, and which role and schema its hooks have chosen.
+"""
+
+from __future__ import annotations
+
+import inspect
+import ssl
+import tempfile
+import weakref
+from contextlib import ExitStack, closing
+from importlib import import_module
+from typing import IO, Any, Final
+
+import psycopg
+
+from redbolt._sql.dialect import Settings
+from redbolt._sql.frameworks import DjangoConnection
+from redbolt._sql.logins import Arguments, read_row
+from redbolt._sql.postgresql.login import TIMEOUTS, connect, read_settings
+from redbolt._sql.postgresql.tls import settings_like
+
+__all__ = ["adopt", "connect_django", "keep_former_rights"]
+
+_SESSION: Final = ("session_authorization", "role", "search_path")  # the first one resets the second
+_READ_SESSION: Final = "SELECT " + ", ".join(f"current_setting('{name}') AS {name}" for name in _SESSION)
+_NEWER_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
+_IS_FOR_LOGIN_ONLY: Final = """
+SELECT 1 FROM pg_class WHERE relname = 'redbolt_locks' AND pg_table_is_visible(oid)
+AND NOT has_table_privilege(oid, 'UPDATE') AND has_table_privilege(session_user, oid, 'UPDATE')
+"""
+
+
+def connect_django(wrapper: DjangoConnection) -> psycopg.Connection:
+    """See `redbolt._sql.logins.Logins`."""
+    wrapper.get_connection_params = {**TIMEOUTS, **wrapper.get_connection_params()}.copy
+    wrapper.connect()
+    return adopt(wrapper.connection, wrapper.connection, wrapper.get_connection_params)
+
+
+def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connection:
+    """See `redbolt._sql.logins.Logins`."""
+    if isinstance(driver, psycopg.Connection):
+        return driver
+    if isinstance(driver, psycopg.AsyncConnection):
+        opened = psycopg.Connection(driver.pgconn)
+        del driver.pgconn  # or it would warn that it has not been closed
+        return opened
+
+    with ExitStack() as files:
+        authority = files.enter_context(tempfile.NamedTemporaryFile("w")) if _secured(driver) else None
+        with closing(connection):
+            session = read_row(connection, _READ_SESSION)
+            settings = _settings_of(driver, arguments, authority)
+
+        opened = connect(settings)
+        weakref.finalize(opened, files.pop_all().close)  # libpq reads the file again to cancel a statement
+
+    try:
+        _copy_session(session, opened)
+    except BaseException:
+        opened.close()
+        raise
+    return opened
+
+
+def keep_former_rights(opened: psycopg.Connection) -> None:
+    """See `redbolt._sql.logins.Logins`. Former releases assumed no role, so their table is the login's."""
+    if psycopg.Cursor(opened).execute(_IS_FOR_LOGIN_ONLY, prepare=False).rowcount:
+        psycopg.Cursor(opened).execute("SET ROLE NONE", prepare=False)
+
+
+def _copy_session(session: tuple[str, ...], opened: psycopg.Connection) -> None:
+    """Set only what differs, so that an application without hooks leaves nothing in a pooler's sessions."""
+    for name, value in zip(_SESSION, session, strict=True):
+        change = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setting(%(name)s) <> %(value)s"
+        opened.execute(change, {"name": name, "value": value}, prepare=False)
+
+
+def _secured(driver: Any) -> ssl.SSLObject | ssl.SSLSocket | None:
+    """The TLS of a connection of asyncpg or pg8000."""
+    transport = getattr(driver, "_transport", None)
+    found = getattr(driver, "_usock", None) if transport is None else transport.get_extra_info("ssl_object")
+    return found if isinstance(found, (ssl.SSLObject, ssl.SSLSocket)) else None
+
+
+def _settings_of(driver: Any, arguments: Arguments, authority: IO[str] | None) -> Settings:
+    if hasattr(driver, "get_dsn_parameters"):
+        return _settings_of_psycopg2(driver)
+
+    secured = _secured(driver)
+    tls = settings_like(secured, authority) if secured and authority else {}
+    if hasattr(driver, "fetchrow"):
+        return _settings_of_asyncpg(driver) | tls
+
+    given = arguments()
+    if tls or not given.get("ssl_context"):
+        given.pop("ssl_context", None)
+    if path := given.get("unix_sock"):
+        given["host"], _, given["port"] = path.rpartition("/.s.PGSQL.")
+    return read_settings({"dbname": given.get("database"), **given}) | tls
+
+
+def _settings_of_psycopg2(driver: Any) -> Settings:
+    """Its libpq may be newer than ours, and shows the defaults of options that ours does not have."""
+    shown = driver.get_dsn_parameters()
+    chosen = {name: value for name, value in shown.items() if value != _NEWER_DEFAULTS.get(name)}
+    return read_settings({**chosen, "password": driver.info.password})
+
+
+def _settings_of_asyncpg(driver: Any) -> Settings:
+    """asyncpg has no public way to show them."""
+    params = driver._params
+    if isinstance(driver._addr, str):
+        host, _, port = driver._addr.rpartition("/.s.PGSQL.")
+    else:
+        host, port = driver._addr
+
+    password = params.password() if callable(params.password) else params.password
+    if inspect.isawaitable(password):
+        password = import_module("sqlalchemy.util").await_only(password)
+
+    settings = {
+        "host": host,
+        "port": port,
+        "user": params.user,
+        "password": password,
+        "dbname": params.database,
+        "application_name": (params.server_settings or {}).get("application_name"),
+        "krbsrvname": getattr(params, "krbsrvname", None),
+        "sslmode": "prefer" if params.ssl else "disable",
+    }
+    if getattr(params, "ssl_negotiation", None) == "direct":
+        settings["sslnegotiation"] = "direct"
+    return settings

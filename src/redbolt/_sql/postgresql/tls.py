@@ -1,0 +1,45 @@
+"""The settings by which libpq is as strict as a connection that Python's ``ssl`` module has made."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from pathlib import Path
+from typing import IO
+
+from redbolt._sql.dialect import Settings
+from redbolt.errors import SetupError
+
+__all__ = ["settings_like"]
+
+
+def settings_like(secured: ssl.SSLObject | ssl.SSLSocket, authority: IO[str]) -> Settings:
+    """libpq takes no context, so the authority that has vouched for the server is written to a file."""
+    context = secured.context
+    _check_expressible(context, secured.version())
+    settings = {"sslmode": "require", "gssencmode": "disable", "ssl_min_protocol_version": secured.version()}
+    if context.verify_mode == ssl.CERT_NONE:
+        return settings
+
+    chain = secured._sslobj.get_verified_chain()  # type: ignore[union-attr]  # public from Python 3.13 on
+    authority.write(chain[-1].public_bytes())
+    authority.flush()
+    mode = "verify-full" if context.check_hostname else "verify-ca"
+    return settings | {"sslmode": mode, "sslrootcert": authority.name}
+
+
+def _check_expressible(context: ssl.SSLContext, version: str | None) -> None:
+    if context.verify_flags & ssl.VERIFY_CRL_CHECK_LEAF and not _has_revocation_list():
+        raise SetupError("the revocation list of an SSLContext cannot be read: name its file in PGSSLCRL")
+
+    usual = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if version != "TLSv1.3" and not _ciphers(context) >= _ciphers(usual):  # they do not apply to TLS 1.3
+        raise SetupError("libpq cannot be limited to the ciphers of an SSLContext: use TLS 1.3, or a URL")
+
+
+def _has_revocation_list() -> bool:
+    return Path(os.environ.get("PGSSLCRL") or os.path.expanduser("~/.postgresql/root.crl")).is_file()
+
+
+def _ciphers(context: ssl.SSLContext) -> set[str]:
+    return {cipher["name"] for cipher in context.get_ciphers()}
