@@ -12,9 +12,9 @@ from redbolt._admin.held import Held, Usage
 from redbolt._admin.servers import literal_pattern
 from redbolt._backends import backend_of
 from redbolt._base.arguments import key_bytes
-from redbolt._base.connected import Connected, prefix_for
+from redbolt._base.connected import Connected, prefix_for, schema_for
 from redbolt._base.redirects import redirects
-from redbolt._clients.client_types import SessionClient
+from redbolt._clients.client_types import SessionClient, is_database
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt.errors import RedboltError, quoted
@@ -26,22 +26,27 @@ __all__ = ["Held", "Usage", "ls", "reset", "who"]
 _ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | SessionClient
 
 
-def who(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> list[Held]:
+def who(
+    servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "", schema: str | None = None
+) -> list[Held]:
     """Ask each server who holds a lock, when a job has run, or what a rate limiter has booked.
 
     Args:
         servers: one or several, as for `redbolt.connect`.
         name: the name of the lock, job or rate limiter.
         prefix: put before the name. Default: none.
+        schema: on a database, as for `redbolt.sql.Lock`.
 
     Returns:
         A `Held` for each server, in order. That of a server that does not answer has an ``error``.
     """
-    nodes, key = _resolve(servers, name, prefix)
+    nodes, key = _resolve(servers, name, prefix, schema)
     return [admin_for(node).find(node, key) for node in nodes]
 
 
-def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes = "") -> Iterator[Held]:
+def ls(
+    servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes = "", schema: str | None = None
+) -> Iterator[Held]:
     """Yield the held locks whose names match a pattern, server by server.
 
     A server that does not answer yields a `Held` with an ``error`` and an empty ``name``.
@@ -50,8 +55,9 @@ def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes
         servers: one or several, as for `redbolt.connect`.
         pattern: a glob pattern, such as ``"order:*"``. Default: all names.
         prefix: put before the pattern; it has no wildcards. Default: none.
+        schema: on a database, as for `redbolt.sql.Lock`.
     """
-    nodes, key = _resolve(servers, pattern, prefix)
+    nodes, key = _resolve(servers, pattern, prefix, schema)
     start = len(key) - len(key_bytes("", pattern))
     key = literal_pattern(key[:start]) + key[start:]
     for node in nodes:
@@ -62,7 +68,9 @@ def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes
             yield Held("", admin.address(node), error=admin.reason(node, error))
 
 
-def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> bool:
+def reset(
+    servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "", schema: str | None = None
+) -> bool:
     """Forget the last run of a job, or all bookings of a rate limiter and its quotas.
 
     The next call then goes ahead. A run that is under way is not affected, nor is a call that has booked a
@@ -72,6 +80,7 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
         servers: one or several, as for `redbolt.connect`.
         name: the name of the job (see `redbolt.once`) or of the rate limiter.
         prefix: put before the name. Default: none.
+        schema: on a database, as for `redbolt.sql.Lock`.
 
     Returns:
         Whether a run or a booking was recorded.
@@ -79,7 +88,7 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
     Raises:
         NodesUnavailable: no majority of the servers has done it.
     """
-    nodes, key = _resolve(servers, name, prefix)
+    nodes, key = _resolve(servers, name, prefix, schema)
     done, causes = [], {}
     for node in nodes:
         admin = admin_for(node)
@@ -93,12 +102,20 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
     return any(done)
 
 
-def _resolve(servers: Any, name: str | bytes, prefix: str | bytes) -> tuple[tuple[Any, ...], bytes]:
+def _resolve(
+    servers: Any, name: str | bytes, prefix: str | bytes, schema: str | None
+) -> tuple[tuple[Any, ...], bytes]:
     """The servers and the key that a lock with these arguments uses."""
     if isinstance(servers, Connected):
-        prefix, servers = prefix_for(servers, prefix), servers._nodes
-        servers = servers if servers[1:] else servers[0]
+        prefix = prefix_for(servers, prefix)
+        schema = schema_for(servers, schema)
+        servers = servers._nodes if servers._nodes[1:] else servers._nodes[0]
     key = key_bytes(prefix, name)
+
+    if schema is not None:
+        if not is_database(servers):
+            raise TypeError("schema is for locks on PostgreSQL and MySQL")
+        return (Connected((servers,), {"schema": schema}),), key
     if not backend_of(servers).is_redis:
         return (servers,), key
     several = several_servers(servers)

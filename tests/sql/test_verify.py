@@ -5,8 +5,9 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiomysql
 import asyncpg
@@ -89,6 +90,58 @@ def test_a_call_that_would_protect_nothing_is_an_error(database):
             connection.cursor().execute("BEGIN")
             lock.verify(connection)
             connection.commit()
+
+
+@pytest.mark.optional
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_pool_is_refused_and_its_connections_are_not(database):
+    async def main():
+        lock = redbolt.asyncio.sql.Lock(database.url, "stock")
+        async with asyncpg.create_pool(database.url, min_size=1) as pool, lock:
+            with pytest.raises(TypeError, match="a pool commits each statement"):
+                await lock.verify(pool)
+            async with pool.acquire() as connection, connection.transaction():
+                await lock.verify(connection)
+        async with lock:  # the connection is back in its pool
+            assert lock.held
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_the_database_is_asked_if_a_wrapper_hides_the_transaction(database, autocommit):
+    with closing(database.connect(autocommit=autocommit)) as connection, Lock(database.url, "stock") as lock:
+        wrapper = SimpleNamespace(cursor=connection.cursor)
+        with pytest.raises(LockError, match="inside a transaction") if autocommit else nullcontext():
+            lock.verify(wrapper)
+        connection.commit()
+
+
+@pytest.mark.optional
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+def test_snapshot_isolation_refuses_only_a_holder_with_a_successor(database):
+    found = database.admin("SHOW GLOBAL VARIABLES LIKE 'innodb_snapshot_isolation'")
+    if not found:
+        pytest.skip("this server has no innodb_snapshot_isolation")
+    database.admin("SET GLOBAL innodb_snapshot_isolation = ON")
+    lock = Lock(database.url, "stock")
+    try:
+        with closing(database.connect()) as connection, closing(connection.cursor()) as cursor:
+            assert lock.acquire()
+            cursor.execute("SELECT * FROM redbolt_locks")
+            database.admin("UPDATE redbolt_locks SET expires = expires + 1")  # as a renewal does
+            lock.verify(connection)
+            cursor.execute("SELECT @@innodb_snapshot_isolation")
+            assert cursor.fetchone() == (1,)
+            connection.commit()
+
+            cursor.execute("SELECT * FROM redbolt_locks")
+            database.admin("UPDATE redbolt_locks SET expires = 0")
+            assert not is_kept_out(database)
+            with pytest.raises(LockLost, match="gone from the database"):
+                lock.verify(connection)
+    finally:
+        database.admin(f"SET GLOBAL innodb_snapshot_isolation = {found[0][1]}")
 
 
 def url_for(database, drivers):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Connected", "one_server", "prefix_for"]
+__all__ = ["Connected", "one_server", "prefix_for", "schema_for"]
 
 
 class Connected:
@@ -30,3 +30,8 @@ def one_server(client: Any) -> Any:
 def prefix_for(client: Any, prefix: Any) -> Any:
     """The prefix of a lock: its own, else that of a `Connected`."""
     return client._options.get("prefix", "") if prefix == "" and isinstance(client, Connected) else prefix
+
+
+def schema_for(client: Any, schema: str | None) -> str | None:
+    """The schema of a lock on a database: its own, else that of a `Connected`."""
+    return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema

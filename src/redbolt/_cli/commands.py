@@ -20,7 +20,7 @@ from redbolt._admin.backends import admin_for
 from redbolt._admin.held import Held
 from redbolt._backends import backend_of
 from redbolt._cli.output import say, show
-from redbolt._cli.parameters import Duration, Name, json_option, node_option
+from redbolt._cli.parameters import Duration, Name, json_option, node_option, schema_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
 from redbolt._cli.stock import stock_commands
@@ -68,6 +68,7 @@ class _Run(click.Command):
 @click.argument("name", type=Name())
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @node_option
+@schema_option
 @click.option(
     "--ttl", type=Duration(), default="30s", show_default=True, help="Length of the lease, which is renewed."
 )
@@ -153,6 +154,7 @@ def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait:
 @cli.command()
 @click.argument("name", type=Name())
 @node_option
+@schema_option
 @json_option
 def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Show who holds the lock NAME, and how many wait for it.
@@ -180,6 +182,7 @@ def _code(found: list[Held]) -> int:
 @cli.command()
 @click.argument("pattern", type=Name(), default="*")
 @node_option
+@schema_option
 @json_option
 def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """List the locks whose names match PATTERN, such as 'order:*'."""
@@ -202,6 +205,7 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 @cli.command()
 @click.argument("name", type=Name())
 @node_option
+@schema_option
 @json_option
 @click.option(
     "--interval", type=Duration(), default="0.5s", show_default=True, help="Time between two checks."
@@ -228,6 +232,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 @cli.command()
 @click.argument("name", type=Name())
 @node_option
+@schema_option
 @json_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 @click.option("--force", is_flag=True, help="Also delete a key that may be data.")
@@ -273,6 +278,7 @@ def _released(row: dict[str, Any]) -> str:
 @cli.command()
 @click.argument("name", type=Name())
 @node_option
+@schema_option
 @json_option
 def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Forget the last run of the job NAME, or all bookings of the rate limiter NAME.
@@ -299,6 +305,7 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 
 @cli.command()
 @node_option
+@schema_option
 @json_option
 def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
     """Examine the engine and the servers."""

@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import click
 
 from redbolt._admin.backends import admin_for
 from redbolt._base.arguments import seconds
+from redbolt._clients.client_types import is_database
 from redbolt.errors import RedboltError
 
-__all__ = ["Duration", "F", "Name", "Url", "json_option", "node_option"]
+__all__ = ["Duration", "F", "Name", "Url", "json_option", "node_option", "schema_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULT = "redis://localhost:6379"
+_SCHEMA = "redbolt.schema"  # where the context keeps --schema
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # click 8.1 has no type argument
@@ -61,21 +63,48 @@ class Name(click.ParamType):  # type: ignore[type-arg]
         return str(value) if key.decode(errors="replace") == value else key
 
 
-def _check_variable(ctx: click.Context, param: click.Parameter, nodes: tuple[str, ...]) -> tuple[str, ...]:
+def _check_variable(ctx: click.Context, nodes: tuple[str, ...]) -> None:
     """To click, an empty variable is one that is not set."""
     if not nodes and not ctx.resilient_parsing:
         raise click.UsageError("REDBOLT_NODE has only whitespace: set it to the URL of a server")
     is_default = ctx.get_parameter_source("nodes") is click.core.ParameterSource.DEFAULT
     if is_default and "REDBOLT_NODE" in os.environ and not ctx.resilient_parsing:
         click.echo(f"redbolt: REDBOLT_NODE is empty, so the server is {_DEFAULT}", err=True)
-    return nodes
+
+
+def _in_schema(url: str, schema: str) -> str:
+    """The URL of a database with a schema, which wins over one that it has already."""
+    if not is_database(url):
+        raise click.UsageError("--schema is for a --node on PostgreSQL or MySQL")
+    return f"{url.strip()}{'&' if '?' in url else '?'}schema={quote(os.fsencode(schema), safe='')}"
+
+
+def _read_nodes(ctx: click.Context, param: click.Parameter, nodes: tuple[str, ...]) -> tuple[str, ...]:
+    _check_variable(ctx, nodes)
+    schema = ctx.meta.get(_SCHEMA)
+    if schema is None or ctx.resilient_parsing:
+        return nodes
+    return tuple(Url().convert(_in_schema(url, schema), param, ctx) for url in nodes)
+
+
+def _keep_schema(ctx: click.Context, param: click.Parameter, schema: str | None) -> None:
+    ctx.meta[_SCHEMA] = schema
+
+
+def schema_option(function: F) -> F:
+    """``--schema``. The command gets it as part of the URLs of ``--node``."""
+    option = click.option(
+        "--schema", metavar="NAME", is_eager=True, expose_value=False, callback=_keep_schema,
+        help="On a database, the schema of the table of the locks. Or ?schema= in the URL.",
+    )  # fmt: skip
+    return option(function)
 
 
 def node_option(function: F) -> F:
     option = click.option(
         "--node", "-n", "nodes", multiple=True, type=Url(), envvar="REDBOLT_NODE", default=[_DEFAULT],
         metavar="URL", help=f"A server; several for a quorum. Or $REDBOLT_NODE. Default: {_DEFAULT}",
-        callback=_check_variable,
+        callback=_read_nodes,
     )  # fmt: skip
     return option(function)
 

@@ -8,7 +8,7 @@ from typing import Final, Unpack
 
 from redbolt._base.arguments import Seconds, lease_ms
 from redbolt._base.clock import now_ns
-from redbolt._base.connected import Connected, one_server, prefix_for
+from redbolt._base.connected import Connected, one_server, prefix_for, schema_for
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._clients.client_types import DatabaseClient
 from redbolt._holders.callers import Caller
@@ -21,7 +21,7 @@ from redbolt._sql.address import read_address
 from redbolt._sql.database import database_at
 from redbolt._sql.pins import pins_by_owner
 from redbolt._sql.row import Row
-from redbolt._sql.schemas import check_schema, schema_for
+from redbolt._sql.schemas import check_schema
 
 __all__ = ["SqlBase"]
 

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from redbolt._base.connected import Connected
-
-__all__ = ["check_schema", "schema_for"]
+__all__ = ["check_schema"]
 
 _POSTGRESQL_BYTES: Final = 63  # it would cut a longer name without an error
-
-
-def schema_for(database: object, schema: str | None) -> str | None:
-    """The schema of a lock: its own, else that of a `Connected`."""
-    return database._options.get("schema") if schema is None and isinstance(database, Connected) else schema
 
 
 def check_schema(schema: object, kind: str) -> None:
