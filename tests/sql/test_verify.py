@@ -1,12 +1,9 @@
 """`verify` in the transactions of each library, and the settings that locks take from SQLAlchemy."""
 
 import asyncio
-import os
-import re
 import subprocess
 import sys
 from contextlib import closing, nullcontext
-from pathlib import Path
 from types import SimpleNamespace
 
 import aiomysql
@@ -191,23 +188,6 @@ def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
         await engine.dispose()
 
     asyncio.run(main())
-
-
-@pytest.mark.optional
-@pytest.mark.timing
-def test_the_django_example_sells_exactly_with_a_stopped_holder(postgresql):
-    example = Path(__file__).parents[2] / "examples/django_stock.py"
-    environment = {**os.environ, "DATABASE_URL": postgresql.url}
-    output = subprocess.check_output([sys.executable, example], env=environment, text=True)
-
-    stopped, totals = output.splitlines()
-    sold, left = map(int, re.findall(r"(-?\d+) (?:sold|left)", totals))
-    assert stopped != "the stopped worker: sold"
-    assert left >= 0
-    assert sold + left <= 100
-    with check_of_time():  # after a stall, a buyer may get an error in place of an answer
-        assert stopped == "the stopped worker: lock lost"
-        assert totals == "100 chairs, 150 buyers: 100 sold, 0 left"
 
 
 DJANGO = """

@@ -56,13 +56,21 @@ class SqlBase(SessionLock):
         options["prefix"] = prefix_for(database, options.get("prefix", ""))
         super().__init__(name, _LEASE if timeout is None else lease_ms(timeout, 0.01) / 1000, **options)
 
+    def __repr__(self) -> str:
+        if self._address.follow:
+            self._hosts = self._address.follow().shown
+        return super().__repr__()
+
     @property
     def _session_backend(self) -> Row:
-        return Row(database_at(self._address), self._server_key, self.timeout)
+        address = self._address
+        database = database_at(address.follow() if address.follow else address)
+        return Row(database, self._server_key, self.timeout)
 
     @property
     def _lock_identity(self) -> tuple[str, bytes]:
-        return self._address.table, self._server_key
+        address = self._address
+        return (address.follow() if address.follow else address).table, self._server_key
 
     def _way_back_in(
         self, caller: Caller, deadline_ns: int | None

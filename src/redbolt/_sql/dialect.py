@@ -30,7 +30,7 @@ Rows: TypeAlias = list[tuple[Any, ...]]
 Settings: TypeAlias = dict[str, Any]
 """The user's arguments for a driver."""
 Borrow: TypeAlias = Callable[[], Any]
-"""Returns a new connection of the user's SQLAlchemy engine, whose driver is one of `Dialect.DRIVERS`."""
+"""Returns a new connection of psycopg or PyMySQL that is logged in as the application is."""
 
 TABLE: Final = "redbolt_locks"
 COLUMNS: Final = "redbolt_locks (id, name, token, fence, expires, record, heir, heir_since, heir_until)"
@@ -61,14 +61,8 @@ class Dialect(Protocol):
     """The module for one kind of database."""
 
     PRODUCT: str
-    DRIVERS: tuple[str, ...]
-    """The drivers of SQLAlchemy whose connections can be borrowed."""
     STATEMENTS: Statements
     Connection: Callable[[Settings, Borrow | None], Connection]
-
-    def read_url(self, url: str) -> Settings: ...
-
-    def read_settings(self, given: Mapping[str, Any]) -> Settings: ...
 
 
 class Statements(NamedTuple):
