@@ -9,13 +9,18 @@ from typing import ClassVar, NamedTuple, Protocol
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
+from redbolt._sessions.workers import Pauses, Wake, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
-__all__ = ["Entry", "PendingAcquire", "SessionBackend", "SessionGrant", "Unavailable"]
+__all__ = ["Entry", "NoEffect", "PendingAcquire", "SessionBackend", "SessionGrant", "Unavailable"]
 
 
 class Unavailable(Exception):
     """The servers have not answered. The request may still be executed, even later."""
+
+
+class NoEffect(Unavailable):
+    """The request was not sent, or the servers have ended it before it changed anything."""
 
 
 class Entry(NamedTuple):
@@ -43,7 +48,11 @@ class SessionBackend(Protocol):
     def fault(self) -> str:
         """Why the servers are known to be unavailable; otherwise empty. Sends nothing."""
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
+    @property
+    def workers(self) -> Workers:
+        """The threads for the calls of tasks."""
+
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
         """Set ``waiter.granted``, unless the lock stays taken. A deadline in the past allows one attempt."""
 
     def free(self) -> int:
@@ -92,6 +101,11 @@ class SessionGrant:
     @property
     def name(self) -> str | bytes:
         """The lock, for errors."""
+        raise NotImplementedError
+
+    @property
+    def workers(self) -> Workers:
+        """The threads for the calls of tasks."""
         raise NotImplementedError
 
     def confirmed_until_ns(self) -> int:
@@ -180,7 +194,7 @@ class PendingAcquire:
     def __init__(self) -> None:
         self.granted: SessionGrant | None = None
         self.cancelled = False
-        self.wake = threading.Event()
+        self.wake = Wake()
 
     def grant(self, granted: SessionGrant) -> None:
         """Set the result, or give it up if the acquire was cancelled meanwhile."""

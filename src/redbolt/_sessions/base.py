@@ -191,9 +191,9 @@ class SessionBase:
         return None if limit is None else now_ns() + int(limit * 1e9)
 
     @staticmethod
-    def _discard_lost_grant(pending: PendingAcquire | None) -> bool:
+    def _discard_lost_grant(pending: PendingAcquire) -> bool:
         """Give up a grant that was lost before its caller could go on. Returns whether to ask again."""
-        if pending is None or pending.granted is None or pending.granted.held:
+        if pending.granted is None or pending.granted.held:
             return False
         pending.granted.abandon()
         pending.granted = None

@@ -26,6 +26,7 @@ from redbolt._holders.reports import outcome_of_release
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
+from redbolt._sessions.workers import Pauses
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
 
 __all__ = ["SessionLock", "hold_count"]
@@ -41,9 +42,17 @@ class SessionLock(SessionBase):
     release: Callable[..., Any]
     holder: Callable[..., Any]
 
-    def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
-        """Make a call that blocks."""
+    def _call_blocking(self, call: Callable[[], Any], releasing: SessionGrant | None = None) -> Any:
+        """Make a call that blocks: a question, or the release of a grant."""
         return call()
+
+    def _wait_through(self, pauses: Pauses, pending: PendingAcquire) -> Any:
+        """Run an acquire of the backend to its end."""
+        try:
+            for seconds in pauses:
+                pending.wake.wait(seconds)
+        finally:
+            pauses.close()
 
     def _run_calls(self, calls: Calls) -> Any:
         """Run an algorithm for the caller."""
@@ -53,8 +62,14 @@ class SessionLock(SessionBase):
         """Whether a block ends because its task is being destroyed, so that nothing can be awaited."""
         return False
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
-        self._session_backend.acquire(label, deadline_ns, pending)
+    def _way_back_in(
+        self, caller: Caller, deadline_ns: int | None
+    ) -> Callable[[bytes, PendingAcquire], None] | None:
+        """A call that may grant the lock, if only the caller's own transaction keeps it taken."""
+        return None
+
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
+        return self._session_backend.acquire(label, deadline_ns, pending)
 
     def _release_grant(self, grant: SessionGrant) -> None:
         grant.release()
@@ -79,8 +94,13 @@ class SessionLock(SessionBase):
                 claim = self._keep_grant(outer.grant, caller)
             elif self._may_try(mine, caller, deadline_ns):
                 label = self._token_label or place_label(caller.name)
-                take = partial(self._take_lock, label, deadline_ns, pending)
-                yield partial(self._call_blocking, take, pending)
+                if resume := self._way_back_in(caller, deadline_ns):
+                    yield partial(self._call_blocking, partial(resume, label, pending))
+                    self._discard_lost_grant(pending)
+                while pending.granted is None:
+                    yield partial(self._wait_through, self._take_lock(label, deadline_ns, pending), pending)
+                    if not self._discard_lost_grant(pending):
+                        break
                 if pending.granted is not None:
                     self._limit_hold(pending.granted)
                     claim = self._keep_grant(pending.granted, caller)
@@ -167,7 +187,7 @@ class SessionLock(SessionBase):
         try:
             _drop(self, claim)
             if not grant.claims and not grant.ended:
-                yield partial(self._call_blocking, partial(self._release_grant, grant))
+                yield partial(self._call_blocking, partial(self._release_grant, grant), grant)
             elif grant.reason:
                 raise self._lost_error(grant.reason)
         except LockError as error:

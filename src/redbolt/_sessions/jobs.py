@@ -9,6 +9,7 @@ from redbolt._base.clock import now_ns
 from redbolt._operations.once import Period, Schedule
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.workers import Pauses
 from redbolt.errors import NodesUnavailable
 
 __all__ = ["OnceLock"]
@@ -26,9 +27,9 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
         """Take the lock, and keep it only if the job may run now."""
-        self._take_despite_outage(label, deadline_ns, pending)
+        yield from self._take_despite_outage(label, deadline_ns, pending)
         grant = pending.granted
         if grant is None:
             return
@@ -47,12 +48,12 @@ class OnceLock(SessionLock):
             pending.granted = None
             grant.withdraw()
 
-    def _take_despite_outage(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
+    def _take_despite_outage(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
         """Ask until the servers answer, for ``timeout`` at most."""
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
             try:
-                super()._take_lock(label, deadline_ns, pending)
+                yield from super()._take_lock(label, deadline_ns, pending)
                 return
             except NodesUnavailable:
                 if now_ns() >= until_ns:

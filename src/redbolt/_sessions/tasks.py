@@ -1,10 +1,9 @@
-"""The methods of the locks for tasks. A backend blocks, so each call has a thread of its own meanwhile."""
+"""The methods of the locks for tasks. A backend blocks, so its workers make the calls."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
@@ -19,13 +18,14 @@ from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.tasks import NO_TASK, caller_of, running_task
-from redbolt._sessions.backend import PendingAcquire
+from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt._sessions.threads import Lost as ThreadLost
+from redbolt._sessions.workers import Pauses, Report, Waiting
 from redbolt.errors import LockError, LockLost
 
-__all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_caller", "in_thread"]
+__all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_caller"]
 
 L = TypeVar("L", bound="TaskLock")
 T = TypeVar("T")
@@ -70,29 +70,31 @@ def for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
     return run()
 
 
-async def in_thread(call: Callable[[], T], pending: PendingAcquire | None = None) -> T:
-    """Run a call in a thread. If the task is cancelled, so is the acquire, and the call is waited for."""
+def _future_for_worker() -> tuple[asyncio.Future[Any], Report]:
+    """A future, and the function by which another thread concludes it."""
     loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
+    future = loop.create_future()
 
-    def conclude(set_outcome: Callable[[], None]) -> None:
-        if not future.done():
-            set_outcome()
+    def conclude(result: object, error: BaseException | None) -> None:
+        if error is None:
+            future.set_result(result)
+        else:
+            future.set_exception(error)
 
-    def work() -> None:
-        try:
-            set_outcome = partial(future.set_result, call())
-        except BaseException as error:
-            set_outcome = partial(future.set_exception, error)
+    def report(result: object, error: BaseException | None) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(conclude, set_outcome)
+            loop.call_soon_threadsafe(conclude, result, error)
 
-    threading.Thread(target=work, name="redbolt call", daemon=True).start()
+    return future, report
+
+
+async def _outcome_of(future: asyncio.Future[T], on_cancel: Callable[[], object] = bool) -> T:
+    """Await the call of a worker. If the task is cancelled, the call is still waited for."""
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        if pending is not None:
-            pending.cancel()
+        on_cancel()
+        future.add_done_callback(asyncio.Future.exception)  # nobody else will look at it
         await asyncio.wait([future])
         raise
 
@@ -168,11 +170,22 @@ class TaskLock(SessionLock, _WithBlocks):
     def _is_caller_destroyed(self) -> bool:
         return running_task() is None
 
-    async def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
-        result = await in_thread(call, pending)
-        while self._discard_lost_grant(pending):
-            result = await in_thread(call, pending)
+    async def _call_blocking(self, call: Callable[[], T], releasing: SessionGrant | None = None) -> T:
+        lane = self._session_backend.workers.questions if releasing is None else releasing.workers.releases
+        future, report = _future_for_worker()
+        lane.submit(call, report)
+        result: T = await _outcome_of(future)
         return result
+
+    async def _wait_through(self, pauses: Pauses, pending: PendingAcquire) -> None:
+        future, report = _future_for_worker()
+        waiting = Waiting(self._session_backend.workers, pauses, pending.wake, report)
+
+        def cancel() -> None:
+            pending.cancel()
+            waiting.drop_if_not_begun()
+
+        await _outcome_of(future, cancel)
 
     def _run_calls(self, calls: Calls) -> Any:
         return await_calls(calls)
@@ -196,7 +209,7 @@ class TaskLock(SessionLock, _WithBlocks):
 
     async def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail."""
-        return not await in_thread(self._session_backend.free)
+        return not await self._call_blocking(self._session_backend.free)
 
     @coroutine_function
     def owned(self) -> Coroutine[Any, Any, bool]:
@@ -204,11 +217,11 @@ class TaskLock(SessionLock, _WithBlocks):
         return for_caller(self._check_calls())
 
     def _check_calls(self) -> Calls:
-        return (yield partial(in_thread, partial(self._is_owned, self._last_grant())))
+        return (yield partial(self._call_blocking, partial(self._is_owned, self._last_grant())))
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free."""
-        return await in_thread(self._find_holder)
+        return await self._call_blocking(self._find_holder)
 
     def guard(self) -> AbstractAsyncContextManager[Self]:
         """Return a context manager that cancels its block when the lock is lost.

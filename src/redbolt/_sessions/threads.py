@@ -12,7 +12,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._sessions.backend import PendingAcquire, SessionGrant
+from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
@@ -72,12 +72,6 @@ class ThreadLock(SessionLock, _WithBlocks):
     """A lock that belongs to the thread that has acquired it."""
 
     _current_caller = staticmethod(calling_thread)
-
-    def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
-        result = call()
-        while self._discard_lost_grant(pending):
-            result = call()
-        return result
 
     def _run_calls(self, calls: Calls) -> Any:
         return make_calls(calls)

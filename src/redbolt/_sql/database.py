@@ -7,108 +7,58 @@ import logging
 import random
 import threading
 import weakref
-from collections.abc import Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import PendingAcquire, Unavailable
+from redbolt._sessions.workers import Lane, Workers
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
+from redbolt._sql.dialect import Conflict, Rows, Values
+from redbolt._sql.link import Link
 from redbolt._sql.table import Table
+from redbolt._sql.turns import Purpose
 from redbolt.errors import SetupError
 
 __all__ = ["Database", "database_at"]
 
 _log = logging.getLogger("redbolt")
 _SECOND: Final = 1_000_000_000
-_LEAST_NS: Final = _SECOND // 2  # for a statement that has spent its time waiting for the connection
-_CONNECT_NS: Final = 10 * _SECOND  # after that, a new attempt to connect replaces the one under way
+_FEW: Final = 4  # fewer leases are renewed one by one
+_TOGETHER: Final = 200  # leases that one statement renews
+_CLEANING_NS: Final = _SECOND // 10  # spent on abandoned leases, before renewals are looked at again
 _IDLE_NS: Final = 3 * _SECOND  # until unused connections are closed; DROP DATABASE after tests waits for 5 s
+
+
+class Place(Protocol):
+    """What is needed of a row to renew a lease in it."""
+
+    id: bytes
+    length_ns: int
+    patience_ns: int
 
 
 class Duty(Protocol):
     """A lease that has to be renewed or removed."""
 
     due_ns: int
+    token: bytes
+
+    @property
+    def row(self) -> Place:
+        """Where it is."""
+
+    def is_renewable(self, now: int) -> bool:
+        """Whether it is held, and its renewal is nearly due."""
+
+    def note_renewal(self, sent_ns: int) -> None:
+        """A statement that was sent at this time has renewed it."""
 
     def tend(self) -> bool:
         """Do that if it is nearly due. Returns whether it needs further care."""
-
-
-class _Link:
-    """One connection that is opened on demand. Threads take turns on it."""
-
-    def __init__(self, address: Address, table: Table) -> None:
-        self._address = address
-        self._table = table
-        self._turn = threading.RLock()  # it knows its owner, so an interrupt cannot leave it locked
-        self._idle: Connection | None = None
-        self._opening: Future[Connection] | None = None
-        self._opening_ns = 0
-
-    def run(self, statement: str, values: Values, until_ns: int) -> Rows:
-        connection = None
-        try:
-            if not self._turn.acquire(timeout=max(0, until_ns - now_ns()) / 1e9):
-                raise Unavailable("no reply in time")
-
-            until_ns = max(until_ns, now_ns() + _LEAST_NS)
-            connection, self._idle = self._idle or self._open(until_ns), None
-            try:
-                rows = connection.run(statement, values, until_ns)
-            except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
-                self._table.create(connection, until_ns)
-                rows = connection.run(statement, values, until_ns)
-            self._idle, connection = connection, None
-            return rows
-        except (Conflict, NoTable) as error:
-            self._idle, connection = connection, None
-            raise Conflict(str(error) or "the table is missing") from error
-        finally:
-            if connection is not None:  # a reply may be pending, or the server is no longer the primary
-                connection.close()
-            with suppress(RuntimeError):
-                self._turn.release()
-
-    def _open(self, until_ns: int) -> Connection:
-        """Connect in a thread, since neither the look-up of a name nor a driver keeps a short deadline."""
-        if self._opening is None or now_ns() > self._opening_ns + _CONNECT_NS:
-            self._forget_opening()
-            self._opening_ns = now_ns()
-            self._opening = Future()
-            threading.Thread(
-                target=self._connect, args=[self._opening], name="redbolt sql", daemon=True
-            ).start()
-
-        opening = self._opening
-        try:
-            opening.exception((until_ns - now_ns()) / 1e9)
-        except TimeoutError:
-            raise Unavailable("not connected in time") from None
-        self._opening = None
-        return opening.result()
-
-    def _connect(self, opening: Future[Connection]) -> None:
-        try:
-            opening.set_result(self._address.connect())
-        except Exception as error:
-            opening.set_exception(error)
-
-    def _forget_opening(self) -> None:
-        opening, self._opening = self._opening, None
-        if opening is not None:
-            opening.add_done_callback(lambda done: None if done.exception() else done.result().close())
-
-    def close(self) -> None:
-        with self._turn:
-            self._forget_opening()
-            idle, self._idle = self._idle, None
-            if idle is not None:
-                idle.close()
 
 
 class Database:
@@ -118,6 +68,7 @@ class Database:
         fault: why the latest statement has failed; empty if it has not.
         replied_ns: when one has last succeeded.
         lines: the waiters for each row, in the order of their arrival. Only the first one polls.
+        workers: make the calls of tasks.
         needs_sweep: asks the thread to delete some old rows.
     """
 
@@ -130,26 +81,49 @@ class Database:
         self.needs_sweep = False
         self.lines: dict[bytes, list[PendingAcquire]] = {}
 
-        self._for_callers = _Link(address, self.table)
-        self._for_thread = _Link(address, self.table)
+        self.workers = Workers(2)
+        self.workers.acquires = Lane(1)  # so that tasks join a line in the order of their calls
+
+        self._for_callers = Link(address, self.table)
+        self._for_thread = Link(address, self.table)
         self._used_ns = 0
 
         self._mutex = threading.RLock()
         self._held: weakref.WeakSet[Duty] = weakref.WeakSet()  # renewed while somebody can release them
         self._abandoned: set[Duty] = set()
         self._thread: threading.Thread | None = None
+        self._dismissed: threading.Thread | None = None  # it must send nothing more: the process ends
         self._wake = threading.Event()
         self._wake_ns = 0
 
-    def run(self, statement: str, values: Values, until_ns: int, *, in_background: bool = False) -> Rows:
+    @property
+    def served_ns(self) -> int:
+        """When a statement of a caller has last been executed."""
+        return self._for_callers.replied_ns
+
+    def run(
+        self,
+        statement: str,
+        values: Values,
+        until_ns: int,
+        patience_ns: int = 0,
+        purpose: Purpose = Purpose.CALL,
+        on_send: Callable[[int], object] | None = None,
+    ) -> Rows:
         """Execute one statement.
+
+        Args:
+            until_ns: the deadline. It moves on to ``patience_ns`` after each reply to another statement.
+            on_send: is told the time just before the statement is sent.
 
         Raises:
             Unavailable: there was no reply by the deadline.
             SetupError: the database refuses it.
         """
+        in_background = purpose is Purpose.BACKGROUND
+        link = self._for_thread if in_background else self._for_callers
         try:
-            rows = (self._for_thread if in_background else self._for_callers).run(statement, values, until_ns)
+            rows = link.run(statement, values, until_ns, patience_ns, purpose, on_send)
         except Unavailable as error:
             self.fault = "" if isinstance(error, Conflict) else str(error)
             raise
@@ -165,20 +139,20 @@ class Database:
         self.replied_ns = self._used_ns
         return rows
 
-    @contextmanager
-    def line(self, row: bytes, waiter: PendingAcquire) -> Iterator[list[PendingAcquire]]:
-        """Stand in the line for a row."""
-        try:
-            with self._mutex:
-                line = self.lines.setdefault(row, [])
-                line.append(waiter)
-            yield line
-        finally:
-            with self._mutex, suppress(KeyError, ValueError):
-                self.lines[row].remove(waiter)
-                if not self.lines[row]:
-                    del self.lines[row]
-            self.wake_first(row)
+    def join_line(self, row: bytes, waiter: PendingAcquire) -> list[PendingAcquire]:
+        """Stand in the line for a row, and return that line."""
+        with self._mutex:
+            line = self.lines.setdefault(row, [])
+            line.append(waiter)
+        return line
+
+    def leave_line(self, row: bytes, waiter: PendingAcquire) -> None:
+        """Leave the line for a row, if the waiter is in it."""
+        with self._mutex, suppress(KeyError, ValueError):
+            self.lines[row].remove(waiter)
+            if not self.lines[row]:
+                del self.lines[row]
+        self.wake_first(row)
 
     def wake_first(self, row: bytes) -> None:
         """Have the first waiter for a row look at it now."""
@@ -208,7 +182,7 @@ class Database:
     def _work(self) -> None:
         while self._thread is threading.current_thread():
             self._wake.clear()
-            self._tend()
+            self._tend(_CLEANING_NS)
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
@@ -219,15 +193,18 @@ class Database:
             self._wake.wait((self._wake_ns - now) / 1e9)
 
         self._for_callers.close()
-        self._tend()
+        self._tend(_SECOND)
         self._for_thread.close()
 
-    def _tend(self) -> None:
+    def _tend(self, cleaning_ns: int) -> None:
+        """Renew what is due, and then remove abandoned leases for a while."""
         with self._mutex:
-            leases = sorted((*self._held, *self._abandoned), key=lambda lease: lease.due_ns)
-        for lease in leases:
-            if not lease.tend():
-                self.forget(lease)
+            held = sorted(self._held, key=_due_ns)
+            abandoned = sorted(self._abandoned, key=_due_ns)
+
+        self._renew_together(held)
+        self._tend_each(held, NEVER)
+        self._tend_each(abandoned, now_ns() + cleaning_ns)
 
         if self.needs_sweep:
             self.needs_sweep = False
@@ -236,12 +213,52 @@ class Database:
             except (Unavailable, SetupError) as error:
                 _log.debug("old rows of locks were not deleted: %s", error)
 
+    def _tend_each(self, leases: Sequence[Duty], until_ns: int) -> None:
+        for lease in leases:
+            if now_ns() >= until_ns or self._dismissed is threading.current_thread():
+                return
+            if not lease.tend():
+                self.forget(lease)
+
+    def _renew_together(self, leases: Sequence[Duty]) -> None:
+        """Renew many leases with few statements. Where one misses a row, its leases stay due."""
+        now = now_ns()
+        by_length: dict[int, list[Duty]] = {}
+        for lease in leases:
+            if lease.is_renewable(now):
+                by_length.setdefault(lease.row.length_ns, []).append(lease)
+
+        with suppress(Unavailable, SetupError):
+            for alike in by_length.values():
+                for start in range(0, len(alike), _TOGETHER):
+                    self._renew_all(alike[start : start + _TOGETHER])
+
+    def _renew_all(self, leases: Sequence[Duty]) -> None:
+        leases = [lease for lease in leases if lease.is_renewable(now_ns())]
+        if len(leases) < _FEW:
+            return
+
+        row = leases[0].row
+        ids = {f"id{at}": lease.row.id for at, lease in enumerate(leases)}
+        tokens = {f"token{at}": lease.token for at, lease in enumerate(leases)}
+        statement = self.statements.renew_all.format(ids=_listed(ids), tokens=_listed(tokens))
+        values: Values = {**ids, **tokens, "length": row.length_ns // 1000}
+
+        sent_ns = now_ns()
+        rows = self.run(statement, values, sent_ns + row.patience_ns, purpose=Purpose.BACKGROUND)
+        if len(rows) == len(leases):
+            for lease in leases:
+                lease.note_renewal(sent_ns)
+        else:  # one was released or lost
+            self._renew_all(leases[: len(leases) // 2])
+            self._renew_all(leases[len(leases) // 2 :])
+
     def _sweep(self, until_ns: int) -> None:
         """Delete the old ones among some rows at a random place. That needs no index, and no long scan."""
-        rows = self.run(self.statements.stale, {"id": random.randbytes(32)}, until_ns, in_background=True)
+        background = Purpose.BACKGROUND
+        rows = self.run(self.statements.stale, {"id": random.randbytes(32)}, until_ns, purpose=background)
         if ids := {f"id{at}": row[0] for at, row in enumerate(rows)}:
-            listed = ", ".join(f"%({name})s" for name in ids)
-            self.run(self.statements.delete.format(ids=listed), ids, until_ns, in_background=True)
+            self.run(self.statements.delete.format(ids=_listed(ids)), ids, until_ns, purpose=background)
 
     def close(self) -> None:
         """End the renewals, and close the connections. The next use opens them again."""
@@ -251,6 +268,26 @@ class Database:
         self._wake.set()
         if thread is not None:
             thread.join(1.0)
+
+    def close_at_exit(self) -> None:
+        """As `close`, and end the statements that threads still wait for: the server would not notice."""
+        thread = self._thread
+        self.close()
+
+        self._dismissed = thread
+        self.needs_sweep = False
+        until_ns = now_ns() + _SECOND // 2
+        self._for_callers.cancel(until_ns)
+        self._for_thread.cancel(until_ns)
+
+
+def _due_ns(lease: Duty) -> int:
+    return lease.due_ns
+
+
+def _listed(values: Values) -> str:
+    """The parameters for these values, as a list in SQL."""
+    return ", ".join(f"%({name})s" for name in values)
 
 
 _databases: weakref.WeakValueDictionary[object, Database] = weakref.WeakValueDictionary()  # threads keep them
@@ -269,6 +306,11 @@ def _close() -> None:
         database.close()
 
 
+def _close_at_exit() -> None:
+    for database in list(_databases.values()):
+        database.close_at_exit()
+
+
 def _forget() -> None:
     """In a forked child: closing a connection would end it for the parent."""
     global _lock
@@ -278,4 +320,4 @@ def _forget() -> None:
 
 process.on_fork(_forget)
 on_close(_close)
-atexit.register(_close)
+atexit.register(_close_at_exit)

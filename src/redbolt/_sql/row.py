@@ -9,15 +9,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import Finding
-from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
+from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, SessionGrant, Unavailable
+from redbolt._sessions.workers import Pauses, Workers, patient_from
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
+from redbolt._sql.pinned_wait import check_wait
+from redbolt._sql.turns import Purpose
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
+
+if TYPE_CHECKING:
+    from redbolt._sql.pins import Pin
 
 __all__ = ["Row", "RowGrant"]
 
@@ -64,24 +70,36 @@ class Row:
     def fault(self) -> str:
         return self.database.fault
 
+    @property
+    def workers(self) -> Workers:
+        return self.database.workers
+
     def run(
-        self, statement: str, until_ns: int, background: bool = False, **values: bytes | int | None
+        self, statement: str, until_ns: int, purpose: Purpose = Purpose.CALL, **values: bytes | int | None
     ) -> Rows:
         """Execute a statement on this row."""
-        return self.database.run(statement, {"id": self.id, **values}, until_ns, in_background=background)
+        return self.database.run(statement, {"id": self.id, **values}, until_ns, self.patience_ns, purpose)
 
-    def state(self, until_ns: int, background: bool = False) -> State:
+    def state(self, until_ns: int, purpose: Purpose = Purpose.CALL) -> State:
         """Read the row."""
-        rows = self.run(self.statements.state, until_ns, background)
+        rows = self.run(self.statements.state, until_ns, purpose)
         return State(*rows[0]) if rows else State()
+
+    def deadline_after_line(self, until_ns: int) -> int:
+        """A deadline without the time for which its statement has waited while others were served."""
+        return max(until_ns, self.database.served_ns + self.patience_ns)
 
     def persist(self, question: Callable[[int], T]) -> T:
         """Call ``question(until_ns)`` until it gets an answer, or the patience is over."""
-        until_ns = now_ns() + self.patience_ns
+        until_ns = patient_from(self.database.served_ns) + self.patience_ns
+        has_failed = False
         while True:
             try:
                 return question(until_ns)
             except Unavailable as error:
+                if not has_failed:
+                    until_ns = self.deadline_after_line(until_ns)
+                    has_failed = True
                 if now_ns() + _RETRY_NS >= until_ns:
                     raise
                 time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
@@ -98,9 +116,8 @@ class Row:
         text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
         return NodesUnavailable(text, self.key)
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
-        with self.database.line(self.id, waiter) as line:
-            _Acquire(self, label, waiter).run(line, deadline_ns)
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
+        return _Acquire(self, label, waiter).run(deadline_ns)
 
     def free(self) -> int:
         return int(not self.entries())
@@ -134,6 +151,7 @@ class RowGrant(SessionGrant):
         until_ns: the end of its validity; after it is abandoned, the end of the tries to remove it.
         due_ns: the time of its next renewal, or of the next try.
         record: of a job, for the release.
+        pin: set once it is verified in a transaction.
     """
 
     row: Row
@@ -142,6 +160,7 @@ class RowGrant(SessionGrant):
     due_ns: int = 0
     record: bytes | None = None
     is_abandoned: bool = False
+    pin: Pin | None = None
 
     _silence = "it could not be renewed before its lease ended"
     _gone = "its row is gone from the database, or has another holder"
@@ -150,28 +169,43 @@ class RowGrant(SessionGrant):
     def name(self) -> bytes:
         return self.row.key
 
+    @property
+    def workers(self) -> Workers:
+        return self.row.workers
+
     def confirm(self, sent_ns: int) -> None:
         """Note that a statement has given it a full lease. Clocks may drift apart by 1%."""
         length_ns = self.row.length_ns
         self.until_ns = sent_ns + length_ns - length_ns // 100
         self.due_ns = sent_ns + length_ns // 3
 
+    def is_renewable(self, now: int) -> bool:
+        return self.due_ns <= now + self.row.length_ns // 30 and self.held  # near ones go together
+
+    def note_renewal(self, sent_ns: int) -> None:
+        if self.held:
+            self.confirm(sent_ns)
+
     def confirmed_until_ns(self) -> int:
         return self.until_ns
 
-    def _change(self, statement: str, until_ns: int, background: bool) -> bool:
+    def _change(self, statement: str, until_ns: int, purpose: Purpose) -> bool:
         """Change the row if it has this token, and return whether it has."""
         row = self.row
         values: Values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
-        if row.run(statement, until_ns, background, **values):
+        if row.run(statement, until_ns, purpose, **values):
             return True
-        if row.state(until_ns, background).token == self.token:  # on MySQL, a locked row is skipped
+        if row.state(until_ns, purpose).token == self.token:  # on MySQL, a locked row is skipped
             raise Conflict("a transaction has locked its row")
         return False
 
-    def remove(self, until_ns: int, background: bool = False) -> bool:
+    def remove(self, until_ns: int, purpose: Purpose = Purpose.RELEASE) -> bool:
         """Free the row if it has this token, and return whether it had."""
-        found = self._change(self.row.statements.release, until_ns, background)
+        release = self.row.statements.release
+        if self.pin is None:
+            found = self._change(release, until_ns, purpose)
+        else:
+            found = self.pin.release(self, partial(self._change, release, until_ns, purpose))
         self.row.database.wake_first(self.row.id)
         return found
 
@@ -179,19 +213,19 @@ class RowGrant(SessionGrant):
         """Renew it, or remove it if it is abandoned. Returns whether it needs further care."""
         row = self.row
         sent_ns = now_ns()
-        if self.due_ns > sent_ns + (0 if self.is_abandoned else row.length_ns // 30):  # near ones go together
+        if self.due_ns > sent_ns and not self.is_renewable(sent_ns):
             return True
 
         try:
             if self.is_abandoned:
-                self.remove(sent_ns + row.patience_ns, True)
+                self.remove(sent_ns + row.patience_ns, Purpose.BACKGROUND)
                 return False
             if not self.held:
                 self.due_ns = sent_ns + row.length_ns
-            elif not self._change(row.statements.renew, sent_ns + row.patience_ns, True):
+            elif not self._change(row.statements.renew, sent_ns + row.patience_ns, Purpose.BACKGROUND):
                 self.note_gone()
-            elif self.held:
-                self.confirm(sent_ns)
+            else:
+                self.note_renewal(sent_ns)
         except (Unavailable, SetupError):
             self.due_ns = now_ns() + _RETRY_NS
         return not self.is_abandoned or sent_ns < self.until_ns
@@ -228,14 +262,16 @@ class RowGrant(SessionGrant):
                 if was_there or not is_in_doubt:
                     return Finding(was_there)
                 # A release leaves the fence in the row, and each later holder raises it.
-                return Finding(False, is_repeat=True, is_undisputed=row.state(until_ns).fence == self.fence)
+                is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
+                return Finding(False, is_repeat=True, is_undisputed=is_undisputed)
             except Conflict:
-                if now_ns() < began_ns + _BUSY_NS:
+                is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
+                if not is_pinned and now_ns() < began_ns + _BUSY_NS:
                     raise
                 self.abandon()  # the successor has to wait for that transaction anyway
                 return Finding(True)
-            except Unavailable:
-                is_in_doubt = True
+            except Unavailable as error:
+                is_in_doubt |= not isinstance(error, NoEffect)
                 raise
 
         self.record = record
@@ -254,47 +290,60 @@ class _Acquire:
         self._label = label
         self._waiter = waiter
         self._id = fresh_token()
-        self._began_ns = self._eager_ns = now_ns()  # pauses grow with the time since `_eager_ns`
+        self._began_ns = self._eager_ns = 0  # pauses grow with the time since `_eager_ns`
         self._has_tried = False
         self._has_signed_in = False
         self._unanswered: RowGrant | None = None
 
-    def run(self, line: list[PendingAcquire], deadline_ns: int | None) -> None:
+    def run(self, deadline_ns: int | None) -> Pauses:
         """Wait until the lock is granted or the waiter is cancelled, and leave nothing behind otherwise."""
         row = self._row
+        database = row.database
+        waiter = self._waiter
+        self._began_ns = self._eager_ns = patient_from(database.served_ns)
         try:
-            self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
-            if self._has_signed_in and self._waiter.granted is None:
+            line = database.join_line(row.id, waiter)
+            yield from self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
+            if self._has_signed_in and waiter.granted is None:
+                until_ns = patient_from(database.served_ns) + row.patience_ns
                 with suppress(Unavailable):
-                    row.run(row.statements.sign_out, now_ns() + row.patience_ns, heir=self._id)
+                    row.run(row.statements.sign_out, until_ns, heir=self._id)
         finally:
+            database.leave_line(row.id, waiter)
             if self._unanswered is not None:
                 self._unanswered.abandon()
 
-    def _wait(self, line: list[PendingAcquire], end_ns: int) -> None:
+    def _wait(self, line: list[PendingAcquire], end_ns: int) -> Pauses:
         row = self._row
+        database = row.database
         waiter = self._waiter
         limit_ns = end_ns + row.patience_ns
+        is_overtime = False
+        asked_ns = self._began_ns
         while not waiter.cancelled:
             now = now_ns()
-            silence_ns = now - max(self._began_ns, row.database.replied_ns)
-            if end_ns == NEVER and row.fault and silence_ns > max(row.length_ns, row.patience_ns):
+            silence_ns = now - max(self._began_ns, database.replied_ns)
+            if end_ns == NEVER and database.fault and silence_ns > max(row.length_ns, row.patience_ns):
                 raise row.unavailable(row.fault)
 
-            pause_ns = 1000 * _MS  # only the first in line polls; the others are woken
+            pause_ns = max(1000, len(line)) * _MS  # only the first in line polls; the others are woken
             if line[0] is waiter or now >= end_ns:
                 try:
-                    if self._try(min(now + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
+                    if self._try(min(asked_ns + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
                         return
                     pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
                 except Unavailable as error:
+                    if not is_overtime and now_ns() >= end_ns:
+                        limit_ns = row.deadline_after_line(limit_ns)
+                        is_overtime = True
                     if now_ns() >= limit_ns:
                         raise row.unavailable(str(error)) from error
                     pause_ns = 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
 
             pause_ns = int(random.uniform(0.8, 1) * pause_ns)
-            if waiter.wake.wait((pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9):
-                waiter.wake.clear()
+            yield (pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9
+            waiter.wake.clear()
+            asked_ns = patient_from(database.served_ns)
 
     def _try(self, until_ns: int, is_last: bool) -> bool:
         """Take the lock if it may be free, or else sign in as its heir. Returns whether it was granted."""
@@ -306,10 +355,11 @@ class _Acquire:
             return self._take(until_ns)
 
         waited_ns = now_ns() - self._began_ns
-        state = self._row.state(until_ns)
+        state = self._row.state(until_ns, Purpose.POLL)
         heir = state.heir if state.heir_left_us > 0 else None
         if state.left_us <= 0 and heir in (None, self._id) and self._take(until_ns):
             return True
+        check_wait(self._row, state, self._began_ns, self._id)
 
         if heir == self._id:
             is_due = state.heir_left_us < _HEIR_US // 2
@@ -324,25 +374,32 @@ class _Acquire:
         row = self._row
         self._has_signed_in = True
         waited_us = (now_ns() - self._began_ns) // 1000
-        changed = row.run(row.statements.sign_in, until_ns, heir=self._id, waited=waited_us, length=_HEIR_US)
+        changed = row.run(
+            row.statements.sign_in, until_ns, Purpose.POLL, heir=self._id, waited=waited_us, length=_HEIR_US
+        )
         if changed and not is_heir:
             self._eager_ns = now_ns()
 
     def _take(self, until_ns: int) -> bool:
         """Try to write a new token into the row. Returns whether the lock was granted."""
         row = self._row
-        sent_ns = now_ns()
         lease = self._unanswered = RowGrant(row, new_token(self._label))
         values: Values = {
+            "id": row.id,
             "name": row.key,
             "token": lease.token,
             "heir": self._id,
             "length": row.length_ns // 1000,
         }
         for statement in row.statements.take:
-            if taken := row.run(statement, until_ns, False, **values):
+            try:
+                taken = row.database.run(statement, values, until_ns, row.patience_ns, on_send=lease.confirm)
+            except NoEffect:
+                self._unanswered = None
+                raise
+
+            if taken:
                 lease.fence = taken[0][0]
-                lease.confirm(sent_ns)
                 if not lease.held:
                     raise Unavailable("the reply came after the end of the lease")
                 row.database.needs_sweep |= lease.fence % _SWEEP_EVERY == 0

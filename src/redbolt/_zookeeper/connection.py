@@ -61,6 +61,7 @@ class Connection:
         timeout_ns: the length of the session, as far as the servers have granted it.
         acl: the rights on new nodes.
         fault: why there is no connection; empty if there is one.
+        replied_ns: when the servers have last answered.
         is_legacy: the servers lack the requests of ZooKeeper 3.5.
     """
 
@@ -71,7 +72,7 @@ class Connection:
         self.is_legacy = False
         self._client = _new_client(hosts, timeout, login, dict(settings))
         self.acl = self._client.default_acl or OPEN_ACL_UNSAFE
-        self._until_ns = self._replied_ns = 0
+        self._until_ns = self.replied_ns = 0
         self._validity: Validity | None = None  # of the current connection
         self._noting = threading.Lock()
         self._connected = threading.Event()
@@ -87,7 +88,7 @@ class Connection:
 
     def _connect(self, *server: Any) -> Any:
         began_ns = now_ns()
-        if began_ns - self._replied_ns > self.timeout_ns:
+        if began_ns - self.replied_ns > self.timeout_ns:
             self._client.last_zxid = 0  # servers that have lost their data refuse a client that is ahead
         try:
             read_ms, connect_ms = self._handshake(*server)  # two thirds of the timeout that was granted
@@ -138,15 +139,15 @@ class Connection:
         while not results[-1].wait(max(0, min(until_ns - now_ns(), silence_ns)) / 1e9):
             if validity is not self._validity:
                 raise Unavailable(f"no reply from {self.hosts}: the connection was lost")
-            if now_ns() - max(sent_ns, self._replied_ns) >= silence_ns:
+            if now_ns() - max(sent_ns, self.replied_ns) >= silence_ns:
                 self._disconnect()
             if now_ns() >= until_ns:
                 raise Unavailable(f"no reply from {self.hosts} in time")
         replies = list(map(self._reply, requests, results))
         with self._noting:
-            self._replied_ns = now_ns()
+            self.replied_ns = now_ns()
             if validity is not None and validity is self._validity:
-                validity.answered(sent_ns, self._replied_ns)
+                validity.answered(sent_ns, self.replied_ns)
                 if isinstance(requests[0], _WRITES):
                     self._until_ns = max(self._until_ns, validity.committed(sent_ns))
         return replies

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -32,6 +31,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
 from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
+from redbolt._sessions.workers import Pauses, Workers, patient_from, time_in_line
 from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import NodesUnavailable
 
@@ -43,6 +43,8 @@ _FOREIGN: Final = {"lock": "lock", "rlock": "read", "READ": "read", "WRIT": "wri
 _EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
 _LEAST_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter polls without a notification
+_CHECK_PER_RIVAL_NS: Final = 100_000_000  # far back in a long line it does so less often
+_LONGEST_PAUSE: Final = 0.25  # seconds until the next try, late in an outage
 
 
 class _CreateContainer(Create2):  # type: ignore[misc]
@@ -107,6 +109,10 @@ class Contender(SessionGrant):
     @property
     def name(self) -> str:
         return self.folder
+
+    @property
+    def workers(self) -> Workers:
+        return self.session.workers
 
     def confirmed_until_ns(self) -> int:
         return self.session.valid_until_ns(self.session_id)
@@ -214,20 +220,24 @@ class Folder(NamedTuple):
     def fault(self) -> str:
         return self.session.fault
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
+    @property
+    def workers(self) -> Workers:
+        return self.session.workers
+
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
         """Without a deadline, it gives up when the servers have been silent for the length of a session."""
         (session, folder, rule, is_kept), data = self, new_token(label)
         mark = os.urandom(16).hex()
-        replied_ns = now_ns()
+        replied_ns = patient_from(session.replied_ns)
         sent = in_doubt = False  # whether there may be a node, and one that this server has not seen yet
         me = None
         try:
             while not waiter.cancelled:
                 limit_ns = replied_ns + session.timeout_ns
                 if deadline_ns is not None:
-                    limit_ns = max(deadline_ns, min(replied_ns, deadline_ns) + _LEAST_NS)
+                    limit_ns = max(deadline_ns, replied_ns + _LEAST_NS)
                 try:
-                    session.wait_until_ready(limit_ns)
+                    session.wait_until_ready(0)  # a pause takes no thread
                     me = Contender(session, folder, mark, "", session.id)
                     children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
                     stat, sent, in_doubt = None, True, False
@@ -244,13 +254,17 @@ class Folder(NamedTuple):
                     if deadline_ns is not None and replied_ns >= deadline_ns:
                         me.withdraw()
                         return
-                    _wait(me, rule.rivals(before), rule, deadline_ns, waiter)
-                    replied_ns = now_ns()  # no reply was due in the meantime
+                    yield from _wait(me, rule.rivals(before), rule, deadline_ns, waiter)
+                    replied_ns = patient_from(session.replied_ns)  # no reply was due in the meantime
                 except Unavailable as error:
                     in_doubt = True
                     if now_ns() >= limit_ns:
                         raise NodesUnavailable(f"cannot acquire {folder!r}: {error}", folder) from error
-                    time.sleep(PAUSE)
+                    waiter.wake.clear()
+                    if not waiter.cancelled:
+                        pause = min(max(PAUSE, (now_ns() - replied_ns) / 16e9), _LONGEST_PAUSE)
+                        yield min(pause, (limit_ns - now_ns()) / 1e9)
+                    replied_ns += time_in_line(session.replied_ns)
         finally:
             if me is not None and me is not waiter.granted and not me.ended:
                 me.abandon()
@@ -344,19 +358,21 @@ def _confirm(me: Contender, stat: Any, until_ns: int) -> None:
 
 def _wait(
     me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | None, waiter: PendingAcquire
-) -> None:
+) -> Pauses:
     """Wait until the contenders before have changed."""
     session = me.session
-    until_ns = now_ns() + _CHECK_NS if deadline_ns is None else min(deadline_ns, now_ns() + _CHECK_NS)
+    until_ns = now_ns() + max(_CHECK_NS, len(rivals) * _CHECK_PER_RIVAL_NS)
+    if deadline_ns is not None:
+        until_ns = min(until_ns, deadline_ns)
+    limit_ns = min(until_ns, now_ns() + _CHECK_NS) + _LEAST_NS
+
     # With one permit only the last of them is of interest, so that a release wakes only one waiter.
     path = f"{me.folder}/{rivals[-1].name}" if rule.permits == 1 else me.folder
     waiter.wake.clear()
     with session.waking(path, waiter.wake) as watcher, suppress(NoNodeError):
         if rule.permits == 1:
-            session.ask(GetData(path, watcher), until_ns + _LEAST_NS)
-        elif {one.name for one in rivals}.difference(
-            session.ask(GetChildren(path, watcher), until_ns + _LEAST_NS)
-        ):
+            session.ask(GetData(path, watcher), limit_ns)
+        elif {one.name for one in rivals}.difference(session.ask(GetChildren(path, watcher), limit_ns)):
             return
         if not waiter.cancelled:
-            waiter.wake.wait((until_ns - now_ns()) / 1e9)
+            yield (until_ns - now_ns()) / 1e9

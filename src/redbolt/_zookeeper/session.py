@@ -23,6 +23,7 @@ from kazoo.protocol.states import EventType, WatchedEvent
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._sessions.backend import Unavailable
+from redbolt._sessions.workers import Workers, patient_from
 from redbolt._zookeeper.address import Settings
 from redbolt._zookeeper.connection import Connection
 from redbolt.errors import NodesUnavailable, SetupError
@@ -35,6 +36,7 @@ PAUSE: Final = 0.02
 _log = logging.getLogger("redbolt")
 _FRESH: Final = 0.4  # of the timeout: the validity that lasts until heartbeats extend it
 _LONGEST_BEAT: Final = 1.0  # seconds
+_WORKERS: Final = 4  # for each kind of call; their requests are pipelined
 _KEPT: Final = 64  # folders that stay for their next use
 
 
@@ -43,6 +45,7 @@ class Session(Connection):
 
     def __init__(self, hosts: str, timeout: float, login: str, settings: Settings) -> None:
         super().__init__(hosts, timeout, login, settings)
+        self.workers = Workers(_WORKERS)
         self._generation = process.generation
         self._watched: dict[
             str, Callable[[], object]
@@ -71,7 +74,7 @@ class Session(Connection):
 
     def persist(self, question: Callable[[int], T], limit_ns: int = 0) -> T:
         """Call ``question(until_ns)`` until it gets an answer; by default for as long as a session lasts."""
-        until_ns = now_ns() + (limit_ns or self.timeout_ns)
+        until_ns = patient_from(self.replied_ns) + (limit_ns or self.timeout_ns)
         while True:
             try:
                 return question(until_ns)

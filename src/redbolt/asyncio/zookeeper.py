@@ -11,7 +11,7 @@ from redbolt._base.signatures import lists_options
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ZooKeeperConnectKeywords
 from redbolt._sessions.holding import hold_count
-from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock, in_thread
+from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock
 from redbolt._zookeeper.address import ServersLike
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
 from redbolt.asyncio.election import leader
@@ -36,7 +36,7 @@ class Semaphore(PermitsBase, Lock):
 
     async def available(self) -> int:
         """Ask the servers how many permits are free."""
-        return await in_thread(self._session_backend.free)
+        return await self._call_blocking(self._session_backend.free)
 
 
 class ReadWriteLock(ReadWriteBase[Lock]):

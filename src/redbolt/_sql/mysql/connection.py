@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Protocol
+from socket import socket
+from typing import Any, Final, Protocol
 
 import pymysql
+from pymysql.constants.COMMAND import COM_QUERY
 
 from redbolt._base.clock import now_ns
+from redbolt._base.system import select
+from redbolt._sessions.backend import Unavailable
 from redbolt._sql.dialect import (
     Borrow,
     Rows,
@@ -21,40 +25,104 @@ from redbolt.errors import SetupError
 __all__ = ["Connection"]
 
 
-class _PyMySqlConnection(Protocol):
-    """What is used of a connection. PyMySQL has no public way to change its timeouts."""
+_SETUP_NS: Final = 10_000_000_000
+# A statement can only be cancelled through another connection. So the server is told to give up by itself,
+# which also holds if this process dies.
+_GIVE_UP: Final = "SET SESSION lock_wait_timeout = 1, innodb_lock_wait_timeout = 1"
+_RUNNING: Final = (
+    "SELECT 1 FROM information_schema.processlist"
+    " WHERE id = %(session)s AND id <> CONNECTION_ID() AND LOCATE('redbolt_locks', info)"
+)
 
+
+class _Result(Protocol):
+    rows: tuple[tuple[Any, ...], ...] | None
+    insert_id: int
+
+
+class _PyMySqlConnection(Protocol):
+    """What is used of a connection. With its public methods, a late reply would cost the connection."""
+
+    _sock: socket
+    _result: _Result
     _read_timeout: float
     _write_timeout: float
 
-    def autocommit(self, value: bool, /) -> None: ...
+    def _execute_command(self, command: int, text: str, /) -> None: ...
 
-    def cursor(self, kind: type[pymysql.cursors.Cursor], /) -> pymysql.cursors.Cursor: ...
+    def _read_query_result(self) -> int: ...
+
+    def thread_id(self) -> int: ...
 
     def close(self) -> None: ...
 
 
 class Connection:
-    """See `redbolt._sql.dialect.Connection`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+    """See `redbolt._sql.link.Session`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+
+    gives_up_ns = 1_000_000_000
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened: _PyMySqlConnection = log_in(settings, borrow)
-        if self.run("SELECT @@read_only + 0", {}, now_ns() + 10**10)[0][0]:  # an administrator could write
+        self._opened._write_timeout = 1.0
+        self.id = self._opened.thread_id()
+        self.is_busy = False
+        self._poll = select.poll()
+        self._poll.register(self._opened._sock.fileno(), select.POLLIN)
+
+        try:
+            until_ns = now_ns() + _SETUP_NS
+            if self.run("SELECT @@read_only + 0", {}, until_ns)[0][0]:  # an administrator could write
+                raise SetupError(STANDBY)
+            with suppress(SetupError):  # a proxy may not know these settings
+                self.run(_GIVE_UP, {}, until_ns)
+        except BaseException:
             self.close()
-            raise SetupError(STANDBY)
+            raise
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
-        literals = {name: _literal(value) for name, value in values.items()}
-        self._opened._read_timeout = self._opened._write_timeout = max(0.001, (until_ns - now_ns()) / 1e9)
+        self.send(statement, values)
+        return self.receive(until_ns)
+
+    def send(self, statement: str, values: Values) -> None:
+        text = statement % {name: _literal(value) for name, value in values.items()}
+        self.is_busy = True
         try:
-            cursor = self._opened.cursor(pymysql.cursors.Cursor)
-            count = cursor.execute(statement % literals)
+            self._opened._execute_command(COM_QUERY, text)
+        except (pymysql.Error, OSError) as error:
+            self.is_busy = False
+            raise meaning(error) from error
+
+    def wait(self, until_ns: int) -> bool:
+        return bool(self._poll.poll(max(0, until_ns - now_ns()) / 1e6))
+
+    def receive(self, until_ns: int) -> Rows:
+        if not self.wait(until_ns):
+            raise Unavailable("no reply in time")
+
+        self.is_busy = False
+        self._opened._read_timeout = max(0.001, (until_ns - now_ns()) / 1e9)
+        try:
+            count = self._opened._read_query_result()
         except (pymysql.Error, OSError) as error:
             raise meaning(error) from error
 
-        if cursor.description:
-            return list(cursor.fetchall())
-        return [(cursor.lastrowid,)] if count else []  # LAST_INSERT_ID has put the fence there
+        result = self._opened._result
+        if result.rows is not None:
+            return list(result.rows)
+        return [(result.insert_id,)] * count  # LAST_INSERT_ID has put the fence there
+
+    def cancel(self, until_ns: int) -> None:
+        """The server needs no request."""
+
+    def end_statement(self, until_ns: int) -> None:
+        self.receive(until_ns)
+
+    def is_running(self, session_id: int, until_ns: int) -> bool:
+        return bool(self.run(_RUNNING, {"session": session_id}, until_ns))
+
+    def stop(self, session_id: int, until_ns: int) -> None:
+        self.run("KILL QUERY %(session)s", {"session": session_id}, until_ns)
 
     def close(self) -> None:
         with suppress(pymysql.Error):  # it has closed itself

@@ -6,7 +6,7 @@ from typing import Final
 
 import pymysql
 
-from redbolt._sessions.backend import Unavailable
+from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.dialect import (
     Conflict,
     NoTable,
@@ -18,8 +18,26 @@ __all__ = ["STANDBY", "meaning"]
 STANDBY: Final = "it is a standby or read-only, and locks need the primary"
 _NO_TABLE: Final = 1146
 _READ_ONLY: Final = (1290, 1792, 1836)
-_CONFLICTS: Final = (1050, 1205, 1213)  # the table was just created, a lock wait, a deadlock
-_OUTAGES: Final = (0, 1040, 1047, 1053, 1152, 1158, 1159, 1160, 1161, 1203, 1226, 1317, 1927, 3024, 4031)
+_CONFLICTS: Final = (1050, 1213)  # the table was just created, a deadlock
+_BLOCKED: Final = 1205  # the server has given up waiting for the table or a row
+_OUTAGES: Final = (
+    0,
+    1040,
+    1047,
+    1053,
+    1152,
+    1158,
+    1159,
+    1160,
+    1161,
+    1203,
+    1226,
+    1317,
+    1927,
+    1969,
+    3024,
+    4031,
+)
 
 
 def meaning(error: Exception) -> Exception:
@@ -30,6 +48,8 @@ def meaning(error: Exception) -> Exception:
         return NoTable()
     if code in _CONFLICTS:
         return Conflict(text)
+    if code == _BLOCKED:
+        return NoEffect(text)
 
     is_of_network = isinstance(error, OSError) or (isinstance(code, int) and 2000 <= code < 2020)
     if code in _OUTAGES or (is_of_network and "CERTIFICATE" not in text):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,7 +12,7 @@ import psycopg
 
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
-from redbolt._sessions.backend import Unavailable
+from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.dialect import (
     Borrow,
     Conflict,
@@ -34,6 +35,12 @@ _NO_TABLE: Final = "42P01"
 _READ_ONLY: Final = "25006"
 _CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")  # the last three: the table was just created
 _OUTAGES: Final = ("08", "53", "57", "58")
+_CANCELLED: Final = "57014"
+_CANCEL_AGAIN_NS: Final = 500_000_000  # a request to cancel is ignored if it overtakes its statement
+_RUNNING: Final = (
+    "FROM pg_catalog.pg_stat_activity WHERE pid = %(session)s AND pid <> pg_backend_pid()"
+    " AND state = 'active' AND strpos(query, 'redbolt_locks') > 0"
+)
 
 
 @lru_cache(64)
@@ -44,35 +51,85 @@ def _numbered(statement: str) -> tuple[bytes, list[str]]:
 
 
 class Connection:
-    """See `redbolt._sql.dialect.Connection`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+    """See `redbolt._sql.link.Session`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+
+    gives_up_ns = 0  # a timeout would be state of the session, which a pooler hands to others
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened = log_in(settings, borrow)
         self._link = self._opened.pgconn
+        self.id = self._link.backend_pid
+        self.is_busy = False
+        self._results: list[PGresult] = []
         self._poll = select.poll()
         self._poll.register(self._link.socket, select.POLLIN)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
+        self.send(statement, values)
+        return self.receive(until_ns)
+
+    def send(self, statement: str, values: Values) -> None:
         text, names = _numbered(statement)
         given = [values[name] for name in names]
         data = [one.to_bytes(8, signed=True) if isinstance(one, int) else one for one in given]
         types = [_BIGINT if isinstance(one, int) else _BYTEA for one in given]
 
-        link = self._link
-        results: list[PGresult] = []
+        self.is_busy = True
         try:
-            link.send_query_params(text, data, types, [1] * len(data), 1)
-            while True:
-                while (is_unsent := link.flush()) or link.is_busy():
-                    if (left := (until_ns - now_ns()) / 1e6) <= 0:
-                        raise Unavailable("no reply in time")
-                    self._poll.poll(1 if is_unsent else left)
-                    link.consume_input()
-                if (result := link.get_result()) is None:
-                    return _rows(results[-1])  # an error of the commit follows the rows
-                results.append(result)
+            self._link.send_query_params(text, data, types, [1] * len(data), 1)
         except psycopg.Error as error:
-            raise Unavailable(str(error).partition("\n")[0]) from error
+            raise self._broken(error) from error
+
+    def wait(self, until_ns: int) -> bool:
+        link = self._link
+        try:
+            while self.is_busy:
+                while (is_unsent := link.flush()) or link.is_busy():
+                    left = max(0, until_ns - now_ns()) / 1e6
+                    if not self._poll.poll(min(1, left) if is_unsent else left) and not left:
+                        return False
+                    link.consume_input()
+
+                if (result := link.get_result()) is None:
+                    self.is_busy = False
+                else:
+                    self._results.append(result)
+        except psycopg.Error as error:
+            raise self._broken(error) from error
+        return True
+
+    def receive(self, until_ns: int) -> Rows:
+        if not self.wait(until_ns):
+            raise Unavailable("no reply in time")
+
+        results, self._results = self._results, []
+        if not results:
+            raise Unavailable("the reply was lost")  # to an interrupt
+        return _rows(results[-1])  # an error of the commit follows the rows
+
+    def _broken(self, error: psycopg.Error) -> Unavailable:
+        self.is_busy = False
+        return Unavailable(str(error).partition("\n")[0])
+
+    def cancel(self, until_ns: int) -> None:
+        if psycopg.capabilities.has_cancel_safe():  # before version 17, libpq keeps no deadline
+            with suppress(psycopg.Error):
+                self._request_cancel(until_ns)
+
+    def _request_cancel(self, until_ns: int) -> None:
+        self._opened.cancel_safe(timeout=max(0.001, (until_ns - now_ns()) / 1e9))
+
+    def end_statement(self, until_ns: int) -> None:
+        while self.is_busy and now_ns() < until_ns:
+            self._request_cancel(until_ns)  # if it fails, it may still hit a later statement
+            self.wait(min(until_ns, now_ns() + _CANCEL_AGAIN_NS))
+        self.receive(until_ns)
+
+    def is_running(self, session_id: int, until_ns: int) -> bool:
+        return bool(self.run(f"SELECT count(*) {_RUNNING}", {"session": session_id}, until_ns)[0][0])
+
+    def stop(self, session_id: int, until_ns: int) -> None:
+        self.run(f"SELECT count(pg_cancel_backend(pid)) {_RUNNING}", {"session": session_id}, until_ns)
 
     def close(self) -> None:
         self._opened.close()
@@ -85,6 +142,8 @@ def _error_of(result: PGresult) -> Exception:
         return NoTable()
     if code == _READ_ONLY:
         return SetupError(f"it is a standby or read-only, and locks need the primary ({text})")
+    if code == _CANCELLED:
+        return NoEffect(text)
     if code.startswith(_CONFLICTS):
         return Conflict(text)
     return Unavailable(text) if code.startswith(_OUTAGES) else SetupError(text)

@@ -1,0 +1,359 @@
+"""One connection to a database, which is opened on demand and leaves no statement behind in the server."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from functools import partial
+from typing import Final, Generic, Protocol, TypeVar, cast
+
+from redbolt._base.clock import now_ns
+from redbolt._sessions.backend import NoEffect, Unavailable
+from redbolt._sql.address import Address
+from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
+from redbolt._sql.table import Table
+from redbolt._sql.turns import Purpose, Turns
+from redbolt.errors import SetupError
+
+__all__ = ["Link"]
+
+T = TypeVar("T")
+_MS: Final = 1_000_000
+_LEAST_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
+_CONNECT_NS: Final = 10_000 * _MS  # after that, a new attempt to connect replaces the one under way
+_IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
+_GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
+_CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
+_ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
+_MOST_THREADS: Final = 4  # that connect, and that end statements
+_MOST_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
+
+
+class Session(Connection, Protocol):
+    """A connection whose statements can be watched and ended. `run` is `send` and `receive`.
+
+    Attributes:
+        id: the server's number for it.
+        is_busy: whether the reply to a statement is outstanding.
+        gives_up_ns: the time after which the server ends a blocked statement unasked; 0 if it does not.
+    """
+
+    id: int
+    is_busy: bool
+    gives_up_ns: int
+
+    def send(self, statement: str, values: Values) -> None: ...
+
+    def wait(self, until_ns: int) -> bool:
+        """Wait for the reply, and return whether `receive` has something to read."""
+
+    def receive(self, until_ns: int) -> Rows: ...
+
+    def cancel(self, until_ns: int) -> None:
+        """Ask the server to end the statement, if that can be done by the deadline. For any thread."""
+
+    def end_statement(self, until_ns: int) -> None:
+        """End the outstanding statement, and raise its error, if it has one. May overrun the deadline."""
+
+    def is_running(self, session_id: int, until_ns: int) -> bool:
+        """Whether another session is executing a statement on the table of locks."""
+
+    def stop(self, session_id: int, until_ns: int) -> None:
+        """Ask the server to end the statement of another session."""
+
+
+class _Errand(Generic[T]):
+    """A call that may hang. It has a thread, since neither a name server nor a driver keeps a deadline.
+
+    Attributes:
+        current: the outcome of the latest call, until somebody takes or drops it.
+    """
+
+    def __init__(self, dispose: Callable[[T], object]) -> None:
+        self.current: Future[T] | None = None
+        self._dispose = dispose
+        self._under_way: list[Future[T]] = []
+
+    def start(self, call: Callable[[], T]) -> bool:
+        """Replace the current call, unless too many are hanging. Returns whether it has."""
+        self._under_way = [future for future in self._under_way if not future.done()]
+        if len(self._under_way) >= _MOST_THREADS:
+            return False
+
+        future: Future[T] = Future()
+        threading.Thread(target=self._work, args=[call, future], name="redbolt sql", daemon=True).start()
+        self._under_way.append(future)
+        self.drop()
+        self.current = future
+        return True
+
+    @staticmethod
+    def _work(call: Callable[[], T], future: Future[T]) -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:
+            future.set_exception(error)
+
+    def is_done(self, until_ns: int) -> bool:
+        """Wait for the current call, and return whether it has ended."""
+        return self.current is not None and bool(wait([self.current], (until_ns - now_ns()) / 1e9).done)
+
+    def take(self) -> T:
+        """The result of the current call, which has ended."""
+        assert self.current is not None
+        future, self.current = self.current, None
+        return future.result()
+
+    def drop(self) -> None:
+        """Dispose of the result of the current call, whenever it comes."""
+        future, self.current = self.current, None
+        if future is not None:
+            future.add_done_callback(lambda done: done.exception() or self._dispose(done.result()))
+
+
+class Link:
+    """One connection, on which threads take turns.
+
+    Attributes:
+        replied_ns: when the database has last executed a statement of it.
+    """
+
+    def __init__(self, address: Address, table: Table) -> None:
+        self.replied_ns = 0
+        self._failed_ns = 0
+        self._address = address
+        self._table = table
+        self._turns = Turns()
+
+        self._idle: Session | None = None
+        self._in_use: Session | None = None
+        self._checked: Session | None = None
+        self._sent_ns = 0
+        self._used_ns = 0
+
+        self._opening: _Errand[Session] = _Errand(lambda session: session.close())
+        self._opening_ns = 0
+        self._login_ns = 0  # how long the latest login took: a measure of the distance
+
+        self._ending: _Errand[tuple[Session, bool]] = _Errand(lambda ended: ended[0].close())
+        self._ending_id = 0
+        self._ending_until_ns = 0
+        self._left_behind: deque[int] = deque(maxlen=8)  # sessions whose statements were not seen to end
+
+    def run(
+        self,
+        statement: str,
+        values: Values,
+        until_ns: int,
+        patience_ns: int,
+        purpose: Purpose,
+        on_send: Callable[[int], object] | None,
+    ) -> Rows:
+        """Execute one statement; see `redbolt._sql.database.Database.run`."""
+        turns = self._turns
+        session = None
+        sent_ns = 0
+        try:
+            if turns.first is not None or not turns.lock.acquire(False):
+                self._wait_for_turn(purpose, until_ns, patience_ns)
+
+            now = now_ns()
+            until_ns = max(until_ns, self.replied_ns + patience_ns)
+            if now >= until_ns and self._failed_ns > until_ns - patience_ns:
+                raise NoEffect("no reply in time")  # others have tried in the meantime
+            until_ns = max(until_ns, now + _LEAST_NS)
+
+            try:
+                session, self._idle = self._idle or self._connection(until_ns), None
+                self._in_use = session
+                if session is not self._checked:
+                    self._check(session, until_ns)
+
+                sent_ns = self._sent_ns = now_ns()
+                if on_send is not None:
+                    on_send(sent_ns)
+                try:
+                    session.send(statement, values)
+                    if sent_ns > self._used_ns + _IDLE_NS:
+                        self._replace_if_dropped(session, until_ns)
+                    rows = session.receive(until_ns)
+                except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
+                    self._table.create(session, until_ns)
+                    rows = session.run(statement, values, until_ns)
+            except (Conflict, NoTable) as error:
+                self.replied_ns = self._used_ns = now_ns()
+                self._idle, session = session, None
+                raise Conflict(str(error) or "the table is missing") from error
+            except Unavailable as error:
+                self._failed_ns = self._used_ns = now_ns()
+                failed, session = session, None
+                if (failed is not None and self._put_away(failed, error)) or not sent_ns:
+                    raise NoEffect(str(error)) from error
+                raise
+
+            self.replied_ns = self._used_ns = now_ns()
+            self._idle, session = session, None
+            return rows
+        finally:
+            try:
+                if session is not None:  # an interrupt, or a server that may no longer be the primary
+                    self._give_up(session)
+            finally:
+                try:  # `suppress` is Python code, in which an interrupt could come first
+                    turns.lock.release()
+                except RuntimeError:
+                    pass
+
+    def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
+        """The wait counts only as far as the database is silent during it."""
+        if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + patience_ns)):
+            raise NoEffect("no reply in time")
+
+    # ---- connecting ----
+
+    def _connection(self, until_ns: int) -> Session:
+        """The last connection as soon as its statement has ended, or else a new one."""
+        if self._ending.current is not None:
+            if self._ending.is_done(min(until_ns, self._ending_until_ns)):
+                with suppress(Unavailable):
+                    return self._ending.take()[0]
+            elif until_ns < self._ending_until_ns:
+                raise Unavailable("no reply in time")
+            self._ending.drop()
+            self._left_behind.append(self._ending_id)
+
+        self._begin_opening()
+        if not self._opening.is_done(until_ns):
+            raise Unavailable("not connected in time")
+        return self._opening.take()
+
+    def _begin_opening(self) -> None:
+        is_due = self._opening.current is None or now_ns() > self._opening_ns + _CONNECT_NS
+        if is_due and self._opening.start(self._connect):
+            self._opening_ns = now_ns()
+
+    def _connect(self) -> Session:
+        began_ns = now_ns()
+        session = cast(Session, self._address.connect())
+        self._login_ns = min(now_ns() - began_ns, _ENDING_NS)
+        return session
+
+    def _check(self, session: Session, until_ns: int) -> None:
+        """Before the first statement of a connection: look after earlier ones, and at the table."""
+        for session_id in list(self._left_behind):
+            if _is_running(session, session_id, until_ns):
+                with suppress(SetupError):
+                    session.stop(session_id, until_ns)
+            else:
+                self._left_behind.remove(session_id)
+        if len(self._left_behind) >= _MOST_STUCK:
+            raise NoEffect("the server does not end earlier statements")
+
+        self._table.inspect(session, until_ns)
+        self._checked = session
+        self._used_ns = now_ns()
+
+    def _replace_if_dropped(self, session: Session, until_ns: int) -> None:
+        """Wait for the reply on a connection that was idle, which a firewall may have forgotten.
+
+        If the reply is late, a new connection tells whether the server is at work on the statement. If it is
+        not, that one takes over, and `Unavailable` has the caller try again.
+        """
+        now = now_ns()
+        if session.wait(now + (until_ns - now) // 3):
+            return
+
+        self._begin_opening()
+        while not self._opening.is_done(0):
+            if session.wait(min(until_ns, now_ns() + _GLANCE_NS)) or now_ns() >= until_ns:
+                self._opening.drop()
+                return
+
+        fresh = None
+        is_dropped = False
+        try:
+            with suppress(Unavailable, SetupError):
+                fresh = self._opening.take()
+                is_dropped = not _is_running(fresh, session.id, until_ns)
+            is_dropped = is_dropped and not session.wait(min(until_ns, now_ns() + self._login_ns))
+        finally:
+            if fresh is not None and not is_dropped:
+                fresh.close()
+
+        if is_dropped:
+            self._idle = fresh
+            self.replied_ns = now_ns()
+            raise Unavailable("the idle connection was dropped")
+
+    # ---- ending statements ----
+
+    def _put_away(self, session: Session, error: Unavailable) -> bool:
+        """Deal with the connection of a failed statement. Returns whether that has surely had no effect."""
+        if isinstance(error, NoEffect):
+            self._idle = session
+            return True
+
+        self._give_up(session)
+        if not self._ending.is_done(self._ending_until_ns):
+            return False
+        try:
+            self._idle, had_no_effect = self._ending.take()
+        except Unavailable:
+            self._left_behind.append(self._ending_id)
+            return False
+        return had_no_effect
+
+    def _give_up(self, session: Session) -> None:
+        """Close a connection. If a statement is outstanding, have a thread end that instead."""
+        if not session.is_busy:
+            session.close()
+            return
+
+        self._ending_id = session.id
+        ends_ns = max(now_ns(), self._sent_ns + session.gives_up_ns)
+        self._ending_until_ns = ends_ns + _CANCEL_NS + self._login_ns
+        is_started = False
+        with suppress(RuntimeError):  # the interpreter is shutting down
+            is_started = self._ending.start(partial(_end_statement, session))
+        if not is_started:
+            session.close()
+        if not is_started or self._idle is not None:
+            self._ending.drop()
+            self._left_behind.append(session.id)
+
+    def cancel(self, until_ns: int) -> None:
+        """Ask the server to end the statement that any thread is waiting for."""
+        session = self._in_use
+        if session is not None and session.is_busy:
+            session.cancel(until_ns)
+
+    def close(self) -> None:
+        with self._turns.lock:
+            self._opening.drop()
+            self._ending.drop()
+            idle, self._idle = self._idle, None
+            self._in_use = self._checked = None
+            if idle is not None:
+                idle.close()
+
+
+def _is_running(session: Session, other_id: int, until_ns: int) -> bool:
+    try:
+        return session.is_running(other_id, until_ns)
+    except SetupError:  # this login may not look
+        return False
+
+
+def _end_statement(session: Session) -> tuple[Session, bool]:
+    """Returns the connection, free again, and whether the statement had no effect; or closes it."""
+    try:
+        session.end_statement(now_ns() + _ENDING_NS)
+    except (NoEffect, Conflict, NoTable):
+        return session, True
+    except Exception as error:
+        session.close()
+        raise Unavailable(str(error)) from error
+    return session, False

@@ -1,0 +1,72 @@
+"""The order in which threads get a connection."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum
+
+from redbolt._base.clock import now_ns
+
+__all__ = ["Purpose", "Turns"]
+
+
+class Purpose(IntEnum):
+    """Why a statement is sent. Releases go first, and calls take turns with the polls of waiters.
+
+    What is sent in the background has a connection of its own.
+    """
+
+    RELEASE = 0
+    CALL = 1
+    POLL = 2
+    BACKGROUND = 3
+
+
+class Turns:
+    """A lock for which threads stand in line.
+
+    Attributes:
+        lock: held during a turn. It knows its owner, so an interrupt cannot leave it locked.
+        first: the one in line that gets the next turn; None if nobody waits.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.first: threading.Event | None = None
+        self._mutex = threading.RLock()
+        self._lines: dict[Purpose, deque[threading.Event]] = {purpose: deque() for purpose in Purpose}
+        self._order = [Purpose.CALL, Purpose.POLL, Purpose.BACKGROUND]
+
+    def wait(self, purpose: Purpose, deadline_ns: Callable[[], int]) -> bool:
+        """Acquire ``lock`` in turn. Returns False if the deadline, which may move, has passed before."""
+        mine = threading.Event()
+        try:
+            with self._mutex:
+                self._lines[purpose].append(mine)
+                if self.first is None:
+                    self._call_next()
+
+            while (left := (deadline_ns() - now_ns()) / 1e9) > 0:
+                if not mine.is_set():
+                    mine.wait(left)
+                elif self.lock.acquire(timeout=left):
+                    return True
+            return False
+        finally:
+            with self._mutex:
+                if self.first is mine:
+                    self._call_next()
+                elif mine in self._lines[purpose]:
+                    self._lines[purpose].remove(mine)
+
+    def _call_next(self) -> None:
+        purpose = next((one for one in (Purpose.RELEASE, *self._order) if self._lines[one]), None)
+        if purpose is None:
+            self.first = None
+            return
+
+        self.first = self._lines[purpose].popleft()
+        self.first.set()
+        self._order.sort(key=lambda one: one is purpose)
