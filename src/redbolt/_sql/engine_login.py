@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import Final
 
 from redbolt._sql.dialect import Settings
-from redbolt._sql.frameworks import AlchemyEngine, AlchemyUrl
+from redbolt._sql.frameworks import AlchemyEngine, AlchemyPool, AlchemyUrl
 from redbolt._sql.logins import Logins
 from redbolt.errors import SetupError
 
@@ -40,13 +40,28 @@ def connect(engine: AlchemyEngine, dialect: Logins) -> object:
 
 
 def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
-    pooled = engine.pool.recreate().connect()  # works even while the engine's pool is exhausted
+    pool = engine.pool.recreate()  # works even while the engine's pool is exhausted
+    if engine.dialect.is_async:
+        _leave_first_connection_to_application(pool)
+
+    pooled = pool.connect()
     driver = pooled.driver_connection
     pooled.detach()
 
     connection = pooled.dbapi_connection
     pooled.dbapi_connection = None  # or its finalizer would touch the connection
     return dialect.adopt(connection, driver, partial(_arguments, engine))
+
+
+def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
+    """Take the hooks that run only once out of our pool.
+
+    One of them sets up the dialect. If it ran here, tasks that connect meanwhile would not wait for it.
+    """
+    hooks = pool.dispatch.connect.listeners
+    for hook in list(hooks):
+        if getattr(hook, "__qualname__", "").startswith("only_once."):
+            hooks.remove(hook)
 
 
 def _arguments(engine: AlchemyEngine) -> Settings:

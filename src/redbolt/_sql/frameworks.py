@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableSequence
 from types import ModuleType
 from typing import Any, Protocol, TypeGuard
 
 __all__ = [
     "AlchemyEngine",
+    "AlchemyPool",
     "AlchemyPooledConnection",
     "AlchemyUrl",
     "DjangoConnection",
@@ -66,7 +67,16 @@ class AlchemyPooledConnection(Protocol):
     def detach(self) -> None: ...
 
 
+class AlchemyListeners(Protocol):
+    listeners: MutableSequence[object]
+
+
+class AlchemyPoolHooks(Protocol):
+    connect: AlchemyListeners
+
+
 class AlchemyPool(Protocol):
+    dispatch: AlchemyPoolHooks
     _creator: object
 
     def recreate(self) -> AlchemyPool: ...
@@ -83,14 +93,14 @@ class AlchemyUrl(Protocol):
     query: Mapping[str, str | tuple[str, ...]]
 
 
-class AlchemyHooks(Protocol):
+class AlchemyDialectHooks(Protocol):
     do_connect: Iterable[Callable[..., Any]]
 
 
 class AlchemyDialect(Protocol):
     name: str
     is_async: bool
-    dispatch: AlchemyHooks
+    dispatch: AlchemyDialectHooks
 
 
 class AlchemyEngine(Protocol):

@@ -36,7 +36,8 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
 
     with closing(connection):
         role, database = read_row(connection, _READ_SESSION)
-        given = _arguments_of_aiomysql(driver) if hasattr(driver, "_ssl_context") else arguments()
+        is_aiomysql = type(driver).__module__.startswith("aiomysql.")
+        given = _arguments_of_aiomysql(driver) if is_aiomysql else arguments()
 
     opened = connect(read_settings(given) | {"database": None})  # only the role may have the right to use it
     try:

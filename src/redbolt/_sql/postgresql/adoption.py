@@ -6,9 +6,11 @@ One of psycopg is taken over. Any other shows how to log in, and which role and 
 from __future__ import annotations
 
 import inspect
+import re
 import ssl
 import tempfile
 import weakref
+from collections.abc import Awaitable
 from contextlib import ExitStack, closing
 from importlib import import_module
 from typing import IO, Any, Final
@@ -16,15 +18,20 @@ from typing import IO, Any, Final
 import psycopg
 
 from redbolt._sql.dialect import Settings
+from redbolt._sql.drivers import is_asyncpg
 from redbolt._sql.frameworks import DjangoConnection
 from redbolt._sql.logins import Arguments, read_row
 from redbolt._sql.postgresql.login import TIMEOUTS, connect, read_settings
 from redbolt._sql.postgresql.tls import settings_like
+from redbolt.errors import SetupError
 
 __all__ = ["adopt", "connect_django", "keep_former_rights"]
 
 _SESSION: Final = ("session_authorization", "role", "search_path")  # the first one resets the second
 _READ_SESSION: Final = "SELECT " + ", ".join(f"current_setting('{name}') AS {name}" for name in _SESSION)
+_NO_CERTIFICATE: Final = (
+    "the client's certificate cannot be read from an SSLContext: name its files in PGSSLCERT and PGSSLKEY"
+)
 _NEWER_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
 _IS_FOR_LOGIN_ONLY: Final = """
 SELECT 1 FROM pg_class WHERE relname = 'redbolt_locks' AND pg_table_is_visible(oid)
@@ -51,10 +58,15 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
     with ExitStack() as files:
         authority = files.enter_context(tempfile.NamedTemporaryFile("w")) if _secured(driver) else None
         with closing(connection):
-            session = read_row(connection, _READ_SESSION)
+            session = _session_of(connection, driver)
             settings = _settings_of(driver, arguments, authority)
 
-        opened = connect(settings)
+        try:
+            opened = connect(settings)
+        except psycopg.OperationalError as error:
+            if authority is None or not re.search("client certificate|certificate required", str(error)):
+                raise
+            raise SetupError(_NO_CERTIFICATE) from None
         weakref.finalize(opened, files.pop_all().close)  # libpq reads the file again to cancel a statement
 
     try:
@@ -69,6 +81,26 @@ def keep_former_rights(opened: psycopg.Connection) -> None:
     """See `redbolt._sql.logins.Logins`. Former releases assumed no role, so their table is the login's."""
     if psycopg.Cursor(opened).execute(_IS_FOR_LOGIN_ONLY, prepare=False).rowcount:
         psycopg.Cursor(opened).execute("SET ROLE NONE", prepare=False)
+
+
+def _session_of(connection: Any, driver: Any) -> tuple[str, ...]:
+    if not is_asyncpg(driver):
+        return read_row(connection, _READ_SESSION)
+
+    async def read(driver: Any) -> tuple[str, ...]:
+        await driver.execute("BEGIN")
+        statement = await driver.prepare(_READ_SESSION, name="")  # one with a name would stay in a pooler
+        row = await statement.fetchrow()
+        await driver.execute("ROLLBACK")
+        return tuple(row)
+
+    session: tuple[str, ...] = _wait_for(read(driver))
+    return session
+
+
+def _wait_for(awaitable: Awaitable[Any]) -> Any:
+    """Await in the greenlet in which an engine for asyncio connects."""
+    return import_module("sqlalchemy.util").await_only(awaitable)
 
 
 def _copy_session(session: tuple[str, ...], opened: psycopg.Connection) -> None:
@@ -91,7 +123,7 @@ def _settings_of(driver: Any, arguments: Arguments, authority: IO[str] | None) -
 
     secured = _secured(driver)
     tls = settings_like(secured, authority) if secured and authority else {}
-    if hasattr(driver, "fetchrow"):
+    if is_asyncpg(driver):
         return _settings_of_asyncpg(driver) | tls
 
     given = arguments()
@@ -119,7 +151,7 @@ def _settings_of_asyncpg(driver: Any) -> Settings:
 
     password = params.password() if callable(params.password) else params.password
     if inspect.isawaitable(password):
-        password = import_module("sqlalchemy.util").await_only(password)
+        password = _wait_for(password)
 
     settings = {
         "host": host,

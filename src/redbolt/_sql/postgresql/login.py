@@ -83,6 +83,9 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
         return SetupError(str(error))
 
     error = error.__cause__ if _is_wrapper(error) and isinstance(error.__cause__, Exception) else error
+    if error.args and isinstance(fields := error.args[0], dict) and "M" in fields:  # a reply, from pg8000
+        error = psycopg.OperationalError(fields["M"])
+
     has_code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     is_of_login = has_code or isinstance(error, OSError) or type(error).__name__ in _CONNECTION_ERRORS
     text = (str(error) or "not connected in time") if is_of_login else describe(error, settings)

@@ -1,0 +1,114 @@
+"""Locks in a process that has set up Django. Arguments: the backend, the port and the name of a scene."""
+
+import pickle
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import django
+import psycopg
+import pymysql
+from django.conf import settings
+from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
+
+import redbolt
+from redbolt._base.clock import now_ns
+from redbolt.sql import Lock, ReentrantLock
+
+BACKEND, PORT, SCENE = sys.argv[1:]
+IS_MYSQL = BACKEND != "postgresql"
+WAIT = 30
+
+
+def admin(statement, database="shop"):
+    if IS_MYSQL:
+        opened = pymysql.connect(host="127.0.0.1", port=int(PORT), user="root", database=database)
+    else:
+        opened = psycopg.connect(host="127.0.0.1", port=PORT, user="admin", dbname=database, autocommit=True)
+    with closing(opened):
+        cursor = opened.cursor()
+        cursor.execute(statement)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+def set_up(**options):
+    pymysql.install_as_MySQLdb()
+    if BACKEND == "mysqlclient":  # it has no wheels; Django's connections must not be taken for PyMySQL's
+        sys.modules["MySQLdb"] = type(sys)("MySQLdb")
+        vars(sys.modules["MySQLdb"]).update(vars(pymysql), connect=None)
+
+    engine = f"django.db.backends.{'mysql' if IS_MYSQL else 'postgresql'}"
+    login = {"NAME": "shop", "USER": "visitor", "PASSWORD": "secret", "HOST": "127.0.0.1", "PORT": PORT}
+    settings.configure(DATABASES={"default": {"ENGINE": engine, **login, "OPTIONS": options}})
+    django.setup()
+
+
+def held_in(database):
+    return sorted(
+        bytes(name) for (name,) in admin("SELECT name FROM redbolt_locks WHERE token <> ''", database)
+    )
+
+
+def switched_database():
+    admin("GRANT ALL ON test_shop.* TO visitor" if IS_MYSQL else "ALTER USER visitor CREATEDB")
+    set_up()
+    lock = ReentrantLock(connection, "module", blocking_timeout=WAIT)
+    former = Lock(connection, "former", blocking_timeout=WAIT)
+    assert former.acquire()
+
+    connection.creation.create_test_db(verbosity=0, serialize=False)
+    try:
+        with lock, transaction.atomic():
+            lock.verify(connection)
+            assert (held_in("shop"), held_in("test_shop")) == ([b"former"], [b"module"])
+            assert lock._lock_identity == ReentrantLock(connection, "module")._lock_identity
+
+        with closing(former._address.connect()) as again:  # as for the renewal of the former lease
+            assert again.run("SELECT name FROM redbolt_locks", {}, now_ns() + WAIT * 10**9) == [(b"former",)]
+        former.release()
+    finally:
+        redbolt.close()
+        connection.creation.destroy_test_db("shop", verbosity=0)
+
+    with lock:
+        assert held_in("shop") == [b"module"]
+
+
+def role_and_signal():
+    def choose_schema(**signal):
+        connections["default"].cursor().execute("SET search_path TO signalled")
+
+    admin("CREATE SCHEMA signalled AUTHORIZATION shop")
+    try:
+        set_up(assume_role="shop", pool=True)  # without psycopg_pool, any use of the pool fails
+        connection_created.connect(choose_schema)
+        with pickle.loads(pickle.dumps(Lock(connection, "job", blocking_timeout=WAIT))):
+            tables = admin("SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'redbolt_locks'")
+        assert tables == [("signalled", "shop")]
+    finally:
+        admin("DROP SCHEMA signalled CASCADE")
+
+
+def expiring_passwords():
+    def replace_password(password):
+        admin(f"ALTER USER visitor {'IDENTIFIED BY' if IS_MYSQL else 'PASSWORD'} '{password}'")
+        connection.settings_dict["PASSWORD"] = password
+
+    def database_of_new_lock():
+        return Lock(connection, "other")._session_backend.database
+
+    set_up()
+    lock = Lock(connection, "job", blocking_timeout=WAIT)
+    database = database_of_new_lock()
+
+    for password in ("first", "second"):
+        replace_password(password)
+        with lock, ThreadPoolExecutor(1) as pool:
+            assert pool.submit(database_of_new_lock).result() is database
+        redbolt.close()
+
+
+if __name__ == "__main__":
+    globals()[SCENE]()
+    print("done")

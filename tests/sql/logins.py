@@ -1,0 +1,61 @@
+"""What the tests of logging in have in common."""
+
+from types import SimpleNamespace
+
+import pymysql
+import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import redbolt
+from redbolt.sql import Lock
+
+WAIT = 30  # seconds; a slow login is tried again
+
+
+def use(database):
+    """Hold a lock once, and close its connections."""
+    try:
+        with Lock(database, "login", blocking_timeout=WAIT) as lock:
+            assert lock.owned()
+    finally:
+        redbolt.close()
+
+
+def engine_for(url, driver, **options):
+    url = url.replace("://", f"+{driver}://", 1)
+    if driver in ("psycopg_async", "asyncpg", "aiomysql"):
+        return create_async_engine(url, **options)
+    if driver == "mysqldb":
+        options["module"] = _like_mysqlclient()
+    return sqlalchemy.create_engine(url, **options)
+
+
+def listen(engine, event, hook):
+    sqlalchemy.event.listen(getattr(engine, "sync_engine", engine), event, hook)
+
+
+def run_at_login(engine, *statements):
+    def hook(connection, record):
+        cursor = connection.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        connection.commit()
+
+    listen(engine, "connect", hook)
+
+
+class ForeignConnection:
+    """A connection of a driver other than PyMySQL. It checks no certificate, so that the lock has to."""
+
+    def __init__(self, passwd=None, db=None, ssl=None, ssl_mode=None, **arguments):
+        self._inner = pymysql.connect(**{"password": passwd, "database": db, **arguments})
+
+    def __getattr__(self, name):
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._inner, name)
+
+
+def _like_mysqlclient():
+    """mysqlclient has no wheels."""
+    return SimpleNamespace(**{**vars(pymysql), "connect": ForeignConnection})

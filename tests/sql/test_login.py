@@ -1,0 +1,225 @@
+"""Locks log in as the application does, and show no password."""
+
+import asyncio
+import logging
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+import redbolt.asyncio.sql
+from redbolt import SetupError
+from redbolt.sql import Lock
+from tests.sql.logins import WAIT, engine_for, listen, run_at_login, use
+from tests.support.databases import PgBouncer
+
+ON_POSTGRESQL = [("postgresql", driver) for driver in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
+ON_MYSQL = [("mariadb", driver) for driver in ("pymysql", "aiomysql", "mysqldb")]
+
+
+def on(pairs, names=("database", "driver")):
+    cases = [pytest.param(*pair, marks=pytest.mark.optional) for pair in pairs]
+    return pytest.mark.parametrize(names, cases, indirect=["database"])
+
+
+def everything_in(error):
+    """All that a report of an error may show, also of those that a traceback leaves out."""
+    if error is None:
+        return ""
+    return f"{error} {error!r} {everything_in(error.__cause__)} {everything_in(error.__context__)}"
+
+
+@pytest.fixture
+def visitor(database):
+    """Returns a function that gives the user ``visitor`` a password. It has the rights of ``shop``."""
+    is_mysql = database.kind == "mysql"
+    database.admin("CREATE USER visitor" if is_mysql else "CREATE USER visitor IN ROLE shop")
+    if is_mysql:
+        database.admin("GRANT ALL ON shop.* TO visitor")
+
+    def set_password(text):
+        database.admin(f"ALTER USER visitor {'IDENTIFIED BY' if is_mysql else 'PASSWORD'} '{text}'")
+
+    yield set_password
+    database.admin("DROP TABLE IF EXISTS redbolt_locks")
+    database.admin("DROP USER visitor")
+
+
+# ---- engines ----
+
+
+@on(ON_POSTGRESQL)
+def test_the_role_and_schema_of_a_hook_count(database, driver, visitor):
+    visitor("secret")
+    database.admin("CREATE SCHEMA hooked AUTHORIZATION shop")
+    engine = engine_for(database.url_of("visitor:secret"), driver)
+    run_at_login(engine, "SET ROLE shop", "SET search_path TO hooked")
+
+    try:
+        use(engine)
+        tables = database.admin(
+            "SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'redbolt_locks'"
+        )
+    finally:
+        database.admin("DROP SCHEMA hooked CASCADE")
+    assert tables == [("hooked", "shop")]
+
+
+@on(ON_MYSQL)
+def test_the_role_and_database_of_a_hook_count(database, driver):
+    for step in ("CREATE DATABASE hooked", "CREATE ROLE clerk", "GRANT ALL ON hooked.* TO clerk"):
+        database.admin(step)
+    database.admin("GRANT clerk TO shop")
+    engine = engine_for(database.url, driver)
+    run_at_login(engine, "SET ROLE clerk", "USE hooked")
+
+    try:
+        use(engine)
+        assert database.admin("SHOW TABLES FROM hooked") == [("redbolt_locks",)]
+    finally:
+        database.admin("DROP DATABASE hooked")
+        database.admin("DROP ROLE clerk")
+
+
+@on(ON_POSTGRESQL[:1])
+def test_a_table_that_only_the_login_may_use_stays_in_use(database, driver, visitor):
+    visitor("secret")
+    url = database.url_of("visitor:secret")
+    engine = engine_for(url, driver)
+    run_at_login(engine, "SET ROLE shop")
+
+    with Lock(url, "job", blocking_timeout=WAIT):  # as a release that assumed no role
+        assert Lock(engine, "job").locked()
+
+
+@on(ON_POSTGRESQL[1:] + ON_MYSQL[1:])
+def test_each_connection_gets_the_current_password_of_a_hook(database, driver, visitor):
+    passwords = []
+    name = "passwd" if driver == "mysqldb" else "password"
+    engine = engine_for(database.url_of("visitor:expired"), driver)
+    listen(engine, "do_connect", lambda *given: given[3].update({name: passwords[-1]}))
+
+    for password in ("first", "second"):
+        passwords.append(password)
+        visitor(password)
+        use(engine)
+
+
+@on([("postgresql", "asyncpg")])
+def test_a_task_locks_with_an_engine_that_awaits_its_password(database, driver):
+    async def fetch_password():
+        await asyncio.sleep(0)
+        return "secret"
+
+    async def main():
+        engine = engine_for(database.url_of("shop"), driver, connect_args={"password": fetch_password})
+        async with redbolt.asyncio.sql.Lock(engine, "job", blocking_timeout=WAIT) as lock:
+            assert engine.dialect.server_version_info is None  # the application's first connection reads it
+            async with engine.begin() as connection:
+                await lock.verify(connection)
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+@pytest.mark.optional
+def test_a_login_leaves_nothing_in_the_sessions_of_a_pooler(postgresql):
+    with PgBouncer(postgresql) as pooler:
+        for driver in ("asyncpg", "psycopg2"):
+            use(engine_for(pooler.url, driver))
+
+        assert not pooler.admin("SELECT name FROM pg_prepared_statements")
+        assert not pooler.admin("SELECT 1 FROM pg_settings WHERE source = 'session' AND name = 'search_path'")
+
+
+def test_the_variants_of_an_engine_share_connections():
+    engine = engine_for("postgresql://db.invalid/shop", "psycopg")
+    locks = [Lock(one, "job") for one in (engine, engine.execution_options(logging_token="request"))]
+
+    assert locks[0]._session_backend.database is locks[1]._session_backend.database
+
+
+# ---- Django ----
+
+
+@on(
+    [
+        ("postgresql", "postgresql", "switched_database"),
+        ("postgresql", "postgresql", "role_and_signal"),
+        ("postgresql", "postgresql", "expiring_passwords"),
+        ("mariadb", "mysql", "switched_database"),
+        ("mariadb", "mysqlclient", "expiring_passwords"),
+    ],
+    ("database", "backend", "scene"),
+)
+def test_django(database, visitor, backend, scene):
+    visitor("secret")
+    command = [
+        sys.executable,
+        Path(__file__).with_name("django_scenes.py"),
+        backend,
+        str(database.port),
+        scene,
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+
+    assert done.stdout == "done\n", done.stderr
+
+
+# ---- passwords ----
+
+
+def test_a_password_need_not_be_ascii(database, visitor):
+    for password, written in (("grün", quote("grün")), ("ключ🔑", "ключ🔑"), ("k[Zq8]p", "k[Zq8]p")):
+        visitor(password)
+        use(database.url_of(f"visitor:{written}"))
+
+
+@on([("mariadb", "grün")], ("database", "password"))
+def test_a_password_that_was_set_in_latin_1_still_logs_in(database, visitor, password):
+    with database.connect(admin=True) as connection:
+        connection.set_character_set("latin1")
+        connection.query(f"ALTER USER visitor IDENTIFIED BY '{password}'")
+
+    use(database.url_of(f"visitor:{password}"))
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "mysql"])
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "u:hunter/shop",
+        "u:hunter@hunter?hunter@db.invalid/shop",
+        "u:hunter@hunter#hunter@db.invalid/shop",
+        "u:1/hunter?hunter=2@db.invalid/shop",
+        "u:hunter\udcfc@db.invalid/shop",
+        "u:hunter@[db.invalid/shop",
+        "u@db.invalid/shop?password=hunter&hunter=2",
+    ],
+)
+def test_no_error_about_a_url_shows_its_password(kind, rest):
+    with pytest.raises(ValueError) as caught:
+        Lock(f"{kind}://{rest}", "job")
+
+    assert "hunter" not in everything_in(caught.value)
+
+
+def test_no_failed_login_shows_the_password(database, caplog):
+    def quote_the_password(dialect, record, values, arguments):
+        raise ValueError(f"cannot use {arguments}")
+
+    caplog.set_level(logging.DEBUG, "redbolt")
+    url = database.url_of("shop:hunter🔑")
+    drivers = ("psycopg", "asyncpg") if database.kind == "postgresql" else ("pymysql", "aiomysql")
+    hooked = engine_for(url, drivers[0])
+    listen(hooked, "do_connect", quote_the_password)
+
+    for given in (url, hooked, *(engine_for(url, driver) for driver in drivers)):
+        lock = Lock(given, "job", blocking_timeout=WAIT)
+        with pytest.raises(SetupError) as caught:
+            lock.acquire()
+        shown = f"{everything_in(caught.value)} {lock!r} {vars(lock)} {caplog.text}"
+        assert "hunter" not in shown
+        assert "🔑" not in shown

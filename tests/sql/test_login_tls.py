@@ -1,0 +1,195 @@
+"""No setting about TLS is dropped. The servers require it, so each login proves that it is used."""
+
+import ssl
+
+import pytest
+
+from redbolt import SetupError
+from redbolt.sql import Lock
+from tests.sql.logins import engine_for, use
+from tests.support.tls_databases import CERTIFIED, UNCERTIFIED, tls_mariadb, tls_postgresql  # noqa: F401
+
+pytestmark = pytest.mark.optional
+
+
+@pytest.fixture
+def server(request):
+    """The server with TLS for the test's ``driver``."""
+    is_mysql = "mysql" in request.getfixturevalue("driver")
+    server = request.getfixturevalue("tls_mariadb" if is_mysql else "tls_postgresql")
+    server.admin("DROP TABLE IF EXISTS redbolt_locks")
+    return server
+
+
+def uncertified(url):
+    return url.replace(CERTIFIED, UNCERTIFIED)
+
+
+def trusting(certificate, check_hostname=True):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(certificate.path)
+    context.check_hostname = check_hostname
+    return context
+
+
+def is_refused(database):
+    try:
+        use(database)
+    except SetupError as error:
+        assert "certificate" in str(error).lower()  # noqa: PT017
+        return True
+    return False
+
+
+def strict_arguments(driver, certificate):
+    if "psycopg" in driver:
+        return {"sslmode": "verify-full", "sslrootcert": certificate.path}
+    if driver == "mysqldb":
+        return {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": certificate.path}}
+    return {"ssl": trusting(certificate)}
+
+
+@pytest.mark.parametrize(
+    "driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg", "pymysql", "aiomysql", "mysqldb"]
+)
+def test_a_lock_is_as_strict_as_its_engine(server, driver):
+    def engine(url, certificate):
+        return engine_for(url, driver, connect_args=strict_arguments(driver, certificate))
+
+    assert not is_refused(engine(server.url, server.certificate))
+    assert is_refused(engine(server.url, server.foreign))
+    assert is_refused(engine(uncertified(server.url), server.certificate))
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+def test_libpq_checks_what_the_context_of_asyncpg_checks(server, driver):
+    """The engine's own login comes first, and hides whether ours is checked."""
+
+    def mode_for(url, **arguments):
+        opened = Lock(engine_for(url, driver, connect_args=arguments), "a")._address.borrow()
+        with opened:
+            return opened.info.get_parameters()["sslmode"]
+
+    assert mode_for(f"{server.url}?ssl=require&prepared_statement_cache_size=0") == "require"
+    assert mode_for(uncertified(server.url), ssl=trusting(server.certificate, False)) == "verify-ca"
+    assert mode_for(server.url, ssl=trusting(server.certificate)) == "verify-full"
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+def test_what_libpq_cannot_take_from_a_context_is_an_error(server, driver, monkeypatch):
+    limited = trusting(server.certificate)
+    limited.maximum_version = ssl.TLSVersion.TLSv1_2
+    limited.set_ciphers("ECDHE-ECDSA-AES256-GCM-SHA384")
+    with pytest.raises(SetupError, match="ciphers"):
+        use(engine_for(server.url, driver, connect_args={"ssl": limited}))
+
+    context = trusting(server.certificate)
+    context.load_cert_chain(server.client.path, server.client.key)
+    engine = engine_for(server.url_of("known:secret"), driver, connect_args={"ssl": context})
+    with pytest.raises(SetupError, match="PGSSLCERT"):
+        use(engine)
+
+    monkeypatch.setenv("PGSSLCERT", server.client.path)
+    monkeypatch.setenv("PGSSLKEY", server.client.key)
+    use(engine)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+def test_a_url_of_postgresql_may_spell_its_mode_as_asyncpg_does(server, driver):
+    options = f"?ssl=verify-full&sslrootcert={server.certificate.path}"
+
+    assert not is_refused(server.url + options)
+    assert is_refused(uncertified(server.url) + options)
+
+
+@pytest.mark.parametrize("driver", ["pymysql"])
+@pytest.mark.parametrize(
+    ("options", "checks_host"),
+    [
+        ("ssl_ca={}", True),
+        ("ssl_ca={}&ssl_check_hostname=false", False),
+        ("ssl_ca={}&ssl_verify_cert=true", False),
+        ("ssl_ca={}&ssl-mode=REQUIRED", False),
+        ("ssl_ca={}&ssl_mode=VERIFY_IDENTITY&ssl_verify_identity=0", True),
+        ("ssl_mode=VERIFY_CA", False),
+        ("ssl_mode=VERIFY_IDENTITY", True),
+        ("ssl_verify_identity=true", True),
+        ("ssl=true", True),
+    ],
+)
+def test_a_url_of_mysql_has_its_certificate_checked(server, driver, options, checks_host, monkeypatch):
+    def url_trusting(url, certificate):
+        if "{}" not in options:
+            monkeypatch.setenv("SSL_CERT_FILE", certificate.path)  # the system's authorities
+        return f"{url}?{options.format(certificate.path)}"
+
+    assert is_refused(url_trusting(server.url, server.foreign))
+    assert is_refused(url_trusting(uncertified(server.url), server.certificate)) == checks_host
+    assert not is_refused(url_trusting(server.url, server.certificate))
+
+
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_mysql_gets_the_certificate_of_the_client_and_the_version(server, driver):
+    url = server.url_of("known:secret")
+    with pytest.raises(SetupError, match="denied"):
+        use(url)
+    with pytest.raises(SetupError, match="file"):
+        use(f"{url}?ssl_cert={server.home}/missing")
+
+    url += f"?ssl_mode=REQUIRED&ssl_cert={server.client.path}&ssl_key={server.client.key}"
+    use(f"{url}&tls_version=TLSv1.2")
+    connection = Lock(f"{url}&tls_version=TLSv1.2", "a")._address.connect()
+    assert connection._opened._sock.version() == "TLSv1.2"
+    connection.close()
+
+
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_an_option_file_of_mysql_counts(server, driver, tmp_path):
+    (tmp_path / "my.cnf").write_text(f"[client]\npassword = 'secret'\n!include {tmp_path}/tls.cnf\n")
+    (tmp_path / "tls.cnf").write_text(
+        f"[client]\nssl-mode=VERIFY_IDENTITY\nssl-ca={server.certificate.path}\n"
+    )
+    url = f"{server.url_of('shop')}?read_default_file={tmp_path}/my.cnf"
+
+    assert not is_refused(url)
+    assert is_refused(uncertified(url))
+
+
+@pytest.mark.parametrize("driver", ["mysqldb"])
+def test_an_engine_whose_login_cannot_be_seen_is_refused(server, driver):
+    hidden = engine_for(server.url, driver)
+    engine = engine_for(server.url, driver, creator=hidden.pool._creator.__call__)
+
+    with pytest.raises(SetupError, match="give the lock a URL"):
+        use(engine)
+
+
+def test_a_server_without_tls_gets_no_login_that_requires_it(database):
+    if database.kind == "postgresql":
+        strict = [
+            engine_for(database.url, "psycopg_async", connect_args={"sslmode": "require"}),
+            engine_for(f"{database.url}?ssl=require", "asyncpg"),
+        ]
+    else:
+        offers_tls = database.admin("SHOW VARIABLES LIKE 'have_ssl'") != [("have_ssl", "DISABLED")]
+        strict = [f"{database.url}?ssl_mode={'VERIFY_CA' if offers_tls else 'REQUIRED'}"]  # as MySQL 8 does
+
+    for given in strict:
+        with pytest.raises(SetupError, match=r"SSL|TLS"):
+            use(given)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("ssl_mode=STRICT", "one of"),
+        ("ssl_verify_cert=maybe", "true or false"),
+        ("ssl_disabled=true&ssl_mode=REQUIRED", "both"),
+        ("ssl_key=client.key", "needs ssl_cert"),
+        ("ssl_fips_mode=on", "no option"),
+        ("charset=utf8#&ssl_mode=REQUIRED", "%23"),
+    ],
+)
+def test_a_setting_of_mysql_that_cannot_be_honoured_is_refused(options, message):
+    with pytest.raises(ValueError, match=message):
+        Lock(f"mysql://db.invalid/shop?{options}", "a")
