@@ -29,7 +29,7 @@ OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoptio
 	tests/sql/test_sql.py::test_any_two_names_are_two_locks tests/sql/test_sql.py::test_a_lock_outlives_its_connections_and_a_fork \
 	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
-.PHONY: setup bench bench-micro instructions test test-rest test-all test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup bench bench-micro instructions test test-rest test-all test-mysql test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -68,6 +68,19 @@ ifeq ($(ARGS),)
 else
 	$(PYTEST) $(CASES) $(ARGS)
 endif
+
+# The cases of MariaDB, on MySQL 8.0 from conda-forge. Root starts its databases as nobody, who cannot read root's home.
+MYSQL ?= $(if $(filter 0,$(shell id -u)),/var/cache,$(or $(XDG_CACHE_HOME),$(HOME)/.cache))/redbolt/mysql
+MYSQL_TESTS ?= tests/conformance tests/sql
+
+$(MYSQL)/bin/mysqld:
+	micromamba create -q -y -p $(MYSQL) -c conda-forge mysql-server=8.0
+
+# Each process creates a database of its own, which takes seconds.
+test-mysql: SHARED = --numprocesses=3 --dist=load
+test-mysql: export REDBOLT_TEST_MYSQLD = $(MYSQL)/bin/mysqld
+test-mysql: setup $(MYSQL)/bin/mysqld
+	$(PYTEST) -k mariadb $(or $(ARGS),$(SHARED) $(MYSQL_TESTS))
 
 # The oldest versions that pyproject.toml allows take the place of the usual ones through PYTHONPATH.
 build/redis-$(OLDEST): pyproject.toml | setup
