@@ -43,6 +43,16 @@ def test_the_first_releases_behind_twemproxy(engine_kind, lock_class, valkeys, t
             assert not any(raw(node, "EXISTS", name) for node in valkeys)
 
 
+@pytest.mark.slow
+def test_a_released_hash_has_no_ttl_on_kvrocks(engine_kind, request):
+    """Waiters ask for the TTL to learn whether the lock is free."""
+    url = request.getfixturevalue("kvrocks")
+    with redis.Redis.from_url(url, protocol=2) as client:
+        with redbolt.ReentrantLock(url, f"emptied:{engine_kind}", engine=engine_kind) as lock:
+            assert client.pttl(lock.name) > 0
+        assert client.pttl(lock.name) == -2
+
+
 def take_when_free(client, name):
     deadline = time.monotonic() + 30
     while not client.set(name, "rival", nx=True):

@@ -3,7 +3,8 @@
 -- ARGV[1] the owner, who never comes back   ARGV[2] life of the latch in milliseconds
 -- reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish, or a moving slot refuses the latch: hence pcall.
-if redis.call('hdel', KEYS[1], ARGV[1]) == 1 then
+-- include remove_owner.lua
+if remove_owner(ARGV[1]) then
   redis.pcall('publish', KEYS[2], 0)
   redis.pcall('set', KEYS[3], 1, 'PX', ARGV[2])
   return 1
