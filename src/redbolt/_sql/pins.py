@@ -194,7 +194,7 @@ def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Tra
     Raises:
         LockError: it has entered ahead of the commit of another transaction.
     """
-    pin = getattr(grant, "pin", None)
+    pin = grant.pin
     if pin is None:
         pin = grant.pin = Pin(grant, transaction, caller)
     elif pin.is_resumed and pin.transaction.driver() is not transaction.driver() and not pin.is_over:

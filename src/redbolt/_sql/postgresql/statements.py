@@ -17,9 +17,8 @@ __all__ = ["STATEMENTS"]
 
 _TAKE: Final = TAKE.format(fence="GREATEST(fence + 1, {now})")
 # The commit of a change waits for the disk, whatever the session does otherwise. The setting ends with it.
-_RETURNING: Final = (
-    "RETURNING fence, set_config('synchronous_commit',"
-    " replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
+_DURABLY: Final = (
+    "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 )
 _SURVEY: Final = (
     "SELECT CASE WHEN pg_table_is_visible(own.oid) THEN 'default' ELSE 'table' END::bytea,"
@@ -30,7 +29,7 @@ _SURVEY: Final = (
 
 
 def _update(changes: str, condition: str) -> str:
-    return f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} {_RETURNING}"
+    return f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} RETURNING fence, {_DURABLY}"
 
 
 def _quote(name: str) -> str:
@@ -48,9 +47,10 @@ STATEMENTS: Final = Statements.of(
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL, UNIQUE (id, fence))",
     take=(
         f"WITH taken AS (UPDATE redbolt_locks SET {_TAKE} WHERE id = (SELECT id FROM redbolt_locks"
-        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) {_RETURNING}), added AS (INSERT INTO"
+        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) RETURNING fence), added AS (INSERT INTO"
         f" {COLUMNS} SELECT {ADD.format(fence='{now}')} WHERE NOT EXISTS (SELECT FROM taken) ON CONFLICT"
-        f" DO NOTHING {_RETURNING}) SELECT fence FROM taken UNION ALL SELECT fence FROM added",
+        f" DO NOTHING RETURNING fence) SELECT fence, {_DURABLY}"
+        " FROM (TABLE taken UNION ALL TABLE added) AS won",
     ),
     resume=_update(
         "token = %(token)s, expires = {now} + %(length)s",
@@ -60,7 +60,7 @@ STATEMENTS: Final = Statements.of(
     verify="SELECT txid_current() FROM redbolt_locks WHERE id = decode('{id}', 'hex') AND fence = {fence}"
     " AND token <> '' FOR KEY SHARE",
     renew_all="UPDATE redbolt_locks SET expires = {now} + %(length)s"
-    f" WHERE id IN ({{ids}}) AND token IN ({{tokens}}) {_RETURNING}",
+    f" WHERE id IN ({{ids}}) AND token IN ({{tokens}}) RETURNING fence, {_DURABLY}",
     delete="DELETE FROM redbolt_locks",
     survey=_SURVEY,
     quote=_quote,
