@@ -1,10 +1,15 @@
-"""A Django shop under gunicorn sells stock from a row of PostgreSQL, and one worker is stopped mid-sale.
+"""A Django shop under gunicorn sells stock from a row of its database, and one worker is stopped mid-sale.
 
-    DATABASE_URL=postgresql://shop:secret@127.0.0.1:5432/shop python examples/django_stock.py
+    export DATABASE_URL=postgresql://shop:secret@127.0.0.1:5432/shop    # or mysql://...
+    python examples/django_stock.py                      # each sale commits by itself
+    ATOMIC_REQUESTS=1 python examples/django_stock.py    # each request is one transaction
+    python examples/django_stock.py test                 # the TestCase; Django creates a database for it
 
 The stopped worker has read the stock, and its lease ends. Others sell meanwhile, so its write would bring
 their chairs back. `verify` rolls it back. The program creates and drops the table ``example_article``.
 """
+
+# ruff: noqa: PT009 (the TestCase asserts as Django does)
 
 import os
 import signal
@@ -12,25 +17,47 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 import httpx
 from django.conf import settings
+from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
 from django.db import connection, models, transaction
 from django.http import HttpRequest, HttpResponse
+from django.test import TestCase
 from django.urls import path
-from psycopg.conninfo import conninfo_to_dict
 
 import redbolt.sql
 
-STOCK, BUYERS, WORKERS, LEASE = 100, 150, 4, 2.0
+STOCK = 40
+BUYERS = 60
+WORKERS = 4
 
 if "DATABASE_URL" not in os.environ:
-    sys.exit("set DATABASE_URL to a database of PostgreSQL, as in postgresql://shop:secret@host:5432/shop")
-login = conninfo_to_dict(os.environ["DATABASE_URL"])
-database = {"ENGINE": "django.db.backends.postgresql", "NAME": login.pop("dbname"), "OPTIONS": login}
+    sys.exit(
+        "set DATABASE_URL, as in postgresql://shop:secret@host:5432/shop or mysql://shop:secret@host/shop"
+    )
+address = urlsplit(os.environ["DATABASE_URL"])
+if address.scheme == "mysql":
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
+database = {
+    "ENGINE": f"django.db.backends.{'mysql' if address.scheme == 'mysql' else 'postgresql'}",
+    "HOST": address.hostname or "",
+    "PORT": address.port or "",
+    "NAME": unquote(address.path[1:]),
+    "USER": unquote(address.username or ""),
+    "PASSWORD": unquote(address.password or ""),
+    "OPTIONS": dict(parse_qsl(address.query)),
+    "CONN_MAX_AGE": 60,
+    "ATOMIC_REQUESTS": os.environ.get("ATOMIC_REQUESTS") == "1",
+}
 settings.configure(
     ROOT_URLCONF=__name__, SECRET_KEY="example", ALLOWED_HOSTS=["*"], DATABASES={"default": database}
 )
@@ -38,41 +65,97 @@ application = get_wsgi_application()
 
 
 class Article(models.Model):
-    name = models.TextField(primary_key=True)
+    name = models.CharField(primary_key=True, max_length=50)
     left = models.IntegerField()
 
     class Meta:
         app_label = "example"
 
 
-def buy(request: HttpRequest, name: str) -> HttpResponse:
+def sell(article: Article, lease: float = 30, after_reading: Callable[[], None] = lambda: None) -> None:
+    """Sell one piece. In an outer transaction, `verify` keeps the next buyer out until that commits."""
     is_verified = False
     try:
-        with redbolt.sql.Lock(connection, f"lock:{name}", LEASE) as lock, transaction.atomic():
-            article = Article.objects.get(name=name)
+        with redbolt.sql.Lock(connection, f"lock:article:{article.pk}", lease) as lock, transaction.atomic():
+            article.refresh_from_db()
             if article.left < 1:
-                return HttpResponse("sold out", status=409)
-            if "stop" in request.GET:  # as a frozen virtual machine would
-                print(os.getpid(), flush=True)
-                os.kill(os.getpid(), signal.SIGSTOP)
+                raise LookupError("sold out")
+            after_reading()
             article.left -= 1
             article.save()
             lock.verify(connection)
             is_verified = True
+    except (redbolt.LockLost, redbolt.ReleaseUnconfirmed):
+        if not is_verified:  # otherwise the sale is valid, whatever has become of the lock afterwards
+            raise
+
+
+def freeze() -> None:
+    """Stop this worker, as a frozen virtual machine would."""
+    print(os.getpid(), flush=True)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def buy(request: HttpRequest, name: str) -> HttpResponse:
+    """The view is the same with and without ATOMIC_REQUESTS."""
+    article = Article.objects.get(name=name)
+    try:
+        if "stop" in request.GET:
+            sell(article, lease=2, after_reading=freeze)
+        else:
+            sell(article)
+    except LookupError:
+        return HttpResponse("sold out", status=409)
     except redbolt.LockLost:
-        if not is_verified:  # otherwise the sale is committed, and the lock was lost only afterwards
-            return HttpResponse("lock lost", status=503)
+        return HttpResponse("lock lost", status=503)
     return HttpResponse("sold")
 
 
 urlpatterns = [path("buy/<name>", buy)]
 
 
-def sell(url: str, shop: subprocess.Popen[str]) -> None:
-    def post(query: str = "") -> str:
-        return httpx.post(f"{url}/buy/chair{query}", timeout=60, trust_env=False).text
+@contextmanager
+def article_table() -> Iterator[None]:
+    """Takes the place of a migration."""
+    with connection.schema_editor() as schema:
+        schema.create_model(Article)
+    try:
+        yield
+    finally:
+        with connection.schema_editor() as schema:
+            schema.delete_model(Article)
 
-    with ThreadPoolExecutor(9) as buyers:
+
+class SaleTests(TestCase):
+    """Each test runs in a transaction that is never committed. The locks need nothing special for that."""
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.enterClassContext(article_table())
+        super().setUpClass()
+
+    def test_one_article_is_sold_twice(self) -> None:
+        chair = Article.objects.create(name="chair", left=5)
+
+        sell(chair)
+        sell(chair)
+
+        self.assertEqual(Article.objects.get().left, 3)
+
+    def test_the_view_sells_no_more_than_there_is(self) -> None:
+        Article.objects.create(name="chair", left=2)
+
+        statuses = [self.client.post("/buy/chair").status_code for _ in range(3)]
+
+        self.assertEqual(statuses, [200, 200, 409])
+        self.assertEqual(Article.objects.get().left, 0)
+
+
+def send_buyers(url: str, shop: subprocess.Popen[str]) -> None:
+    def post(query: str = "") -> str:
+        return client.post(f"{url}/buy/chair{query}").text
+
+    with httpx.Client(timeout=60, trust_env=False) as client, ThreadPoolExecutor(9) as buyers:
         stopped = buyers.submit(post, "?stop")
         worker = int(shop.stdout.readline())
         answers = Counter(buyers.map(post, [""] * (STOCK // 2)))
@@ -82,21 +165,23 @@ def sell(url: str, shop: subprocess.Popen[str]) -> None:
     print(f"{STOCK} chairs, {BUYERS} buyers: {answers['sold']} sold, {Article.objects.get().left} left")
 
 
-def main() -> None:
-    with connection.schema_editor() as schema:
-        schema.create_model(Article)
-    Article.objects.create(name="chair", left=STOCK)
-    here, listener = Path(__file__), socket.create_server(("127.0.0.1", 0))
+def run_shop() -> None:
+    here = Path(__file__)
+    listener = socket.create_server(("127.0.0.1", 0))
     command = [sys.executable, "-m", "gunicorn", f"--workers={WORKERS}", f"--bind=fd://{listener.fileno()}"]
-    command += ["--log-level=warning", f"--chdir={here.parent}", f"{here.stem}:application"]
+    command += ["--preload", "--log-level=warning", f"--chdir={here.parent}", f"{here.stem}:application"]
+
+    Article.objects.create(name="chair", left=STOCK)
     with subprocess.Popen(command, pass_fds=[listener.fileno()], stdout=subprocess.PIPE, text=True) as shop:
         try:
-            sell(f"http://127.0.0.1:{listener.getsockname()[1]}", shop)
+            send_buyers(f"http://127.0.0.1:{listener.getsockname()[1]}", shop)
         finally:
             shop.terminate()
-            with connection.schema_editor() as schema:
-                schema.delete_model(Article)
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:] == ["test"]:
+        call_command("test", "__main__", interactive=False)
+    else:
+        with article_table():
+            run_shop()

@@ -1,0 +1,60 @@
+"""The shop in examples/django_stock.py: under gunicorn, under ATOMIC_REQUESTS, and in Django's TestCase."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients import SLACK
+from tests.support.time_checks import check_of_time
+
+EXAMPLE = Path(__file__).parents[2] / "examples/django_stock.py"
+
+
+def run_example(url, *arguments, has_atomic_requests):
+    environment = {**os.environ, "DATABASE_URL": url, "ATOMIC_REQUESTS": str(int(has_atomic_requests))}
+    done = subprocess.run(
+        [sys.executable, EXAMPLE, *arguments],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=200 * SLACK,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("has_atomic_requests", [False, True], ids=["autocommit", "ATOMIC_REQUESTS"])
+def test_it_sells_exactly_with_a_stopped_holder(database, has_atomic_requests):
+    stopped, totals = run_example(database.url, has_atomic_requests=has_atomic_requests).stdout.splitlines()
+
+    sold, left = map(int, re.findall(r"(-?\d+) (?:sold|left)", totals))
+    assert stopped != "the stopped worker: sold"
+    assert left >= 0
+    assert sold + left <= 40
+    with check_of_time():  # after a stall, a buyer may get an error in place of an answer
+        assert stopped == "the stopped worker: lock lost"
+        assert totals == "40 chairs, 60 buyers: 40 sold, 0 left"
+
+
+@pytest.fixture
+def may_create_databases(database):
+    if database.kind == "postgresql":
+        grant, revoke = "ALTER USER shop CREATEDB", "ALTER USER shop NOCREATEDB"
+    else:
+        grant, revoke = "GRANT ALL ON test_shop.* TO shop", "REVOKE ALL ON test_shop.* FROM shop"
+    database.admin(grant)
+    yield
+    database.admin(revoke)
+
+
+@pytest.mark.usefixtures("may_create_databases")
+def test_its_test_case_sells_one_article_twice_in_the_test_database(database):
+    report = run_example(database.url, "test", has_atomic_requests=True).stderr
+
+    assert re.search(r"Ran 2 tests in \S+\n\nOK\n", report), report
+    assert database.admin("SELECT 1 FROM information_schema.tables WHERE table_name = 'redbolt_locks'") == []
