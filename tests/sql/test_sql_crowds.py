@@ -98,6 +98,28 @@ def test_many_leases_are_renewed_by_few_statements_and_a_lost_one_is_noticed(dat
         lock.release()
 
 
+def test_leases_that_fall_due_during_a_round_are_renewed_together_too(database, clock, monkeypatch):
+    def slow(self, statement, *arguments, **options):
+        if statement == self.statements.renew and not singles:
+            clock(60)
+        singles.extend([statement] * (statement == self.statements.renew))
+        return run(self, statement, *arguments, **options)
+
+    singles = []
+    run = Database.run
+    first, *others = [Lock(database.url, name, 300) for name in names(21)]
+    assert first.acquire()
+    clock(50)
+    assert all(lock.acquire() for lock in others)
+
+    monkeypatch.setattr(Database, "run", slow)
+    clock(51)
+    eventually(lambda: singles and all(lock.left() > 250 for lock in others), 20)
+    assert len(singles) < 5
+    for lock in (first, *others):
+        lock.release()
+
+
 def test_a_release_goes_first_and_calls_take_turns_with_polls():
     def take_turn(purpose):
         assert turns.wait(purpose, lambda: standing.add(threading.get_ident()) or now_ns() + 10**10)

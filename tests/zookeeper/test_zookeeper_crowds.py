@@ -9,7 +9,7 @@ import redbolt.zookeeper
 from redbolt.asyncio.zookeeper import Lock
 from tests.support.crowds import Crowd
 
-MOST_THREADS = 22  # the workers, the heartbeat, and those of kazoo
+MOST_THREADS = 38  # the workers, the heartbeat, and those of kazoo
 
 
 @pytest.fixture

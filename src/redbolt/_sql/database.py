@@ -29,7 +29,7 @@ _log = logging.getLogger("redbolt")
 _SECOND: Final = 1_000_000_000
 _FEW: Final = 4  # fewer leases are renewed one by one
 _TOGETHER: Final = 200  # leases that one statement renews
-_CLEANING_NS: Final = _SECOND // 10  # spent on abandoned leases, before renewals are looked at again
+_SLICE_NS: Final = _SECOND // 10  # spent on single leases, before all are looked at again
 _IDLE_NS: Final = 3 * _SECOND  # until unused connections are closed; DROP DATABASE after tests waits for 5 s
 
 
@@ -182,7 +182,7 @@ class Database:
     def _work(self) -> None:
         while self._thread is threading.current_thread():
             self._wake.clear()
-            self._tend(_CLEANING_NS)
+            self._tend(_SLICE_NS)
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
@@ -196,15 +196,19 @@ class Database:
         self._tend(_SECOND)
         self._for_thread.close()
 
-    def _tend(self, cleaning_ns: int) -> None:
+    def _tend(self, slice_ns: int) -> None:
         """Renew what is due, and then remove abandoned leases for a while."""
         with self._mutex:
             held = sorted(self._held, key=_due_ns)
             abandoned = sorted(self._abandoned, key=_due_ns)
 
-        self._renew_together(held)
-        self._tend_each(held, NEVER)
-        self._tend_each(abandoned, now_ns() + cleaning_ns)
+        try:
+            self._renew_together(held)
+        except (Unavailable, SetupError):  # a single row may be the cause
+            self._tend_each(held, NEVER)
+        else:
+            self._tend_each(held, now_ns() + slice_ns)
+        self._tend_each(abandoned, now_ns() + slice_ns)
 
         if self.needs_sweep:
             self.needs_sweep = False
@@ -228,14 +232,13 @@ class Database:
             if lease.is_renewable(now):
                 by_length.setdefault(lease.row.length_ns, []).append(lease)
 
-        with suppress(Unavailable, SetupError):
-            for alike in by_length.values():
-                for start in range(0, len(alike), _TOGETHER):
-                    self._renew_all(alike[start : start + _TOGETHER])
+        for alike in by_length.values():
+            for start in range(0, len(alike), _TOGETHER):
+                self._renew_all(alike[start : start + _TOGETHER])
 
     def _renew_all(self, leases: Sequence[Duty]) -> None:
         leases = [lease for lease in leases if lease.is_renewable(now_ns())]
-        if len(leases) < _FEW:
+        if len(leases) < _FEW or self._dismissed is threading.current_thread():
             return
 
         row = leases[0].row

@@ -226,9 +226,16 @@ class RowGrant(SessionGrant):
                 self.note_gone()
             else:
                 self.note_renewal(sent_ns)
-        except (Unavailable, SetupError):
-            self.due_ns = now_ns() + _RETRY_NS
+        except (Unavailable, SetupError) as error:
+            self.due_ns = now_ns() + self._pause_after(error)
         return not self.is_abandoned or sent_ns < self.until_ns
+
+    def _pause_after(self, error: Exception) -> int:
+        """Until the next try. A transaction that is in the way of a release is usually about to commit."""
+        if not self.is_abandoned or not isinstance(error, Conflict):
+            return _RETRY_NS
+        abandoned_ns = self.until_ns - self.row.length_ns
+        return min(max((now_ns() - abandoned_ns) // 4, 2 * _MS), _RETRY_NS)
 
     def is_there(self) -> bool:
         if self.row.ask(self.row.state).token != self.token:

@@ -10,7 +10,7 @@ import os
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
@@ -204,8 +204,13 @@ def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
 
 
 def _places(children: list[str]) -> list[Position]:
-    nodes = filter(None, map(_NODE.search, children))
-    return sorted([Position(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
+    return sorted(filter(None, map(_place, children)))
+
+
+@lru_cache(8192)  # each contender reads the whole line
+def _place(child: str) -> Position | None:
+    node = _NODE.search(child)
+    return None if node is None else Position(int(node[3]), node[1] or _FOREIGN[node[2]], child)
 
 
 class Folder(NamedTuple):

@@ -36,7 +36,7 @@ PAUSE: Final = 0.02
 _log = logging.getLogger("redbolt")
 _FRESH: Final = 0.4  # of the timeout: the validity that lasts until heartbeats extend it
 _LONGEST_BEAT: Final = 1.0  # seconds
-_WORKERS: Final = 4  # for each kind of call; their requests are pipelined
+_WORKERS: Final = 8  # for each kind of call; their requests are pipelined
 _KEPT: Final = 64  # folders that stay for their next use
 
 
