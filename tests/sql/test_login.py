@@ -4,6 +4,7 @@ import asyncio
 import logging
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
@@ -126,12 +127,15 @@ def test_a_task_locks_with_an_engine_that_awaits_its_password(database, driver):
 
 @pytest.mark.optional
 def test_a_login_leaves_nothing_in_the_sessions_of_a_pooler(postgresql):
-    with PgBouncer(postgresql) as pooler:
+    with PgBouncer(postgresql) as pooler, ExitStack() as stack:
         for driver in ("asyncpg", "psycopg2"):
             use(engine_for(pooler.url, driver))
 
-        assert not pooler.admin("SELECT name FROM pg_prepared_statements")
-        assert not pooler.admin("SELECT 1 FROM pg_settings WHERE source = 'session' AND name = 'search_path'")
+        for _ in range(4):  # each open transaction takes another session of the pool
+            session = stack.enter_context(pooler.connect())
+            assert not session.execute("SELECT name FROM pg_prepared_statements").fetchall()
+            source = session.execute("SELECT source FROM pg_settings WHERE name = 'search_path'").fetchone()
+            assert source == ("default",)
 
 
 def test_the_variants_of_an_engine_share_connections():

@@ -59,6 +59,7 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
         authority = files.enter_context(tempfile.NamedTemporaryFile("w")) if _secured(driver) else None
         with closing(connection):
             session = _session_of(connection, driver)
+            connection.rollback()  # a pooler drops the session of a client that leaves in a transaction
             settings = _settings_of(driver, arguments, authority)
 
         try:
