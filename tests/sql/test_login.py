@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import pickle
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -136,6 +137,32 @@ def test_a_login_leaves_nothing_in_the_sessions_of_a_pooler(postgresql):
             assert not session.execute("SELECT name FROM pg_prepared_statements").fetchall()
             source = session.execute("SELECT source FROM pg_settings WHERE name = 'search_path'").fetchone()
             assert source == ("default",)
+
+
+@on([("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "aiomysql")])
+def test_a_lock_on_a_plain_engine_is_pickled_as_its_url(database, driver):
+    lock = Lock(engine_for(database.url, driver), "job", blocking_timeout=WAIT)
+    copy = pickle.loads(pickle.dumps(lock))
+    with copy:
+        assert not lock.acquire(blocking=False)
+
+
+def test_no_pickle_drops_what_an_engine_adds_to_its_url():
+    url = "postgresql://shop@127.0.0.1:1/shop"
+    hooked = engine_for(url, "asyncpg")
+    run_at_login(hooked, "SET search_path TO hooked")
+
+    for engine in (hooked, engine_for(url, "asyncpg", connect_args={"ssl": "verify-full"})):
+        with pytest.raises(TypeError, match="create the lock from a URL"):
+            pickle.dumps(Lock(engine, "job"))
+    pickle.dumps(Lock(engine_for(url, "asyncpg", connect_args={"timeout": 5}), "job"))
+
+
+@on([("postgresql", "asyncpg")])
+def test_sslmode_counts_in_the_url_of_an_engine_that_rejects_it(database, driver):
+    use(engine_for(f"{database.url}?sslmode=disable", driver))
+    with pytest.raises(SetupError, match="not support SSL"):
+        use(engine_for(f"{database.url}?sslmode=require", driver))
 
 
 def test_the_variants_of_an_engine_share_connections():

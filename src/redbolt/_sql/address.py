@@ -53,6 +53,8 @@ class Address(NamedTuple):
     def __reduce__(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
         if isinstance(self.follow, _Follower):
             return self.follow.pickled()
+        if isinstance(self.borrow, _EngineLogin):
+            return self.borrow.pickled()
         return Address, tuple(self)
 
     @property
@@ -139,6 +141,9 @@ def _split_schema(url: str) -> tuple[str, str | None]:
 
 def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
     kind = _kind_of(engine.dialect.name)
+    if not engine_login.can_log_in(engine):
+        return _of_url(engine.url.render_as_string(hide_password=False), schema)
+
     settings = engine_login.settings_in(engine.url)
     if kind == "mysql":
         settings.setdefault("port", 3306)
@@ -148,8 +153,27 @@ def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
         table = f"engine {id(engine.dialect)} {schema!r}"
 
     key = (engine.dialect, schema)  # the engines that execution_options() returns have the same dialect
-    borrow = partial(_borrow, kind, schema, partial(engine_login.connect, engine))
-    return Address(kind, settings, shown, table, key, borrow, schema)
+    return Address(kind, settings, shown, table, key, _EngineLogin(kind, engine, schema), schema)
+
+
+class _EngineLogin(NamedTuple):
+    """The `Borrow` of an engine."""
+
+    kind: str
+    engine: AlchemyEngine
+    schema: str | None
+
+    def __call__(self) -> object:
+        return _borrow(self.kind, self.schema, partial(engine_login.connect, self.engine))
+
+    def pickled(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
+        """What `pickle` stores: the URL, since an engine cannot be pickled."""
+        if not engine_login.is_told_by_url(self.engine):
+            raise TypeError(
+                "cannot pickle a lock on an engine with hooks, or with connect_args that choose TLS or the"
+                " table: create the lock from a URL, or in the process that uses it"
+            )
+        return read_address, (self.engine.url.render_as_string(hide_password=False), self.schema)
 
 
 def _borrow(kind: str, schema: str | None, connect: Callable[[Logins], object]) -> object:

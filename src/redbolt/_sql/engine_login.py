@@ -10,12 +10,15 @@ from typing import Final
 
 from redbolt._sql.dialect import Settings
 from redbolt._sql.frameworks import AlchemyEngine, AlchemyPool, AlchemyUrl
-from redbolt._sql.logins import Logins
+from redbolt._sql.logins import Logins, is_about_tls
 from redbolt.errors import SetupError
 
-__all__ = ["connect", "settings_in"]
+__all__ = ["can_log_in", "connect", "is_told_by_url", "settings_in"]
 
 _PATIENCE: Final = 10  # seconds for an engine for asyncio
+_CHOOSE_TABLE: Final = frozenset(
+    ["host", "port", "unix_socket", "user", "database", "dbname", "db", "options", "server_settings"]
+) | {"init_command", "read_default_file", "service", "dsn"}
 
 
 def settings_in(url: AlchemyUrl) -> Settings:
@@ -26,6 +29,33 @@ def settings_in(url: AlchemyUrl) -> Settings:
     for name, value in url.query.items():
         settings[name] = value if isinstance(value, str) else ",".join(value)
     return settings
+
+
+def can_log_in(engine: AlchemyEngine) -> bool:
+    """False if the URL has ``sslmode`` for asyncpg, which rejects it, and no hook could translate that."""
+    return engine.driver != "asyncpg" or "sslmode" not in engine.url.query or not is_told_by_url(engine)
+
+
+def is_told_by_url(engine: AlchemyEngine) -> bool:
+    """Whether a login by the URL alone is as strict as the engine's, and finds the same table."""
+    arguments = _arguments_before_hooks(engine)
+    if arguments is None or list(engine.dialect.dispatch.do_connect):
+        return False
+    if not all(_is_of_alchemy(hook) for hook in engine.pool.dispatch.connect.listeners):
+        return False
+
+    _, of_url = engine.dialect.create_connect_args(engine.url)
+    added = (name for name, value in arguments.items() if name not in of_url or _differs(value, of_url[name]))
+    return not any(is_about_tls(name) or name in _CHOOSE_TABLE for name in added)
+
+
+def _is_of_alchemy(hook: object) -> bool:
+    return str(getattr(hook, "__module__", "")).startswith("sqlalchemy.")
+
+
+def _differs(given: object, of_url: object) -> bool:
+    """Objects that a dialect derives from the URL are new each time, so only their type can be compared."""
+    return given != of_url if isinstance(of_url, str | int | dict) else type(given) is not type(of_url)
 
 
 def connect(engine: AlchemyEngine, dialect: Logins) -> object:
@@ -65,18 +95,25 @@ def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
 
 
 def _arguments(engine: AlchemyEngine) -> Settings:
-    """The URL and ``connect_args`` after the ``do_connect`` hooks. Only the engine's creator has them."""
-    creator = engine.pool._creator
-    known = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
-    if "cparams" not in known or known.get("cargs_tup") or known.get("cargs"):
+    """The URL and ``connect_args`` after the ``do_connect`` hooks."""
+    arguments = _arguments_before_hooks(engine)
+    if arguments is None:
         raise _unknown_login(engine)
 
-    arguments = dict(known["cparams"])
     for hook in engine.dialect.dispatch.do_connect:
         if (made := hook(engine.dialect, None, [], arguments)) is not None:
             made.close()
             raise _unknown_login(engine)
     return arguments
+
+
+def _arguments_before_hooks(engine: AlchemyEngine) -> Settings | None:
+    """Only the engine's creator has them. None if that is the application's own."""
+    creator = engine.pool._creator
+    known = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
+    if "cparams" not in known or any(known.get("cargs_tup") or known.get("cargs") or ()):
+        return None
+    return dict(known["cparams"])
 
 
 def _unknown_login(engine: AlchemyEngine) -> SetupError:

@@ -92,6 +92,8 @@ class AlchemyUrl(Protocol):
     database: str | None
     query: Mapping[str, str | tuple[str, ...]]
 
+    def render_as_string(self, hide_password: bool) -> str: ...
+
 
 class AlchemyDialectHooks(Protocol):
     do_connect: Iterable[Callable[..., Any]]
@@ -101,6 +103,8 @@ class AlchemyDialect(Protocol):
     name: str
     is_async: bool
     dispatch: AlchemyDialectHooks
+
+    def create_connect_args(self, url: AlchemyUrl) -> tuple[object, Mapping[str, object]]: ...
 
 
 class AlchemyEngine(Protocol):
