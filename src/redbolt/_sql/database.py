@@ -8,7 +8,6 @@ import random
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final, Protocol
 
 from redbolt._base import process
@@ -148,11 +147,14 @@ class Database:
 
     def leave_line(self, row: bytes, waiter: PendingAcquire) -> None:
         """Leave the line for a row, if the waiter is in it."""
-        with self._mutex, suppress(KeyError, ValueError):
-            self.lines[row].remove(waiter)
-            if not self.lines[row]:
-                del self.lines[row]
-        self.wake_first(row)
+        with self._mutex:
+            line = self.lines.get(row, [])
+            if waiter in line:
+                line.remove(waiter)
+            if not line:
+                self.lines.pop(row, None)
+        if line:
+            self.wake_first(row)
 
     def wake_first(self, row: bytes) -> None:
         """Have the first waiter for a row look at it now."""

@@ -335,7 +335,7 @@ class Link:
             self._opening.drop()
             self._ending.drop()
             idle, self._idle = self._idle, None
-            self._in_use = self._checked = None
+            self._checked = None
             if idle is not None:
                 idle.close()
 

@@ -43,7 +43,7 @@ _FOREIGN: Final = {"lock": "lock", "rlock": "read", "READ": "read", "WRIT": "wri
 _EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
 _LEAST_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter polls without a notification
-_CHECK_PER_RIVAL_NS: Final = 100_000_000  # far back in a long line it does so less often
+_CHECK_PER_RIVAL_NS: Final = 1_000_000_000  # far back in a long line it does so less often
 _LONGEST_PAUSE: Final = 0.25  # seconds until the next try, late in an outage
 
 
