@@ -14,10 +14,11 @@ from tests.support.time_checks import check_of_time
 EXAMPLE = Path(__file__).parents[2] / "examples/django_stock.py"
 
 
-def run_example(url, *arguments, has_atomic_requests):
+def run(url, *command, has_atomic_requests):
     environment = {**os.environ, "DATABASE_URL": url, "ATOMIC_REQUESTS": str(int(has_atomic_requests))}
+    environment["PYTHONPATH"] = os.pathsep.join([str(EXAMPLE.parent), *sys.path])
     done = subprocess.run(
-        [sys.executable, EXAMPLE, *arguments],
+        [sys.executable, *command],
         env=environment,
         capture_output=True,
         text=True,
@@ -30,7 +31,7 @@ def run_example(url, *arguments, has_atomic_requests):
 @pytest.mark.timing
 @pytest.mark.parametrize("has_atomic_requests", [False, True], ids=["autocommit", "ATOMIC_REQUESTS"])
 def test_it_sells_exactly_with_a_stopped_holder(database, has_atomic_requests):
-    stopped, totals = run_example(database.url, has_atomic_requests=has_atomic_requests).stdout.splitlines()
+    stopped, totals = run(database.url, EXAMPLE, has_atomic_requests=has_atomic_requests).stdout.splitlines()
 
     sold, left = map(int, re.findall(r"(-?\d+) (?:sold|left)", totals))
     assert stopped != "the stopped worker: sold"
@@ -39,6 +40,12 @@ def test_it_sells_exactly_with_a_stopped_holder(database, has_atomic_requests):
     with check_of_time():  # after a stall, a buyer may get an error in place of an answer
         assert stopped == "the stopped worker: lock lost"
         assert totals == "40 chairs, 60 buyers: 40 sold, 0 left"
+
+
+def test_the_next_buyer_waits_for_the_commit_of_an_atomic_request(database):
+    script = Path(__file__).with_name("django_late_commit.py")
+
+    assert run(database.url, script, has_atomic_requests=True).stdout == "sold, sold out, 0 left\n"
 
 
 @pytest.fixture
@@ -54,7 +61,7 @@ def may_create_databases(database):
 
 @pytest.mark.usefixtures("may_create_databases")
 def test_its_test_case_sells_one_article_twice_in_the_test_database(database):
-    report = run_example(database.url, "test", has_atomic_requests=True).stderr
+    report = run(database.url, EXAMPLE, "test", has_atomic_requests=True).stderr
 
     assert re.search(r"Ran 2 tests in \S+\n\nOK\n", report), report
     assert database.admin("SELECT 1 FROM information_schema.tables WHERE table_name = 'redbolt_locks'") == []

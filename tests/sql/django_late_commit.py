@@ -1,0 +1,48 @@
+"""Two buyers in the example under ATOMIC_REQUESTS: the second comes before the first has committed."""
+
+from concurrent.futures import Future, ThreadPoolExecutor
+from unittest.mock import patch
+
+from django.db import connection
+from django.test import Client
+from django_stock import Article, article_table
+
+import redbolt.sql
+
+LIMIT = 60
+view_has_returned = Future()
+may_commit = Future()
+
+
+def buy():
+    try:
+        return Client().post("/buy/chair").content.decode()
+    finally:
+        connection.close()
+
+
+def buy_and_commit_late():
+    commit = connection.commit
+
+    def commit_late():
+        view_has_returned.set_result(None)
+        may_commit.result(LIMIT)
+        commit()
+
+    with patch.object(connection, "commit", commit_late):
+        return buy()
+
+
+with article_table(), ThreadPoolExecutor(2) as buyers:
+    Article.objects.create(name="chair", left=1)
+    first = buyers.submit(buy_and_commit_late)
+    view_has_returned.result(LIMIT)
+
+    rival = redbolt.sql.Lock(connection, "lock:article:chair")
+    if rival.acquire(blocking_timeout=0.3):
+        print("a rival has entered")
+        rival.release()
+    second = buyers.submit(buy)
+    may_commit.set_result(None)
+
+    print(f"{first.result()}, {second.result()}, {Article.objects.get().left} left")
