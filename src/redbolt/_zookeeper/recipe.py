@@ -44,6 +44,7 @@ _EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
 _LEAST_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter polls without a notification
 _CHECK_PER_RIVAL_NS: Final = 1_000_000_000  # far back in a long line it does so less often
+_LONG_LINE: Final = 100  # each contender reads the whole line, so the names in a long one are remembered
 _LONGEST_PAUSE: Final = 0.25  # seconds until the next try, late in an outage
 
 
@@ -204,13 +205,16 @@ def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
 
 
 def _places(children: list[str]) -> list[Position]:
-    return sorted(filter(None, map(_place, children)))
+    place = _place if len(children) < _LONG_LINE else _remembered_place
+    return sorted(filter(None, map(place, children)))
 
 
-@lru_cache(8192)  # each contender reads the whole line
 def _place(child: str) -> Position | None:
     node = _NODE.search(child)
     return None if node is None else Position(int(node[3]), node[1] or _FOREIGN[node[2]], child)
+
+
+_remembered_place: Final = lru_cache(8192)(_place)
 
 
 class Folder(NamedTuple):
