@@ -86,6 +86,7 @@ nav:
       - redisson.md
       - zookeeper.md
       - sql.md
+      - sql-connections.md
   - Deployment:
       - connecting.md
       - choosing.md

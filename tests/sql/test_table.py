@@ -7,10 +7,12 @@ import pickle
 from contextlib import closing
 from urllib.parse import quote
 
+import alembic.context
 import pytest
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
+from alembic.config import Config
+from alembic.runtime.environment import EnvironmentContext
 from click.testing import CliRunner
 
 import redbolt
@@ -22,6 +24,7 @@ from redbolt._sql import table
 from redbolt.sql import Lock, ReentrantLock
 from tests.support.clients import eventually
 from tests.support.databases import PostgreSQL
+from tests.support.docs import blocks
 
 ODD = "Lo\"c`k's %s {0} :a\\;é--redbolt_locks"
 
@@ -238,21 +241,25 @@ def test_a_table_that_somebody_else_has_created_again_is_reported(database, capl
 
 
 def test_the_recipe_keeps_alembic_from_dropping_the_table(database):
-    def include_name(name, type_, parent_names):
-        return not (type_ == "table" and name == "redbolt_locks")
+    [code] = [block.code for block in blocks("docs/sql.md") if "from alembic" in block.code]
+    recipe = {}
+    exec(code, recipe)
 
-    def dropped(**options):
-        with engine_of(database).connect() as connection:
-            changes = compare_metadata(
-                MigrationContext.configure(connection, opts=options), sqlalchemy.MetaData()
-            )
-        return [change[1].name for change in changes if change[0] == "remove_table"]
+    def configure_as_usual(connection, target_metadata):
+        alembic.context.configure(connection=connection, target_metadata=target_metadata)
+
+    def dropped(configure):
+        models = sqlalchemy.MetaData()
+        with engine_of(database).connect() as connection, EnvironmentContext(Config(), None) as environment:
+            configure(connection, models)
+            changes = compare_metadata(environment.get_context(), models)
+        return {change[1].name for change in changes if change[0] == "remove_table"}
 
     cycle(database.url)
     database.admin("CREATE TABLE stock (amount int)")
-    assert "redbolt_locks" in dropped()
-    assert "redbolt_locks" not in dropped(include_name=include_name)
-    assert "stock" in dropped(include_name=include_name)
+    usually_dropped = dropped(configure_as_usual)
+    assert {"redbolt_locks", "stock"} <= usually_dropped
+    assert dropped(recipe["configure"]) == usually_dropped - {"redbolt_locks"}
 
 
 # ---- durability ----
