@@ -8,13 +8,14 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from bench.usage.blocks import PLAIN
 from bench.usage.blocks import REDIS_PY as REDIS_PY_BLOCK
-from bench.workers.shop import LUA, REDIS_PY, TAKE
+from bench.workers.shop import LUA_WITH_ID, REDIS_PY, TAKE
 
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
@@ -26,6 +27,8 @@ RUNS = {
     "types": f"--types --engine native {PLAN}",
     "zookeeper": "--zookeeper --engine native --pin free --passes 8 --seconds 0.15",
     "ways": f"--ways --engine native {PLAN}",
+    "sql": "--sql --passes 12 --seconds 0.15",
+    "server": "instructions --rows ^server:",
     "workers": "workers --passes 2 --seconds 2 --rows ^32|away|:.(Lock|Stock.take)$ --plot workers.svg",
 }
 TRIAL = "--passes 1 --seconds 0.05"
@@ -34,6 +37,27 @@ LEFT_OUT = re.compile(
     r"url|connect|lock_class|kept|blocking|max_hold|on_lost|with,|fingerprint|await|async [a@]"
 )
 """Rows of ``usage`` that would only repeat a figure."""
+ON_DATABASES = {
+    "two bare statements": "the two statements alone, by the same driver",
+    "redbolt Lock": "`redbolt.sql.Lock`",
+    "redbolt Lock, new names": "`redbolt.sql.Lock`, a new name each time",
+    "sqlalchemy-dlock": "sqlalchemy-dlock",
+    "django-pglock": "django-pglock",
+}
+"""The rows of ``--sql``, and their labels in the manual."""
+ON_THE_SERVER = {
+    "script": "Lua script, no lock",
+    "script with an id": "Lua script with an id",
+    "take": "`Stock.take` with an id",
+    "take beside a reservation": "the same, if the article has a reservation",
+    "take, log": "the same, with `log=`",
+    "take, customer": "the same, with a limit for the customer",
+    "sold out": "the same, if the article is sold out",
+    "reserve and confirm": "`Stock.reserve` and `confirm`, together",
+    "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
+}
+"""The rows of ``instructions`` that are sales, and their labels in the manual."""
+FIGURE = re.compile(r"\d+(?:,\d{3})*%?")
 
 Rows = Mapping[str, Mapping[str, Any]]
 Cells = Sequence[str]
@@ -41,7 +65,8 @@ Cells = Sequence[str]
 
 def measure(name: str, trial: bool) -> None:
     """Run one benchmark. Its figures, report and plot go to `FOLDER`."""
-    words = f"{RUNS[name]} {TRIAL if trial else ''} --json {name}.part".split()
+    is_timed = not RUNS[name].startswith("instructions")
+    words = f"{RUNS[name]} {TRIAL if trial and is_timed else ''} --json {name}.part".split()
     arguments = [str(FOLDER / word) if word.endswith((".svg", ".part")) else word for word in words]
     with (FOLDER / f"{name}.txt").open("w") as report:
         subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report, check=True)
@@ -79,6 +104,27 @@ def speeds(head: Cells, found: Rows, figure: str, speed: str) -> str:
     return markdown(head, body)
 
 
+def server_costs() -> str:
+    """Return the table of the instructions that a sale costs the server."""
+    counted = read("server")["rows"]
+    costs = {label: counted[f"server: {name}"]["instructions"] for name, label in ON_THE_SERVER.items()}
+    unit = costs[LUA_WITH_ID]
+    body = ((label, f"{round(cost, -3):,}", f"{cost / unit:.1f}") for label, cost in costs.items())
+    return markdown(("one sale", "instructions", "cost vs. the script with an id"), body)
+
+
+def databases() -> str:
+    """Return the table of the locks on SQL databases. A lock that a database lacks gets an empty cell."""
+
+    def cell(row: Mapping[str, Any] | None) -> str:
+        return f"{row['p50_us']:,.0f} ({row['ratio']['median']:.1f})" if row else ""
+
+    servers = "PostgreSQL", "MariaDB"
+    columns = [rows("sql", server) for server in servers]
+    body = ((label, *(cell(column.get(name)) for column in columns)) for name, label in ON_DATABASES.items())
+    return markdown(("µs (time vs. the statements alone)", *servers), body)
+
+
 def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, in their order."""
     usage = {name: row for name, row in rows("usage", "a new lock").items() if not LEFT_OUT.search(name)}
@@ -91,6 +137,7 @@ def tables() -> Iterator[str]:
             for name in places[0]
         ),
     )
+    yield server_costs()
     sales = {name: row for name, row in rows("sales", "100").items() if "kept" not in name}
     yield speeds(
         ("100 contenders", "sales per second", "speed vs. the script"), sales, "sales", "speed_script"
@@ -105,27 +152,36 @@ def tables() -> Iterator[str]:
     }
     yield speeds(("type", "µs", "speed vs. Redisson"), types, "p50_us", "speed_redisson")
     yield times("lock", rows("zookeeper", "where"))
+    yield databases()
     yield times("connection", rows("ways", "ways"))
+
+
+def with_figures(cell: str, row: Mapping[str, Any]) -> str:
+    """Return a cell of a README with the figures of a row: its duration, or its sales and their fairness."""
+    figures = [f"{row['sales']:,.0f}", f"{row['share']:.0%}"] if "sales" in row else [f"{row['p50_us']:,.0f}"]
+    *words, end = FIGURE.split(cell)
+    return "".join(before + figure for before, figure in zip(words, figures, strict=True)) + end
 
 
 def headline(old: str) -> str:
     """Return the table of a README with new figures. Its words and units stay."""
-    usage, workers = rows("usage", "a new lock"), rows("workers", "32 workers")
+    usage = rows("usage", "a new lock")
+    workers = rows("workers", "32 workers")
     rates = rows("usage", "a granted call")
     contests = (
-        (usage[REDIS_PY_BLOCK], usage[PLAIN], "p50_us"),
-        (workers[REDIS_PY], workers["Lock"], "sales"),
-        (workers[REDIS_PY], workers["Lock"], "share"),
-        (workers[LUA], workers[TAKE], "sales"),
-        (rates["limits, moving window"], rates["redbolt RateLimiter, native"], "p50_us"),
+        (usage[REDIS_PY_BLOCK], usage[PLAIN]),
+        (workers[REDIS_PY], workers["Lock"]),
+        (workers[LUA_WITH_ID], workers[TAKE]),
+        (rates["limits, moving window"], rates["redbolt RateLimiter, native"]),
     )
+
     first, rule, *lines = old.splitlines()
     head, *body = (line.strip("| ").split(" | ") for line in (first, *lines))
-    for cells, (peer, ours, key) in zip(body, contests, strict=True):
-        unit = cells[2].partition(" ")[2]
-        cells[2:4] = (f"{row[key]:,.0f} {unit}" if unit else f"{row[key]:.0%}" for row in (peer, ours))
-        ahead = ours[key] < peer[key] if key == "p50_us" else ours[key] > peer[key]
-        cells[4] = "redbolt" if ahead else f"**{cells[1]}**"
+    for cells, (peer, ours) in zip(body, contests, strict=True):
+        cells[2] = with_figures(cells[2], peer)
+        cells[3] = with_figures(cells[3], ours)
+        faster = ours["sales"] > peer["sales"] if "sales" in ours else ours["p50_us"] < peer["p50_us"]
+        cells[4] = "redbolt" if faster else f"**{cells[1]}**"
     return markdown(head, body, rule)
 
 
@@ -156,7 +212,9 @@ def main() -> None:
     FOLDER.mkdir(parents=True, exist_ok=True)
     for name in RUNS:
         if not (FOLDER / f"{name}.json").exists():
+            started = time.monotonic()
             measure(name, args.trial)
+            print(f"bench: {name} took {time.monotonic() - started:.0f} s", file=sys.stderr)
     write(FOLDER if args.trial else ROOT)
 
 

@@ -15,7 +15,7 @@ from matplotlib.font_manager import FontProperties  # type: ignore[import-not-fo
 from matplotlib.textpath import TextPath  # type: ignore[import-not-found]
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter  # type: ignore[import-not-found]
 
-INK, FAINT, GRID = "#1f2328", "#656d76", "#e7eaee"
+INK, FAINT, GRID = "#1f2328", "#57606a", "#e7eaee"
 BASELINE, OURS, PEERS = "#8c959f", ("#c8452f", "#d98a00"), ("#3b73b9", "#1b9e77", "#8256b0")
 STYLE = {
     "font.family": "DejaVu Sans",
@@ -26,7 +26,8 @@ STYLE = {
     "svg.hashsalt": "redbolt",
 }
 ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # inches
-PLOT, RIGHT = 6.0, 1.75
+PLOT, RIGHT = 3.7, 1.55  # inches; a wider plot would be shrunk, with its labels, to fit a page
+MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT  # the right edges of the columns, in widths of the plot
 BINS = 220
 BASELINE_ROW = "C baseline"
 
@@ -76,20 +77,20 @@ def panel(axes: Any, data: dict[str, Any]) -> None:
         weight = "bold" if ours else "normal"
         text = {"transform": beside, "va": "center", "weight": weight, "color": tint if ours else INK}
         axes.text(-0.015, base + 0.3, row["row"], ha="right", **text)
-        axes.text(1.11, base + 0.3, f"{row['p50_us']:,.1f}", ha="right", **text)
-        axes.text(1.25, base + 0.3, f"{row['ratio']:.2f}", ha="right", **text)
+        axes.text(MEDIAN_AT, base + 0.3, f"{row['p50_us']:,.1f}", ha="right", **text)
+        axes.text(RATIO_AT, base + 0.3, f"{row['ratio']:.2f}", ha="right", **text)
         if row["row"] == BASELINE_ROW:
             axes.axvline(row["p50_us"], color=BASELINE, lw=1.1, ls=(0, (5, 3)), zorder=2)
 
-    note = {"transform": beside, "va": "center", "ha": "right", "size": 8.5, "color": FAINT}
-    axes.text(1.11, 1.12, "median µs", **note)
-    axes.text(1.25, 1.12, "vs. C", **note)
+    note = {"transform": beside, "va": "center", "ha": "right", "size": 9, "color": FAINT}
+    axes.text(MEDIAN_AT, 1.12, "median µs", **note)
+    axes.text(RATIO_AT, 1.12, "vs. C", **note)
     axes.set_title(data["title"].partition(" (")[0], loc="left", x=0, pad=10, size=11, weight="bold")
     axes.set_xscale("log")
     axes.set_xlim(low, high)
     axes.set_ylim(-len(rows) + 0.75, 1.0)
     axes.set_yticks([])
-    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 50 * low else (1, 3)))
     axes.xaxis.set_major_formatter(FuncFormatter(duration))
     axes.xaxis.set_minor_formatter(NullFormatter())
     axes.tick_params(length=3)
@@ -135,13 +136,13 @@ def figure(data: dict[str, Any]) -> Any:
         "The shapes show how often each duration occurred. Thick line: median. Bar: 99th percentile. "
         "Dot: 99.9th.\nThe C baseline is a program that sends the same commands and does nothing else."
     )
-    say(legend, total - 0.5, size=8, color=FAINT)
+    say(legend, total - 0.5, size=9, color=FAINT)
     return drawn
 
 
 def sales_figure(data: dict[str, Any]) -> Any:
     """Draw the speed and the fairness of each row against the number of workers."""
-    drawn = Figure(figsize=(9.5, 5.2), layout="constrained")
+    drawn = Figure(figsize=(8.2, 5.0), layout="constrained")
     drawn.get_layout_engine().set(rect=(0, 0, 1, 0.86), wspace=0.06)
     speed, fairness = drawn.subplots(1, 2)
     for (row, tint), marker in zip(colours(data["curves"]).items(), "os^Dv", strict=False):
@@ -153,7 +154,7 @@ def sales_figure(data: dict[str, Any]) -> Any:
     speed.yaxis.set_major_formatter("{x:,.0f}")
     fairness.set_ylim(-0.04, 1.04)
     fairness.yaxis.set_major_formatter("{x:.0%}")
-    titles = "Speed: sales per second", "Fairness: slowest worker's sales ÷ fastest's"
+    titles = "Speed: sales per second", "Fairness: slowest worker ÷ fastest"
     for axes, title in zip((speed, fairness), titles, strict=True):
         axes.set_title(title, loc="left", size=10, weight="bold")
         axes.set(xscale="log", xlabel="worker processes")
@@ -162,7 +163,7 @@ def sales_figure(data: dict[str, Any]) -> Any:
         axes.minorticks_off()
         axes.grid(color=GRID, lw=0.8)
         axes.spines[["right", "top"]].set_visible(False)
-    drawn.legend(loc="outside lower center", ncols=5, frameon=False)
+    drawn.legend(loc="outside lower center", ncols=3, frameon=False)
     drawn.text(0.01, 0.97, "Many workers sell one article", va="top", size=14, weight="bold")
     drawn.text(0.01, 0.905, f"Higher is better. Measured on {machine(data)}.", va="top", color=FAINT)
     return drawn

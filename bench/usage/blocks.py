@@ -120,6 +120,7 @@ class Blocks(Table):
         yield ours("kept Lock, fixed lease, acquire and release", partial(Caller, call=kept))
         yield from self._other_lines(client)
         yield from self._other_types(client)
+        yield from self._three_locks(client)
         yield from self._refused(client)
         yield from self._sales(client)
         yield from self._awaited()
@@ -185,7 +186,6 @@ class Blocks(Table):
         yield ours("a refused attempt", partial(refused, partial(redbolt.Lock, client)), 2, peer)
 
     def _other_types(self, client: Any) -> Iterator[Form]:
-        lock = partial(redbolt.Lock, client)
         yield ours(
             "with ReentrantLock(client, name)", self._entering(partial(redbolt.ReentrantLock, client)), 2.3
         )
@@ -195,10 +195,26 @@ class Blocks(Table):
             "ReadWriteLock(client, name).read": lambda name: redbolt.ReadWriteLock(client, name).read,
             "ReadWriteLock(client, name).write": lambda name: redbolt.ReadWriteLock(client, name).write,
             "Semaphore(client, name, 10)": lambda name: redbolt.Semaphore(client, name, 10),
-            "MultiLock(a, b, c)": lambda name: redbolt.MultiLock([lock(name + part) for part in "abc"]),
         }
         for text, make in types.items():
             yield ours(f"with {text}", self._entering(make))
+
+    def _three_locks(self, client: Any) -> Iterator[Form]:
+        prefix = self.prefix
+        lock = partial(redbolt.Lock, client)
+
+        def nested(make: Make, number: int) -> None:
+            name = f"{prefix}:{number}"
+            with make(name + "a"), make(name + "b"), make(name + "c"):
+                pass
+
+        def multi_lock(name: str) -> redbolt.MultiLock:
+            return redbolt.MultiLock([lock(name + part) for part in "abc"])
+
+        peer = "redis-py: three nested locks"
+        yield Form(peer, partial(Caller, call=partial(nested, partial(client.lock, timeout=LEASE))))
+        yield ours("three nested Locks", partial(Caller, call=partial(nested, lock)), peer=peer)
+        yield ours("with MultiLock(a, b, c)", self._entering(multi_lock), peer=peer)
 
     def _sales(self, client: Any) -> Iterator[Form]:
         prefix = self.prefix

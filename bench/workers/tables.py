@@ -28,7 +28,7 @@ __all__ = ["Workers", "curves", "tables"]
 
 FEW, MANY, DISTANT = 8, 32, 16
 PLOTTED = 1, 2, 4, FEW, 16, MANY
-CURVES = "Lock", TAKE, REDIS_PY, PEER, LUA
+CURVES = "Lock", TAKE, REDIS_PY, PEER, LUA_WITH_ID
 DELAY = 0.0005
 WARM_UP = 0.15  # seconds of contention before each slice
 OVER_PEER = {"transaction": 1.7, "update": 1.7, "Lock": 1.15}
