@@ -4,8 +4,10 @@ import asyncio
 import socket
 import subprocess
 import sys
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from unittest import mock
 
 import httpx
 import pytest
@@ -32,6 +34,13 @@ django.conf.settings.configure(
 )
 urlpatterns = [django.urls.path("orders/<int:order>/pay", pay)]
 app = django.core.wsgi.get_wsgi_application()
+"""
+LOGIN = """
+import types
+
+def pay(request, order):  # the number in the URL stands in for a login
+    request.user = types.SimpleNamespace(pk=order)
+    return search(request)
 """
 
 
@@ -86,6 +95,90 @@ def test_fastapi(recipe, valkey, endpoint):
     app = load(recipe('return {"paid"', work).replace("async def pay", endpoint))["app"]
     asyncio.run(pay_all("http://127.0.0.1", httpx.ASGITransport(app)))
     assert runs(valkey) == REQUESTS
+
+
+@pytest.fixture
+def ticket_shop(recipe):
+    """``ticket_shop(requests)`` sends each (method, path) to every worker at once, and lists the answers."""
+    source = recipe('return {"order": "reserved"}', "pass")
+    source = source.replace('keep="7d"', f'keep="7d", node_timeout={LIMIT}')
+    apps = [load(source)["app"] for _ in range(WORKERS)]
+
+    async def send(app, requests):
+        async with httpx.AsyncClient(
+            base_url="http://127.0.0.1", transport=httpx.ASGITransport(app)
+        ) as client:
+            return await asyncio.gather(*(client.request(*request) for request in requests))
+
+    def send_to_all(requests):
+        with ThreadPoolExecutor(WORKERS) as workers:
+            by_worker = workers.map(asyncio.run, [send(app, requests) for app in apps], timeout=LIMIT)
+            return list(zip(*by_worker, strict=True))
+
+    return send_to_all
+
+
+def statuses(answers):
+    return {answer.status_code for answer in answers}
+
+
+def test_a_ticket_shop_sells_each_ticket_once(ticket_shop, valkey):
+    stock = redbolt.Stock(valkey.url, node_timeout=LIMIT)
+    stock.add({"ticket": 31})
+    orders = range(30)
+
+    answers = ticket_shop([("PUT", f"/orders/{order}?customer={order % 10}&tickets=2") for order in orders])
+    reserved = [order for order in orders if statuses(answers[order]) == {200}]
+    assert len(reserved) == 15
+    assert sum(statuses(repeats) == {409} for repeats in answers) == 15
+    assert max(Counter(order % 10 for order in reserved).values()) == 2
+    assert stock.available("ticket") == 1
+
+    paid, unpaid = reserved[:10], reserved[10:]
+    ticket_shop([("POST", f"/webhooks/{order}/succeeded") for order in paid])
+    failures = ticket_shop([("POST", f"/webhooks/{order}/failed") for order in reserved])
+    assert sum(answer.json()["released"] for repeats in failures for answer in repeats) == len(unpaid)
+
+    late = ticket_shop([("POST", f"/webhooks/{order}/succeeded") for order in reserved])
+    states = [{answer.json()["order"] for answer in repeats} for repeats in late]
+    assert states == [{"sold"}] * len(paid) + [{"cancelled"}] * len(unpaid)
+    assert stock.counts(["ticket"])["ticket"] == redbolt.Count(available=11, reserved=0)
+
+
+def test_a_ticket_shop_keeps_a_customer_within_the_limit(ticket_shop, valkey):
+    stock = redbolt.Stock(valkey.url, node_timeout=LIMIT)
+    stock.add({"ticket": 100})
+
+    answers = ticket_shop([("PUT", f"/orders/{order}?customer=ann&tickets=1") for order in range(10)])
+
+    assert sum(statuses(repeats) == {200} for repeats in answers) == 4
+    assert stock.available("ticket") == 96
+
+
+@pytest.mark.parametrize("error", [redbolt.NodesUnavailable, redbolt.OutcomeUnknown])
+def test_a_ticket_shop_asks_for_a_repeat_in_an_outage(ticket_shop, error):
+    with mock.patch("redbolt.asyncio.Stock.confirm", side_effect=error("no answer")):
+        (answers,) = ticket_shop([("POST", "/webhooks/1/succeeded")])
+    assert statuses(answers) == {503}
+
+
+def test_each_user_gets_the_limit_from_all_workers_together(recipe, valkey, tmp_path):
+    view = recipe('return JsonResponse({"results"', f"redis.from_url({valkey.url!r}).incr('runs')")
+    view = view.replace('"20/min"', f'"20/day", node_timeout={LIMIT}')  # no window ends during the test
+    (tmp_path / "shop.py").write_text(view + LOGIN + DJANGO)
+    users = [1, 2] * (REQUESTS // 2)
+
+    async def search_all(url):
+        async with httpx.AsyncClient(base_url=url, timeout=LIMIT, trust_env=False) as client:
+            return await asyncio.gather(*(client.get(f"/orders/{user}/pay") for user in users))
+
+    with gunicorn(tmp_path, "preload_app = True") as url:
+        answers = asyncio.run(search_all(url))
+
+    outcomes = Counter(zip(users, (answer.status_code for answer in answers), strict=True))
+    assert outcomes == {(1, 200): 20, (2, 200): 20, (1, 429): 10, (2, 429): 10}
+    assert all(("Retry-After" in answer.headers) == (answer.status_code == 429) for answer in answers)
+    assert raw(valkey, "GET", "runs") == b"40"
 
 
 @pytest.mark.parametrize(
