@@ -125,7 +125,7 @@ class NodesUnavailable(LockError, _redis.ConnectionError):
     ) -> None:
         super().__init__(message, lock_name, causes)
         if self.causes and all(_ended(cause) for cause in self.causes.values()):
-            self.message = f"{self.message} (so does a port with TLS, whose URL begins with rediss://)"
+            self.message = f"{self.message} (if this port expects TLS, the URL must begin with rediss://)"
             self.args = (self.message,)
 
 

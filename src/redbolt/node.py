@@ -346,7 +346,8 @@ def check_key(nodes: Iterable[Node], name: str | bytes, key: bytes) -> None:
                 raise
             warn_once(
                 "this cluster client changes key names, so its own locks and redbolt's do not exclude one"
-                " another: if you use both, give a prefix= and a name that add up to the client's key"
+                " another: if you use both, choose prefix= and the name so that together they equal the"
+                " client's key"
             )
 
 

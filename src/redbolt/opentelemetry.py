@@ -62,12 +62,12 @@ def _lock_observer(
     """Create the instruments for locks, and return the function that records an event in them."""
     counters = {
         "refused": meter.create_counter(
-            "redbolt.refused", "1", "Locks that somebody else had for as long as the caller has waited"
+            "redbolt.refused", "1", "Attempts that gave up because somebody else held the lock"
         ),
         "lost": meter.create_counter("redbolt.lost", "1", "Locks that were lost while they were held"),
         "failed": meter.create_counter("redbolt.failed", "1", "Calls that found too few servers"),
     }
-    renewed = meter.create_counter("redbolt.renewed", "1", "Renewals of leases that have ended")
+    renewed = meter.create_counter("redbolt.renewed", "1", "Lease renewals, counted when the lease ends")
     faults = meter.create_counter("redbolt.node.faults", "1", "How often a server could not answer")
     waited = meter.create_histogram(
         "redbolt.wait", "s", "How long callers have waited for a lock that they got", **buckets

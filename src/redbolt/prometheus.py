@@ -78,13 +78,11 @@ class _Metrics:
 def _lock_observer(metrics: _Metrics, group: Callable[[str], str]) -> Callable[[Event], None]:
     """Create the metrics of locks, and return the function that records an event in them."""
     counters = {
-        "refused": metrics.counter(
-            "refused", "Locks that somebody else had for as long as the caller has waited"
-        ),
+        "refused": metrics.counter("refused", "Attempts that gave up because somebody else held the lock"),
         "lost": metrics.counter("lost", "Locks that were lost while they were held"),
         "failed": metrics.counter("failed", "Calls that found too few servers"),
     }
-    renewed = metrics.counter("renewed", "Renewals of leases that have ended")
+    renewed = metrics.counter("renewed", "Lease renewals, counted when the lease ends")
     faults = metrics.counter("node_faults", "How often a server could not answer", ("node",))
     waited = metrics.times("wait", "How long callers have waited for a lock that they got")
     held = metrics.times("hold", "How long locks were held")

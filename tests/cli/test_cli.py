@@ -439,7 +439,7 @@ def test_a_slot_that_no_server_has(call) -> None:
                 raw(server, "CLUSTER", "DELSLOTS", key_slot(b"job"))
         done = call("who", "job", "--node", servers.url)
     assert done.exit_code == 69
-    assert "no server of the cluster has its slot" in done.output
+    assert "no server of the cluster serves the slot" in done.output
 
 
 def test_servers_that_do_not_answer(call) -> None:

@@ -45,7 +45,7 @@ def test_the_first_call_names_a_plain_port(engine_kind, valkey):
 @pytest.mark.optional  # openssl
 def test_a_port_with_tls_for_a_url_without(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
-        with pytest.raises(NodesUnavailable, match="TLS, whose URL begins with rediss://"):
+        with pytest.raises(NodesUnavailable, match="expects TLS, the URL must begin with rediss://"):
             Lock(f"redis://{front.host}:{front.port}", "name", engine=engine_kind).acquire(blocking=False)
 
 

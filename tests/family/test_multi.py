@@ -180,9 +180,9 @@ def test_what_cannot_work(engine_kind: str, valkeys: LocalNodes) -> None:
         redbolt.MultiLock()
     with pytest.raises(ValueError, match="twice"):
         redbolt.MultiLock(lock, redbolt.Lock(url, "a", engine=engine_kind))
-    with pytest.raises(TypeError, match="a lock of the module"):
+    with pytest.raises(TypeError, match="each member must be a lock"):
         redbolt.MultiLock(lock, redbolt.asyncio.Lock(url, "b", engine=engine_kind))  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="a lock of the module"):
+    with pytest.raises(TypeError, match="each member must be a lock"):
         redbolt.MultiLock(lock, "b")
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(AttributeError):

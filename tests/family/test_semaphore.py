@@ -153,7 +153,7 @@ def test_one_permit_for_a_caller_and_object(actors: Actors) -> None:
     sem, actor = actors.lock("Semaphore", permits=2), actors.new()
     actor.do(sem.acquire)
     assert not actor.do(lambda: sem.acquire(blocking=False))
-    with pytest.raises(LockError, match="take another one through another object"):
+    with pytest.raises(LockError, match="create another semaphore object"):
         actor.do(sem.acquire)
     other = copy.copy(actors.lock("Semaphore", permits=2))
     assert actor.do(other.acquire)

@@ -357,9 +357,9 @@ def test_the_connection_class_for_threads(client_class: Any) -> None:
 def demanding() -> list[tuple[str, Any]]:
     pool = redis.ConnectionPool(connection_class=Own)
     return [
-        ("this way to use TLS", redis.Redis(ssl=True, ssl_validate_ocsp=True)),
-        ("this way to use TLS", valkey.Valkey(ssl=True, ssl_validate_ocsp=True)),
-        ("this way to use TLS", "rediss://example.org?ssl_validate_ocsp=True"),
+        ("this TLS configuration", redis.Redis(ssl=True, ssl_validate_ocsp=True)),
+        ("this TLS configuration", valkey.Valkey(ssl=True, ssl_validate_ocsp=True)),
+        ("this TLS configuration", "rediss://example.org?ssl_validate_ocsp=True"),
         ("connection class Own", redis.Redis(connection_pool=pool)),
         ("a credential provider", redis.Redis(credential_provider=Rotating(SECRET))),
         ("redis_connect_func", redis.Redis(redis_connect_func=print)),

@@ -246,11 +246,11 @@ def test_a_loss_is_asked_for_where_the_lock_is_held(engine_kind: str, valkey: Lo
     assert helper(lambda: lock.lost.is_set()) is False  # the lock is not held
     lock.acquire()
     lost = lock.lost
-    with pytest.raises(LockNotOwned, match=r"read lock\.lost there, and pass it on"):
+    with pytest.raises(LockNotOwned, match=r"read lock\.lost in that thread, and pass the object on"):
         helper(lambda: lock.lost)
     raw(valkey, "DEL", NAME)
     assert helper(lost.wait, 5 * SLACK)
-    with pytest.raises(LockNotOwned, match=r"read lock\.lost there"):
+    with pytest.raises(LockNotOwned, match=r"read lock\.lost in that task"):
         helper(lambda: lock.lost)
     with pytest.raises(LockLost):
         lock.release()
@@ -396,7 +396,7 @@ async def test_reading_lost_in_a_child_task_raises_lock_not_owned(
         return lock.lost
 
     async with lock:
-        with pytest.raises(LockNotOwned, match=r"another task: read lock\.lost there"):
+        with pytest.raises(LockNotOwned, match=r"another task: read lock\.lost in that task"):
             await asyncio.create_task(ask())
     assert not (await asyncio.create_task(ask())).is_set()
 

@@ -64,7 +64,7 @@ def test_names_of_arguments_from_elsewhere(lock_type: Any) -> None:
             lock_type(URL, "name", **{name: 5})
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'nonsense'$"):
         lock_type(URL, "name", nonsense=5)
-    with pytest.raises(TypeError, match="the servers are clients="):
+    with pytest.raises(TypeError, match="pass the servers as clients="):
         RedLock([URL], "name", masters=5)
 
 
@@ -193,9 +193,9 @@ def test_a_name_that_another_kind_of_lock_has(engine_kind: str, valkey: LocalNod
         lock_type(valkey.url, "name", engine=engine_kind, blocking_timeout=0.01)
         for lock_type in (Lock, ReentrantLock)
     )
-    with reentrant, pytest.raises(LockTimeout, match="a ReentrantLock, or Redisson's, has this name"):
+    with reentrant, pytest.raises(LockTimeout, match="a ReentrantLock or a lock of Redisson uses the same"):
         plain.__enter__()
-    with plain, pytest.raises(LockTimeout, match="a Lock or RedLock, or that of another library, has this"):
+    with plain, pytest.raises(LockTimeout, match="a Lock, a RedLock or a lock of another library uses"):
         reentrant.__enter__()
 
 

@@ -105,7 +105,7 @@ def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(libr
     for way, text in said.items():
         source = "REDBOLT_ENGINE" if way == "REDBOLT_ENGINE" else "engine="
         assert text.startswith(f"the native engine is forced by {source}, but {reason}")
-        assert "leave that out, or force the engine 'pure'" in text
+        assert "remove that setting, or force the engine 'pure'" in text
 
 
 @pytest.mark.slow
@@ -174,7 +174,10 @@ def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: Loca
 @pytest.mark.slow
 def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
     said = told("refused", "eventlet", FIRST, urls=urls(valkeys), forced=None)
-    text = "eventlet has patched threads, and its locks do not work in real ones (eventlet.tpool)"
+    text = (
+        "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use the lock"
+        " in a green thread"
+    )
     assert said == dict.fromkeys(LOCK_TYPES, f"RuntimeError: {text}")
 
 

@@ -90,6 +90,6 @@ def test_a_sub_interpreter(valkeys: LocalNodes, first: str, isolated: bool) -> N
         assert "main interpreter" in one.pop("native")
         assert one.pop("lost") == "it ran out"
         for what in ("no timeout", "renew", "on_lost"):
-            assert "no agent in a sub-interpreter" in one.pop(what)
+            assert "cannot be renewed or watched in a sub-interpreter" in one.pop(what)
         assert set(one) == {"Lock", "by name", "RedLock", "ReentrantLock"}
     eventually(lambda: [raw(url, "EXISTS", "name", "hash") for url in urls] == [0] * 5, 1)

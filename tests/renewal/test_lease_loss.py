@@ -515,7 +515,7 @@ def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> 
                 renewals.append(count(lease))
                 lock.release()
             except (LockLost, NodesUnavailable) as error:  # the machine stalled for about a lease
-                has_expired_somewhere = "that it is taken" in str(error)
+                has_expired_somewhere = "that the lock is taken" in str(error)
                 assert not lock.held or has_expired_somewhere
                 if lock.lease is not None:
                     with suppress(LockLost):  # the keys may exist for some more milliseconds

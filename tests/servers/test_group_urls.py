@@ -85,7 +85,7 @@ def test_a_client_that_sentinel_manages(library: Any, way: str) -> None:
     node = Node.from_client(sentinel.master_for("main"))
     assert (node.password, node.db, node.dialer) == ("hers", 2, None)
     assert node.discovery == SentinelPrimary("main", THREE, (("password", "word"),))
-    with pytest.raises(TypeError, match=r"a lock is set on the primary: use master_for\(\)"):
+    with pytest.raises(TypeError, match=r"a lock must be set on the primary: use master_for\(\)"):
         Node.from_client(sentinel.slave_for("main"))
 
 

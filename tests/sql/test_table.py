@@ -194,10 +194,10 @@ def test_a_second_table_on_another_search_path_is_reported_once(database, make_s
     redbolt.close()
     cycle(worker_url)
     [warning] = warnings(caplog)
-    assert "uses that in 'worker', and its locks do not exclude those in 'public'" in warning
+    assert "uses the one in 'worker', and its locks do not exclude those in 'public'" in warning
 
     cycle(database.url)
-    assert "uses that in 'public'" in warnings(caplog)[1]
+    assert "uses the one in 'public'" in warnings(caplog)[1]
 
     with Lock(database.url, "chair"):
         assert not Lock(worker_url, "chair", schema="public").acquire(blocking=False)

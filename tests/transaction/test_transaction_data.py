@@ -235,7 +235,7 @@ async def test_the_lock_can_be_extended_inside(data: Data) -> None:
         if data.api == "tasks":
             await extended
         assert lock.left() > 100
-        with pytest.raises(LockError, match="its transaction does that at its end"):
+        with pytest.raises(LockError, match="its transaction is still open"):
             released = lock.release()
             if data.api == "tasks":
                 await released

@@ -148,11 +148,11 @@ def test_several_at_once(people: People) -> None:
     assert not two.do(people.module.MultiLock([r.lock("stock:2"), r.lock("stock:3")]).locked)
     for locks, problem in (
         ((), "needs at least one lock"),
-        ((r.lock("a"), r.lock("a")), "one of its locks twice"),
+        ((r.lock("a"), r.lock("a")), "the same lock twice"),
     ):
         with pytest.raises(ValueError, match=problem):
             people.module.MultiLock(*locks)
-    with pytest.raises(TypeError, match="a lock of the module"):
+    with pytest.raises(TypeError, match="each member must be a lock"):
         people.module.MultiLock(r.lock("a"), redbolt.Lock("redis://localhost", "b"))
 
 
@@ -221,7 +221,7 @@ def test_what_zookeeper_lacks(people: People) -> None:
     for call in (lambda: lock.extend(5), lock.reacquire):
         with pytest.raises(TypeError, match="lasts as long as the session"):
             call()
-    with pytest.raises(TypeError, match="use fence"):
+    with pytest.raises(TypeError, match=r"use lock\.fence"):
         lock.transaction("stock")
     with pytest.raises(TypeError, match="has no option renew; it has timeout"):
         people.lock(renew=True)
@@ -233,7 +233,7 @@ def test_what_zookeeper_lacks(people: People) -> None:
         ("zk://", "cannot be read"),
         ("zk://a,,b", "cannot be read"),
         ("zk://secret@a", "a user and a password"),
-        ("zk://user:secret@a?ca=file", "with zks://"),
+        ("zk://user:secret@a?ca=file", "a zks:// URL also accepts"),
         ("zk://user:secret@a/shop?timeout=5", "has no option 'timeout'"),
     ):
         with pytest.raises(ValueError, match=problem) as caught:

@@ -110,7 +110,7 @@ class Held:
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
         parts += ["never expires" if self.left is None else f"{seconds_text(self.left)} left"]
         parts += [f"{self.waiting} waiting"] if self.waiting else []
-        parts += ["a guess: it may be data"] if self.guess else []
+        parts += ["a guess: it may be data, not a lock"] if self.guess else []
         return ", ".join(parts)
 
 

@@ -77,7 +77,7 @@ def server_for(target: NodeLike, key: bytes) -> Iterator[Server]:
     with servers(target) as found:
         server = next((server for server in found if server.has(key)), None)
         if server is None:
-            raise redis.ConnectionError("no server of the cluster has its slot")
+            raise redis.ConnectionError("no server of the cluster serves the slot of this key")
         yield server
 
 

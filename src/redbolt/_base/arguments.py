@@ -52,7 +52,7 @@ def as_seconds(value: Any, what: str) -> float:
         hint = (
             "; to wait, say blocking=True, blocking_timeout=..."
             if value
-            else "; to try without waiting, say blocking=False"
+            else "; to try without waiting, pass blocking=False"
         )
     raise TypeError(f"{what} must be a number of seconds or a timedelta, not {type(value).__name__}{hint}")
 
@@ -84,7 +84,10 @@ def lease_ms(value: Seconds, drift_factor: float, what: str = "timeout") -> int:
     """Convert a lease to milliseconds, and check that some validity remains after clock drift."""
     ms = milliseconds(value, what)
     if ms * (1 - drift_factor) <= 2:
-        raise ValueError(f"{what} of {ms / 1000:g} seconds leaves no validity: clock drift alone takes more")
+        raise ValueError(
+            f"{what} of {ms / 1000:g} seconds leaves no validity: it is shorter than the allowance for clock"
+            " drift"
+        )
     return ms
 
 
@@ -147,7 +150,9 @@ def _encoded(value: str | bytes, what: str) -> bytes:
         try:
             value = value.encode()
         except UnicodeEncodeError:
-            raise ValueError(f"{what} has a lone surrogate, which has no bytes in UTF-8: {value!r}") from None
+            raise ValueError(
+                f"{what} has a lone surrogate, which cannot be encoded in UTF-8: {value!r}"
+            ) from None
     elif not isinstance(value, bytes):
         raise TypeError(f"{what} must be str or bytes, not {type(value).__name__}")
     if len(value) > MAX_KEY:

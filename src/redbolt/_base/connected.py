@@ -23,7 +23,9 @@ def one_server(client: Any) -> Any:
     if not isinstance(client, Connected):
         return client
     if len(client._nodes) > 1:
-        raise ValueError("this lock is on one server, and there are several: use red_lock, or connect to one")
+        raise ValueError(
+            "this lock is on one server, and there are several: use red_lock, or connect to one server"
+        )
     return client._nodes[0]
 
 

@@ -67,9 +67,7 @@ class _EventletPoll:
     def __init__(self) -> None:
         original = import_module("eventlet.patcher").original("select")
         if not hasattr(original, "epoll"):
-            raise RuntimeError(
-                "eventlet has patched threads, and locks need epoll then, which only Linux has"
-            )
+            raise RuntimeError("eventlet has patched threads, so locks need epoll, which only Linux has")
         self._epoll = original.epoll()
 
     def register(self, fd: int, events: int) -> None:
@@ -96,7 +94,8 @@ class _EventletPoll:
         _thread = _thread or mine
         if _thread != mine:
             raise RuntimeError(
-                "eventlet has patched threads, and its locks do not work in real ones (eventlet.tpool)"
+                "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use"
+                " the lock in a green thread"
             )
         seconds = None if timeout is None or timeout < 0 else timeout / 1000
         try:

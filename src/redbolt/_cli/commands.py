@@ -70,9 +70,15 @@ class _Run(click.Command):
 @node_option
 @schema_option
 @click.option(
-    "--ttl", type=Duration(), default="30s", show_default=True, help="Length of the lease, which is renewed."
+    "--ttl",
+    type=Duration(),
+    default="30s",
+    show_default=True,
+    help="Length of the lease, which is renewed while the command runs.",
 )
-@click.option("--wait", type=Duration(zero=True), help="Wait for the lock for this long. Default: no limit.")
+@click.option(
+    "--wait", type=Duration(zero=True), help="Wait at most this long for the lock. Default: no limit."
+)
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
 @click.option("--max-hold", type=Duration(), help="End the command after this time.")
 @click.option("--every", type=Duration(), help="Run once in this period, across all hosts.")
@@ -147,7 +153,9 @@ def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait:
         raise click.UsageError("--tz needs --cron")
     is_job = every is not None or cron is not None
     if is_job and wait is not None:
-        raise click.UsageError("--wait has no effect with --every or --cron: a later call has nothing to do")
+        raise click.UsageError(
+            "--wait has no effect with --every or --cron: a call that finds the job running is skipped"
+        )
     return is_job
 
 
@@ -234,8 +242,8 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 @node_option
 @schema_option
 @json_option
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-@click.option("--force", is_flag=True, help="Also delete a key that may be data.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Delete the key even if it may be data rather than a lock.")
 def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, force: bool) -> None:
     """Release the lock NAME, whoever holds it.
 

@@ -79,8 +79,8 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
         hints.append(f"with maxmemory-policy {policy} it may drop locks when its memory is full")
     if not server.slots and _spreads_keys(client):
         hints.append(
-            "it is a sharding proxy: a transaction writes to the wrong shard unless the proxy uses"
-            " hash tags, and the lock and its data share one, as in {42}:lock and {42}:stock"
+            "it is a sharding proxy: a transaction writes to the wrong shard unless the proxy uses hash"
+            " tags and the lock has the same tag as its data, as in {42}:lock and {42}:stock"
         )
     names = (f"redbolt:doctor:{os.urandom(8).hex()}" for _ in itertools.count())
     name = next(name for name in names if server.has(name.encode()))

@@ -41,7 +41,7 @@ def stock_commands() -> None:
 
 def _common_options(function: F) -> F:
     prefix_option = click.option(
-        "--prefix", default="stock:", show_default=True, help="The beginning of each count's key."
+        "--prefix", default="stock:", show_default=True, help="The prefix of the keys that hold the counts."
     )
     return node_option(prefix_option(json_option(function)))
 
@@ -96,7 +96,11 @@ def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bo
             "customer": None,
             "until": None,
         }
-        show(as_json, [row], lambda _: f"{quoted(id)}  unknown: it was never made, or is forgotten")
+        show(
+            as_json,
+            [row],
+            lambda _: f"{quoted(id)}  unknown: it was never made, or its id has been forgotten",
+        )
         sys.exit(_WRONG_ID)
     show(as_json, [_order_row(order)], _order_line)
 
@@ -105,15 +109,28 @@ def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bo
 @click.argument("article", type=Name())
 @click.argument("count", type=click.IntRange(0, 10**15))
 @_common_options
-@click.option("--id", type=Name(), metavar="ID", help="Names the recount, so that a repeat changes nothing.")
+@click.option(
+    "--id",
+    type=Name(),
+    metavar="ID",
+    help="An id for this recount. Repeating the command with the same id changes nothing.",
+)
 @click.option(
     "--keep", type=Duration(), default="24h", show_default=True, help="How long --id is remembered."
 )
-@click.option("--log", metavar="KEY", help="The stream that gets each change of the stock.")
-@click.option("--lock", metavar="NAME", help="The lock of each count, such as 'lock:{article}'.")
-@click.option("--wait", type=Duration(zero=True), help="Wait for that lock for this long. Default: no limit.")
-@click.option("--replicas", type=click.IntRange(0), default=0, help="How many replicas must confirm it.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option("--log", metavar="KEY", help="The key of the stream in which changes to the stock are logged.")
+@click.option(
+    "--lock", metavar="NAME", help="The name of the lock that guards each count, such as 'lock:{article}'."
+)
+@click.option(
+    "--wait",
+    type=Duration(zero=True),
+    help="Wait at most this long for the lock that --lock names. Default: no limit.",
+)
+@click.option(
+    "--replicas", type=click.IntRange(0), default=0, help="How many replicas must confirm the new count."
+)
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 def set_count(
     article: str | bytes,
     count: int,

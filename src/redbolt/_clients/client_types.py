@@ -124,7 +124,9 @@ def refusal(thing: object) -> str:
     ):  # fmt: skip
         if any(word in name and name.startswith(("redis.", "valkey.")) for name in names):
             if hasattr(kind, "register_script") or "SentinelConnectionPool" in kind.__name__:
-                instead += ", or use redbolt.compat.redis_py.Lock, which has the client itself do the work"
+                instead += (
+                    ", or use redbolt.compat.redis_py.Lock, which sends its commands through your client"
+                )
             return f"a {kind.__name__} is not a node: {instead}"
     text = f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
     if hasattr(kind, "get_secret_value"):

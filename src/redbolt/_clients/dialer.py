@@ -84,7 +84,7 @@ class Dialer:
     @property
     def why(self) -> str:
         """Why a node with this dialer needs the pure engine, as reported by `redbolt.engine`."""
-        what = "this way to use TLS" if self.what == "TLS" else self.what
+        what = "this TLS configuration" if self.what == "TLS" else self.what
         return f"{what} is honoured by the pure engine only"
 
     @property

@@ -87,8 +87,8 @@ class KeyForm(NamedTuple):
         apart = f"so its own lock {quoted(name)} and this one would not exclude one another"
         if self.hidden or self.after:
             raise ValueError(
-                f"this client rewrites key names, {apart}: give the URL of the server,"
-                " and a prefix= and name that add up to the key on the server"
+                f"this client rewrites key names, {apart}: pass the URL of the server instead, and choose"
+                " prefix= and the name so that together they equal the key on the server"
             )
         if not key[: len(key) - len(encoded)].startswith(self.before):
             prefix = quoted(self.before)

@@ -106,8 +106,9 @@ class SentinelPrimary:
         """Log, once, that the sentinels refuse what tells of a failover early."""
         if _refusals.setdefault(self, refusal) is refusal:
             _log.warning(
-                "%s: a failover may be noticed only at its end, and until then two clients can get one lock."
-                " Allow the user of the sentinels +sentinel|get-master-addr-by-name and &+promoted-slave",
+                "%s: a failover may be noticed only when it is complete, and until then two clients can"
+                " hold the same lock. On the sentinels, grant the ACL user"
+                " +sentinel|get-master-addr-by-name and &+promoted-slave",
                 self.label,
             )
 
@@ -166,7 +167,9 @@ class SentinelPrimary:
             known: Any = client.sentinel_masters()
             if self.name not in known:
                 names = ", ".join(map(repr, sorted(known))) or "none"
-                raise LookupError(f"the sentinels know no primary with the name {self.name!r}, but {names}")
+                raise LookupError(
+                    f"the sentinels know no primary with the name {self.name!r}; they know {names}"
+                )
             found = self._address(client, known[self.name])
         if found is None:
             raise LookupError(f"the sentinels report no primary of {self.name!r} that is up")
@@ -280,7 +283,9 @@ def primary_of_pool(pool: Any, neutral: frozenset[str]) -> tuple[str, dict[str, 
     """
     manager, kind = pool.sentinel_manager, pool.connection_class.__name__
     if not pool.is_master:
-        raise TypeError("this client leads to replicas, and a lock is set on the primary: use master_for()")
+        raise TypeError(
+            "this client connects to replicas, but a lock must be set on the primary: use master_for()"
+        )
     if type(manager).__name__ != "Sentinel" or kind not in _MANAGED or "discover_master" in vars(manager):
         return None
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):

@@ -202,8 +202,8 @@ def _outside_of_loops(kind: type, settings: Mapping[str, Any]) -> tuple[type, Ma
     twin = next((getattr(pair[0], name) for pair, name in pairs if getattr(pair[1], name) is kind), None)
     if twin is None:
         raise ValueError(
-            f"a lock cannot connect by {kind.__name__}, a connection class for asyncio:"
-            " give a URL, or a blocking client with such a class"
+            f"a lock cannot connect through {kind.__name__}, a connection class for asyncio: give a URL, or"
+            " a blocking client with such a class"
         )
     for name in ("redis_connect_func", "valkey_connect_func"):
         if settings.get(name) is not None:
@@ -213,7 +213,7 @@ def _outside_of_loops(kind: type, settings: Mapping[str, Any]) -> tuple[type, Ma
         get = getattr(type(provider), "get_credentials", None)
         if get is None or get is CredentialProvider.get_credentials or iscoroutinefunction(get):
             name = type(provider).__name__
-            raise ValueError(f"a lock asks a credential provider by get_credentials(), which {name} lacks")
+            raise ValueError(f"a credential provider needs the method get_credentials(), which {name} lacks")
     settings = with_borrowed_provider(settings, for_asyncio=True)
     return twin, {name: value for name, value in settings.items() if name != "parser_class"}
 

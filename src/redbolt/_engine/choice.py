@@ -46,10 +46,13 @@ def choose(kind: str | None = None, nodes: tuple[Node, ...] = ()) -> EngineChoic
         source = "forced by REDBOLT_ENGINE"
     if kind is not None:
         if kind not in _KINDS:
-            raise ValueError(f"there is no engine {kind!r}; there are {' and '.join(map(repr, _KINDS))}")
+            raise ValueError(
+                f"there is no engine {kind!r}; the engines are {' and '.join(map(repr, _KINDS))}"
+            )
         if kind == "native" and needs_pure:
             raise ValueError(
-                f"the native engine is {source}, but {needs_pure}; leave that out, or force the engine 'pure'"
+                f"the native engine is {source}, but {needs_pure}; remove that setting, or force the engine"
+                " 'pure'"
             )
         try:
             load(kind)
@@ -92,7 +95,7 @@ def load(kind: str) -> Any:
     if module is None or module not in _loaded:  # also while another thread is loading it
         if kind == "native" and process.is_subinterpreter():
             # A process can load it only once.
-            raise ImportError("it is for the main interpreter, and this is another one")
+            raise ImportError("it works only in the main interpreter, and this is a sub-interpreter")
         try:
             module = import_module(_KINDS[kind])
         except ModuleNotFoundError as error:

@@ -36,7 +36,7 @@ def unavailable_error(
     lasting = sum(map(is_setup_fault, faults.values()))
     if lasting > total - spec.quorum and not _is_passed_on(engine, faults):
         return spec.errors.SetupError(f"{what}: the servers are not set up for it", spec.key, faults)
-    taken = f", {votes.no} of them that it is taken" if votes.no else ""
+    taken = f", {votes.no} of them that the lock is taken" if votes.no else ""
     reached = f"{votes.yes + votes.no} of {total} nodes answered{taken}; it needs {spec.quorum}"
     return spec.errors.NodesUnavailable(f"{what}: {reached}", spec.key, faults)
 
@@ -53,8 +53,8 @@ def _is_passed_on(engine: Sender, faults: dict[str, str]) -> bool:
 _SHOWN: Final = 24  # bytes of a value
 _TOKEN: Final = rb"[0-9a-f-]{20}"  # the lock of redis-py never expires by default
 _KINDS: Final = {
-    "hash": "a ReentrantLock, or Redisson's, has this name",
-    "string": "a Lock or RedLock, or that of another library, has this name",
+    "hash": "a ReentrantLock or a lock of Redisson uses the same name",
+    "string": "a Lock, a RedLock or a lock of another library uses the same name",
 }
 
 

@@ -75,7 +75,9 @@ class BlockGuard(ABC, Generic[T]):
     async def __aenter__(self) -> T:
         task = running_task()
         if task is None or self._is_used:
-            raise RuntimeError("a guard belongs to a task, and is used once")
+            raise RuntimeError(
+                "a guard belongs to a task, and is used once: call guard() again for each 'async with'"
+            )
         self._is_used = True
         self._task = weakref.ref(task)
 

@@ -70,15 +70,17 @@ class MultiLockBase(Generic[L]):
         for lock in given:
             if isinstance(lock, (str, bytes)):  # not quoted: a URL may contain a password
                 raise TypeError(
-                    "each member must be a lock of the module of this MultiLock, not a string: for names, use"
+                    "each member must be a lock object, not a string: to lock by name, use"
                     ' connect(url).multi_lock("a", "b")'
                 )
             if not isinstance(lock, self._member_type):
-                raise TypeError(f"each member must be a lock of the module of this MultiLock, not {lock!r}")
+                raise TypeError(
+                    f"each member must be a lock from the same module as this MultiLock, not {lock!r}"
+                )
 
         by_id = dict(zip(map(self._lock_id, given), given, strict=True))
         if len(by_id) < len(given):
-            raise ValueError("a MultiLock has one of its locks twice, and would wait for itself")
+            raise ValueError("a MultiLock was given the same lock twice, and would wait for itself")
 
         self.locks = tuple(map(by_id.__getitem__, sorted(by_id)))
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["NO_TASK", "Lost", "awaiting", "caller_and_engine", "caller_of", "running_task"]
 
-NO_TASK: Final = "this lock belongs to tasks, and no task is running"
+NO_TASK: Final = "this lock belongs to tasks, and no task is running: use it inside an asyncio task"
 _log = logging.getLogger("redbolt")
 
 

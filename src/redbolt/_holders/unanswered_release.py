@@ -11,7 +11,10 @@ from typing import Final, NamedTuple
 
 __all__ = ["IN_DOUBT", "Finding", "Outcome", "judge_release"]
 
-IN_DOUBT: Final = "a request got no answer, and the next one found the token gone: it may have been lost"
+IN_DOUBT: Final = (
+    "a request got no answer, and the next one found the token gone: either the first request released the"
+    " lock, or it may have been lost earlier"
+)
 """The cause of `Outcome.UNCONFIRMED`, for errors."""
 
 

@@ -26,7 +26,7 @@ Fingerprint: TypeAlias = bool | str | Iterable[str] | Callable[..., object] | No
 """True for all arguments, names of parameters, or a function that gets the arguments of the call."""
 _Maker: TypeAlias = Callable[[tuple[Any, ...], Mapping[str, Any]], bytes]
 _SMALL = 10**20
-_ADVICE = "pass fingerprint= the names of the other parameters, or a function that returns plain data"
+_ADVICE = "set fingerprint= to the names of the other parameters, or to a function that returns plain data"
 
 
 def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) -> _Maker:

@@ -102,7 +102,9 @@ class RecordFormat:
             stored, data = b"%b+%032x" % (stored, int(data[-128:].translate(_TO_BITS), 2)), data[:-129]
         if not matches(stored, fingerprint):
             raise errors.FingerprintMismatch(
-                f"{quoted(key)} has already run with other arguments: repeat those, or use a new name", key
+                f"{quoted(key)} has already run with other arguments: pass the same arguments, or use a new"
+                " name",
+                key,
             )
         if kind == b"error":
             raise _unavailable(errors, key, data.decode(errors="replace"))

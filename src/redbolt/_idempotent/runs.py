@@ -38,8 +38,8 @@ def lock_maker(
         server, *more = (server,) if plain == "Lock" else server
         if more or not backend_of(server).is_redis:
             raise TypeError(
-                "results are stored on one Redis or Valkey server: pass one URL or client, which may be that"
-                " of a cluster or of sentinels"
+                "results are stored on one Redis or Valkey server: pass one URL or client, which may point"
+                " to a cluster or to sentinels"
             )
         make = partial(Backend().lock_types(for_tasks)["Lock"], server, **options)
         check(make("name"))  # also checks the options

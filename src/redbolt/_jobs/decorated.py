@@ -31,7 +31,7 @@ class ServerSource:
         # A proxy of a client, such as Flask's, is callable too.
         is_function = callable(client) and not isinstance(client, type) and not gives_settings(client)
         if is_function and inspect.iscoroutinefunction(client):
-            raise TypeError("the function that gives the server must be a plain `def`, not an `async def`")
+            raise TypeError("the function that returns the server must be a plain `def`, not an `async def`")
         self._function = client
         self._fixed = None if is_function else servers_of(client)
 

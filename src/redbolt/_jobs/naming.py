@@ -71,7 +71,9 @@ def name_maker(name: LockName, function: Callable[..., Any], *, needs_ids: bool 
         if first not in signature.parameters and not is_more:
             there = ", ".join(f"{{{parameter}}}" for parameter in signature.parameters) or "no parameters"
             where = getattr(function, "__name__", function)
-            raise ValueError(f"the name {name!r} has {{{field}}}, and {where} has {there}")
+            raise ValueError(
+                f"the name {name!r} has {{{field}}}, which is not a parameter: {where} has {there}"
+            )
     if not fields:
         fixed = name.format()
         return lambda args, kwargs: fixed

@@ -39,10 +39,10 @@ def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: 
     kind = type(value)  # `isinstance` would evaluate a lazy object
     if issubclass(kind, (bytes, bytearray)):
         if ("b'" in text or 'b"' in text) and repr(value) in text:
-            _warn(origin, "bytes", "The same ID as text gives another name", "decode them")
+            _warn(origin, "bytes", "The same ID as text gives a different name", "decode them")
     elif issubclass(kind, Enum):
         if f"{kind.__name__}." in text and str(value) in text:
-            _warn(origin, "an enum", "Its plain value gives another name", "use its .value")
+            _warn(origin, "an enum", "Its plain value gives a different name", "use its .value")
     elif ("{" in text or "([" in text) and (
         _is_unordered(value) if is_shown else issubclass(kind, (dict, Set)) and str(value) in text
     ):
@@ -81,5 +81,8 @@ def _is_unordered(value: object, depth: int = 4) -> bool:
 @lru_cache(1024)
 def _warn(origin: str, what: str, problem: str, advice: str) -> None:
     """Log once for each origin of names."""
-    message = "%s puts %s into the lock name. %s, and their callers then do not exclude one another: %s"
+    message = (
+        "%s puts %s into the lock name. %s, so callers that mean the same lock may not exclude one another:"
+        " %s"
+    )
     _log.warning(message, origin, what, problem, advice)

@@ -194,7 +194,9 @@ class LimiterBase(ScriptBase):
         ``"login:{user}"``, each user has a limit.
         """
         if not callable(function) or inspect.isasyncgenfunction(function):
-            raise TypeError("a RateLimiter decorates a `def` or `async def`; else call acquire(weight)")
+            raise TypeError(
+                "a RateLimiter decorates a `def` or `async def`; for anything else, call acquire(weight)"
+            )
         name_for = namer(self._lock.name or "", function)
 
         if inspect.iscoroutinefunction(function):

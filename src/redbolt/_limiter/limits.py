@@ -147,7 +147,7 @@ def _count(amount: str, limit: str) -> int:
 def _period_ms(period: str) -> int:
     if re.fullmatch(_CALENDAR_PERIOD, period):
         raise ValueError(
-            "the period of a limit slides, so it needs a fixed length: write days, such as"
+            "the period of a limit is a sliding window, so it needs a fixed length: write days, such as"
             f" '1.5M per 30 days', not {period!r}"
         )
     return milliseconds(period if period[0].isdigit() else "1" + period, "the period of a limit")

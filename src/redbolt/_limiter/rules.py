@@ -64,7 +64,9 @@ class Rules:
                 raise ValueError(f"{limiter!r} has no quota {name!r}: it has {known}")
             amount = whole(given, f"the use of {name!r}")
             if not 0 <= amount <= self.most[name]:
-                raise ValueError(f"the use of {name!r} must be from 0 to {self.most[name]}, its lowest limit")
+                raise ValueError(
+                    f"the use of {name!r} must be from 0 to {self.most[name]}, the lowest limit of that quota"
+                )
             if amount:
                 demand[name] = amount
         return demand

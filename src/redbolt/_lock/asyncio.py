@@ -244,7 +244,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         """
         return Guard(self)
 
-    __enter__ = UnsupportedMethod("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
+    __enter__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
 
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self)

@@ -14,21 +14,25 @@ from redbolt._profile.options import retry_of
 
 __all__ = ["COMPAT", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
 
-COMPAT: Final = "redbolt.compat.redis_py has locks that do as redis-py's in every detail"
+COMPAT: Final = "redbolt.compat.redis_py has locks that behave like those of redis-py"
 
-_LEASE: Final = "the length of the lease is timeout=, in seconds"
-_WAITING: Final = "how long it waits is blocking_timeout=, in seconds"
-_TRIES: Final = "tries are retry=redbolt.Retry(count=..., delay=...)"
+_LEASE: Final = "set the length of the lease with timeout=, in seconds"
+_WAITING: Final = "set the longest wait with blocking_timeout=, in seconds"
+_TRIES: Final = "set the attempts with retry=redbolt.Retry(count=..., delay=...)"
 _HINTS: Final = {
     **dict.fromkeys(("ttl", "ttl_ms", "expire", "expires", "expiry", "expiration", "ex", "px"), _LEASE),
     **dict.fromkeys(("lease", "lease_time", "lock_timeout", "duration"), _LEASE),
     **dict.fromkeys(("wait", "wait_time", "wait_timeout", "acquire_timeout", "max_wait"), _WAITING),
-    **dict.fromkeys(("auto_renewal", "auto_renew", "auto_extend", "watchdog"), "renewal is renew=True"),
+    **dict.fromkeys(
+        ("auto_renewal", "auto_renew", "auto_extend", "watchdog"), "turn renewal on with renew=True"
+    ),
     **dict.fromkeys(("retries", "retry_times", "retry_count", "retry_delay", "retry_interval"), _TRIES),
-    **dict.fromkeys(("key", "lock_name", "resource"), "the name of the lock is name="),
-    **dict.fromkeys(("redis", "redis_client", "connection", "conn", "url", "host"), "the server is client="),
-    **dict.fromkeys(("masters", "servers", "nodes", "redis_nodes"), "the servers are clients="),
-    "block": "whether it waits is blocking=",
+    **dict.fromkeys(("key", "lock_name", "resource"), "pass the name of the lock as name="),
+    **dict.fromkeys(
+        ("redis", "redis_client", "connection", "conn", "url", "host"), "pass the server as client="
+    ),
+    **dict.fromkeys(("masters", "servers", "nodes", "redis_nodes"), "pass the servers as clients="),
+    "block": "choose whether to wait with blocking=",
     "strict": COMPAT,
 }
 """Arguments of other lock libraries, and their equivalents here."""
@@ -45,7 +49,7 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
         if name == "timeout":
             hint = _WAITING
         elif hint == _LEASE:
-            hint = "the length of the lease is timeout= of the lock"
+            hint = "set the length of the lease with timeout= when you create the lock"
     return TypeError(f"{call} got an unexpected keyword argument {name!r}" + (f": {hint}" if hint else ""))
 
 

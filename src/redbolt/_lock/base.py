@@ -364,8 +364,8 @@ class LockBase(ABC):
         lease = lease_of_caller(self, caller)
         if lease is None and lease_of_others(self, caller) is not None:
             raise self._lock_errors.LockNotOwned(
-                f"lock {self._server_key!r} is held by another {caller.noun}: read lock.lost there, and pass"
-                " it on",
+                f"lock {self._server_key!r} is held by another {caller.noun}: read lock.lost in that"
+                f" {caller.noun}, and pass the object on",
                 self._server_key,
             )
         return lease

@@ -220,7 +220,7 @@ class SyncLock(LockBase, SyncTransactions):
             raise
 
     __aenter__ = UnsupportedMethod(
-        "this lock blocks its thread; for 'async with' take the one in redbolt.asyncio"
+        "this lock blocks its thread; for 'async with', use the class of the same name in redbolt.asyncio"
     )
 
     def _end_block(self, block: Block[Lease] | None) -> None:

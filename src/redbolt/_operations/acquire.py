@@ -395,8 +395,8 @@ def _refuse_waiting_holder(lock: RedisLock, options: AcquireOptions) -> None:
 
     if lock._lock_layout.is_shared:
         raise lock._lock_errors.LockError(
-            f"this caller holds a permit of {lock._server_key!r} through this object already: take another"
-            " one through another object",
+            f"this caller holds a permit of {lock._server_key!r} through this object already: to take a"
+            " second permit, create another semaphore object",
             lock._server_key,
         )
     raise lock._lock_errors.LockError(

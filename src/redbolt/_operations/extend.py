@@ -79,7 +79,9 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
     options = lock._lock_profile.options
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:
-        raise ValueError(f"{length_ms} ms leave no validity: clock drift alone takes more")
+        raise ValueError(
+            f"{length_ms} ms leave no validity: that is shorter than the allowance for clock drift"
+        )
 
     valid_until_ns = validity_end_ns(now, length_ms, drift)  # a cluster may get the command in parts
     lease.shorten(valid_until_ns)

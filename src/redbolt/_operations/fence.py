@@ -86,8 +86,8 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
             numbers.append(replies[2])
             if replies[0] != 1:
                 warn_once(
-                    "a server refuses TIME in a script, so fences can go back after a failover or a restart"
-                    " from a snapshot. Allow the user TIME and EVAL"
+                    "a server refuses TIME in a script, so fences can go backwards after a failover or a"
+                    " restart from a snapshot. Allow the user TIME and EVAL in the server's ACL"
                 )
 
     highest = max(numbers, default=0)

@@ -71,7 +71,10 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
     if lease is None:
         raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
     if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):
-        raise errors.LockError(f"cannot {what} lock {key!r}: its transaction does that at its end", key)
+        raise errors.LockError(
+            f"cannot {what} lock {key!r}: its transaction is still open, and releases the lock when it ends",
+            key,
+        )
     if lease.inherited:
         raise errors.LockNotOwned(
             f"cannot {what} lock {key!r}: it is held by the parent of this process", key

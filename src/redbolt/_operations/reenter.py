@@ -131,7 +131,10 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
     lease._caller.note_reentry(lease)
     retry, blocking, timeout, token = options
     if token is not None and token != lease.value:
-        raise ValueError("this caller holds the lock already, and not as the owner that token= names")
+        raise ValueError(
+            "this caller holds the lock already, but with a different token: leave out token=, or pass the"
+            " same one"
+        )
     if not blocking:
         timeout = 0
     deadline_ns = None if timeout is None else now_ns() + int(timeout * 1e9)

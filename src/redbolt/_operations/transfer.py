@@ -43,7 +43,11 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     errors = lock._lock_errors
     previous = lease_of(lock, caller)
     if lease.offered is None:
-        raise errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
+        raise errors.LockError(
+            f"this lease of lock {lease.key!r} was not handed over: its holder must call lease.hand_over()"
+            " first",
+            lease.key,
+        )
     if lease.key != key or lease.offered not in (None, (lock._lock_engine, lock._lock_layout.acquire)):
         raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(key)}")
     if previous is not None and previous.held:

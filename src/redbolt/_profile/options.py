@@ -93,8 +93,8 @@ def check_on_lost(on_lost: OnLost) -> OnLost:
 def _check_agent() -> None:
     if process.is_subinterpreter():
         raise RuntimeError(
-            "there is no agent in a sub-interpreter, so no lease is renewed there: give a timeout, and"
-            " neither renew=True nor on_lost"
+            "leases cannot be renewed or watched in a sub-interpreter: give a timeout, and leave out"
+            " renew=True and on_lost"
         )
 
 
@@ -214,7 +214,10 @@ class LockOptions(NamedTuple):
         renewed = timeout is None if renew is None else check_bool(renew, "renew")
         hold_ns = NEVER if max_hold is None else milliseconds(max_hold, "max_hold") * 1_000_000
         if max_hold is not None and not renewed:
-            raise ValueError("max_hold is for leases that are renewed; a fixed one has its timeout")
+            raise ValueError(
+                "max_hold is for leases that are renewed, and this one ends after its timeout: pass"
+                " renew=True, or leave out max_hold"
+            )
         if renewed:
             _check_agent()
         drift_factor = check_drift(drift_factor)

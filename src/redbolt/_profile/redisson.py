@@ -136,7 +136,10 @@ class RedissonLayout(_OwnersLayout):
         self.channel = channel = _CHANNEL + self._tagged_key
         self.extra = (channel,)
         if len(channel) + 32 > MAX_KEY:  # the length of a receipt's key
-            raise ValueError(f"prefix and name are too long: {len(key)} bytes leave no room for more")
+            raise ValueError(
+                f"prefix and name are too long: {len(key)} bytes leave no room for the suffixes of the"
+                " lock's other keys"
+            )
 
     def new_token(self) -> bytes:
         return _names_on(self._nodes).owner % process.number()

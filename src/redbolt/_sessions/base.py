@@ -179,7 +179,9 @@ class SessionBase:
         Raises:
             TypeError: always.
         """
-        raise TypeError("transactions are for data on the server of a lock: use fence with data elsewhere")
+        raise TypeError(
+            "transactions are for data on the server of a lock: to protect data elsewhere, use lock.fence"
+        )
 
     # ---- for the calls that wait ----
 

@@ -72,5 +72,7 @@ class SessionServers(WithDecorators, Generic[_Multi]):
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name in _ON_REDIS:
-            raise TypeError(f"{name} is for Redis and Valkey; {self._offers}. Each lock has a fence there")
+            raise TypeError(
+                f"{name} is for Redis and Valkey; {self._offers}. Each of those locks has a fence already"
+            )
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")

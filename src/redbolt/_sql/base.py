@@ -33,7 +33,8 @@ class SqlBase(SessionLock):
 
     _own_options = "schema, "
     _lifetime_hint = (
-        "a lock on a database is renewed until its release, so it has no {what}: max_hold sets a limit"
+        "a lock on a database is renewed until its release, so it has no {what}: use max_hold to limit"
+        " how long it is held"
     )
 
     @lists_options(SessionBase)

@@ -118,6 +118,6 @@ def _arguments_before_hooks(engine: AlchemyEngine) -> Settings | None:
 
 def _unknown_login(engine: AlchemyEngine) -> SetupError:
     return SetupError(
-        f"it cannot be seen how this engine logs in with {engine.driver}: give the lock a URL, or an engine"
-        " for psycopg or PyMySQL"
+        f"redbolt cannot tell how this engine logs in with {engine.driver}: give the lock a URL, or an"
+        " engine for psycopg or PyMySQL"
     )

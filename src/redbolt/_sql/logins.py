@@ -65,7 +65,7 @@ def describe(error: Exception, settings: Mapping[str, Any]) -> str:
 
     text = str(error).partition("\n")[0]
     if any(password in str(error) for password in _passwords(settings)):
-        text = "its message is left out, since it has the password"
+        text = "its message is left out, since it contains the password"
     return f"{kind}: {text}"
 
 

@@ -152,8 +152,8 @@ class Table:
         listed = ", ".join(map(repr, others[:_SHOWN_SCHEMAS])) + (", ..." if others[_SHOWN_SCHEMAS:] else "")
         self._report_once(
             logging.WARNING,
-            f"{self._shown} has the table {TABLE} in more than one schema: this process uses that in {own!r},"
-            f" and its locks do not exclude those in {listed}. Give all processes the same schema=",
+            f"{self._shown} has the table {TABLE} in more than one schema: this process uses the one in"
+            f" {own!r}, and its locks do not exclude those in {listed}. Give all processes the same schema=",
         )
 
     def _report_once(self, level: int, message: str) -> None:

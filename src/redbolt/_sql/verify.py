@@ -31,7 +31,10 @@ __all__ = ["call_and_await", "call_now", "verify_calls"]
 Finish: TypeAlias = Callable[[Callable[[], object]], object]
 """`call_now` or `call_and_await`: makes a call of the user's driver, which may return an awaitable."""
 
-_UNSEEN: Final = "the transaction does not see it: begin that inside the lock, and in the lock's database"
+_UNSEEN: Final = (
+    "the transaction does not see it: begin the transaction after acquiring the lock, and in the same"
+    " database as the lock"
+)
 _NO_TRANSACTION: Final = "verify() protects nothing in autocommit mode: call it inside a transaction"
 
 

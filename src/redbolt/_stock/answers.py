@@ -23,7 +23,10 @@ _ENDINGS: Final = {
     ),
     "barred": (
         "cancelled",
-        "was cancelled while it was not known: check in your own records that it was not sold before",
+        (
+            "was cancelled while it was not known to the stock. It may have been sold and forgotten before"
+            " that, so check your own records before you use a new id"
+        ),
     ),
     "unknown": (
         "unknown",
@@ -69,9 +72,15 @@ def error_for(
         return ended
 
     mismatch = {
-        "OTHER": f"id {quoted(order)} is that of another call, cart or customer ({details}): use a new id",
-        "SOLD": f"order {quoted(order)} is sold, so its cart cannot be changed: refund a part, or take more",
-        "RESERVED": f"order {quoted(order)} is only reserved: use change or release in place of refund",
+        "OTHER": (
+            f"id {quoted(order)} was already used for another call, cart or customer ({details}): use a new"
+            " id"
+        ),
+        "SOLD": (
+            f"order {quoted(order)} is sold, so its cart cannot be changed: use refund() to return goods, or"
+            " take() with a new id to sell more"
+        ),
+        "RESERVED": f"order {quoted(order)} is only reserved: use change() or release() instead of refund()",
     }
     if word in mismatch:
         return errors.OrderMismatch(mismatch[word], name)
@@ -81,10 +90,15 @@ def error_for(
     if word == "BAD":
         return _bad_key(int(details), profile, request)
     if word == "BEHIND":
-        message = f"the server's clock was set back: extend order {quoted(order)}, and then change it"
+        message = (
+            f"the server's clock was set back: call extend() for order {quoted(order)}, and then repeat"
+            " change()"
+        )
         return errors.SetupError(message, name)
-    advice = "Check the counts before you repeat it, also with an id"
-    return unknown_outcome(profile.spec, name, f"may be made in part: {details or word}", advice=advice)
+    advice = "Check the counts before you repeat the call, even if it has an id"
+    return unknown_outcome(
+        profile.spec, name, f"may have been made in part: {details or word}", advice=advice
+    )
 
 
 def _too_little(

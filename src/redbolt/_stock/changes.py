@@ -98,7 +98,8 @@ def refund(
     answer = yield from send_change(engine, profile, STOCK_REFUND, request, refund_id)
     if answer == "USED":
         message = (
-            f"id {quoted(refund_id)} is that of another call, order or cart: use a new id for the refund"
+            f"id {quoted(refund_id)} was already used for another call, order or cart: use a new id for the"
+            " refund"
         )
         raise profile.spec.errors.OrderMismatch(message, profile.name)
     return counts_in(details_of(answer, profile, request, sale), request)

@@ -123,7 +123,9 @@ def _check_names(settings: StockSettings, in_cluster: bool) -> None:
     prefix, _, log, lock = settings
     tag = _tag_of(prefix)
     if lock and re.search(rb"\{[^}]*\}", lock.replace(ARTICLE, b"").replace(tag, b"")):
-        raise ValueError(f"lock must name the article as {{article}}, and is {quoted(lock)}")
+        raise ValueError(
+            f"lock must name the article as {{article}}, and have no other placeholder; got {quoted(lock)}"
+        )
     if lock == prefix + ARTICLE:
         raise ValueError("lock must not be the key of the count: write 'lock:{article}', for example")
     if in_cluster and not (tag and all(_tag_of(name) == tag for name in (log, lock) if name)):

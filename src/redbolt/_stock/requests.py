@@ -184,7 +184,7 @@ def sale_request(
     ttl_ms = None if ttl is None else milliseconds(ttl, "ttl")
     if limit is not None:
         if not has_customer:
-            raise ValueError("limit needs customer=, who is limited")
+            raise ValueError("limit needs customer=, since the limit applies to each customer")
         options = {**options, "limit": checked_quantity(limit, "limit")}
 
     is_plain = "is_usual" in options and not (has_customer or profile.settings.log or profile.settings.lock)

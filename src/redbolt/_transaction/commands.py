@@ -62,7 +62,7 @@ def check_command(words: Sequence[bytes]) -> None:
     if len(words) < 2:
         raise ValueError(
             f"a command of a transaction needs a key, and {quoted(name)} has none: add it, or send a command"
-            " that takes no key by your own client"
+            " that takes no key through your own client"
         )
     if len(words) > MAX_KEYS:
         raise ValueError(f"a command of a transaction has at most {MAX_KEYS} words, not {len(words)}")

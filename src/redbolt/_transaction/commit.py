@@ -178,7 +178,7 @@ class Commit:
             if waits and (text.startswith(NOT_REPLICATED) or is_refusal(text.encode())):
                 shortfall = text  # it hides the status of the script, which comes without the replicas
             elif votes.verdict == GRANTED and age_ns >= _RECEIPT_NS:
-                self.error = self._unknown("the server remembers that for 20 seconds only")
+                self.error = self._unknown("the server remembers the outcome for 20 seconds only")
                 break
             elif now_ns() >= until_ns:
                 why = "; ".join(causes(engine, votes).values()) or text or "no answer in time"

@@ -91,7 +91,9 @@ class DataKeys:
             )
 
         if name in self._locks:
-            raise ValueError(f"{quoted(name)} is the key of the lock itself: its data needs another one")
+            raise ValueError(
+                f"{quoted(name)} is the key of the lock itself: store the data under a different key"
+            )
 
         item = self.checked[key] = GET, name
         return item
@@ -161,6 +163,8 @@ def encoded(value: object) -> bytes:
         return bytes(value)
 
     hint = (
-        "; to delete a key, write del tx[key]" if value is None else "; convert it first, for example by json"
+        "; to delete a key, write del tx[key]"
+        if value is None
+        else "; convert it first, for example with json.dumps()"
     )
     raise TypeError(f"a value must be bytes, str, int or float, not {type(value).__name__}{hint}")

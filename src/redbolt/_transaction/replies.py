@@ -64,7 +64,9 @@ def results_of(receipt: bytes, commands: Sequence[Words]) -> list[Reply]:
     for command in commands:
         reply, at = _decoded(receipt, at)
         if isinstance(reply, float):
-            raise OverflowError(f"that of {command[0].decode()} is above 2^53, which a script cannot pass on")
+            raise OverflowError(
+                f"the reply to {command[0].decode()} is above 2^53, which a script cannot return exactly"
+            )
         if isinstance(reply, list) and (wide := as_sent(command)[1]):
             reply = _corrected(reply, wide)
         if command[0] not in (ASSIGN, DELETE):

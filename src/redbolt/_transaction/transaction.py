@@ -99,8 +99,8 @@ class Transaction(ABC, Generic[Text_co]):
         if value is UNCHANGED or isinstance(value, int):
             if item not in self._named:
                 raise KeyError(
-                    f"{described(item)} was not named at the start: name it there, or in a 'with' block read"
-                    f" it by tx.fetch({described(item)})"
+                    f"{described(item)} was not named at the start: pass it to transaction() or update(), or"
+                    f" in a 'with' block read it with tx.fetch({described(item)})"
                 )
             stored = self._seen[item] = data[item]
             value = stored if value is UNCHANGED else combined(stored, value)
@@ -108,7 +108,7 @@ class Transaction(ABC, Generic[Text_co]):
         if value is not None and not isinstance(value, bytes):
             raise RuntimeError(
                 f"{described(item)} cannot be read after tx.run has changed its key, since the command runs"
-                " only at the end: read it before, or assign it by tx[key] = value"
+                " only at the end: read it before tx.run, or write it with tx[key] = value"
             )
 
         if item[0] is SISMEMBER:
@@ -175,7 +175,9 @@ class Transaction(ABC, Generic[Text_co]):
         self._running()
         item = self._call.keys.item(key)
         if item[0] is not GET:
-            raise TypeError("ttl= is for strings; a hash or set expires by tx.run('EXPIRE', key, seconds)")
+            raise TypeError(
+                "ttl= is for strings; to make a hash or set expire, use tx.run('EXPIRE', key, seconds)"
+            )
         self._changes.run((ASSIGN, item[1], encoded(value), b"%d" % milliseconds(ttl, "ttl")))
 
     def run(self, command: str | bytes, *arguments: Value) -> None:

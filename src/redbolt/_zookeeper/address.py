@@ -69,7 +69,9 @@ def _tls_settings(url: HostList) -> dict[str, Any]:
     for name, text in url.options.items():
         if not url.tls or name not in _TLS_TEXTS + _TLS_CHECKS:
             known = ", ".join(_TLS_TEXTS + _TLS_CHECKS)
-            raise ValueError(f"this URL has no option {name!r}; there is sasl, and with zks:// {known}")
+            raise ValueError(
+                f"this URL has no option {name!r}; it accepts sasl, and a zks:// URL also accepts {known}"
+            )
         if name in _TLS_CHECKS and text.lower() not in _BOOLEANS:
             raise ValueError(f"{name} must be true or false")
         settings[name] = _BOOLEANS[text.lower()] if name in _TLS_CHECKS else text

@@ -31,7 +31,9 @@ def _check_path(path: str) -> str:
         raise TypeError(f"path must be a str, not {type(path).__name__}")
     parts = [part for part in path.split("/") if part]
     if not parts or {".", ".."} & set(parts) or re.search(r"[^ -~\xa0-\ud7ff\uf900-\uffef]", path):
-        raise ValueError(f"path must be that of a ZooKeeper node, such as '/locks/job', not {quoted(path)}")
+        raise ValueError(
+            f"path must be the path of a ZooKeeper node, such as '/locks/job', not {quoted(path)}"
+        )
     return "/" + "/".join(parts)
 
 

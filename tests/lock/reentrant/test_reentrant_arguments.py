@@ -38,7 +38,7 @@ def test_a_nested_acquire_with_another_token_raises_value_error(
         lock = spot.lock()
         assert lock.acquire(token=own)
         monitor.seen()
-        with pytest.raises(ValueError, match=r"holds the lock already.*not as the owner"):
+        with pytest.raises(ValueError, match=r"holds the lock already.*with a different token"):
             lock.acquire(token=token)
         assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
         assert lock.hold_count == 1
