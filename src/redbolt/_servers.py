@@ -170,7 +170,10 @@ class Servers(
         blocking_timeout: Seconds | None = None,
         **options: Unpack[MemberKeywords],
     ) -> MultiLock:
-        """Create a `MultiLock` of a `Lock` for each name, or for each in a list. A name may appear twice."""
+        """Create a `MultiLock` with one `Lock` for each name.
+
+        Pass the names as separate arguments or as one list. A name may appear more than once.
+        """
         locks = map(partial(self.lock, **options), distinct_names(names), repeat(timeout))
         if blocking is None:
             blocking = self._options.get("blocking", True)

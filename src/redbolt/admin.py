@@ -29,16 +29,16 @@ _ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | SessionClient
 def who(
     servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "", schema: str | None = None
 ) -> list[Held]:
-    """Ask each server who holds a lock, when a job has run, or what a rate limiter has booked.
+    """Ask each server who holds a lock, when a job last ran, or how much of a rate limit is used.
 
     Args:
-        servers: one or several, as for `redbolt.connect`.
+        servers: one server or several, as for `redbolt.connect`.
         name: the name of the lock, job or rate limiter.
         prefix: put before the name. Default: none.
         schema: on a database, as for `redbolt.sql.Lock`.
 
     Returns:
-        A `Held` for each server, in order. That of a server that does not answer has an ``error``.
+        A `Held` for each server, in order. If a server does not answer, its `Held` has an ``error``.
     """
     nodes, key = _resolve(servers, name, prefix, schema)
     return [admin_for(node).find(node, key) for node in nodes]
@@ -52,9 +52,9 @@ def ls(
     A server that does not answer yields a `Held` with an ``error`` and an empty ``name``.
 
     Args:
-        servers: one or several, as for `redbolt.connect`.
+        servers: one server or several, as for `redbolt.connect`.
         pattern: a glob pattern, such as ``"order:*"``. Default: all names.
-        prefix: put before the pattern; it has no wildcards. Default: none.
+        prefix: put before the pattern. Wildcards in the prefix are matched literally. Default: none.
         schema: on a database, as for `redbolt.sql.Lock`.
     """
     nodes, key = _resolve(servers, pattern, prefix, schema)
@@ -71,22 +71,22 @@ def ls(
 def reset(
     servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "", schema: str | None = None
 ) -> bool:
-    """Forget the last run of a job, or all bookings of a rate limiter and its quotas.
+    """Forget the last run of a job, or all calls that a rate limiter and its quotas have counted.
 
-    The next call then goes ahead. A run that is under way is not affected, nor is a call that has booked a
-    time and sleeps until then.
+    The next call then goes ahead. A run that is under way is not affected, nor is a caller that is already
+    waiting for its turn at the rate limiter.
 
     Args:
-        servers: one or several, as for `redbolt.connect`.
+        servers: one server or several, as for `redbolt.connect`.
         name: the name of the job (see `redbolt.once`) or of the rate limiter.
         prefix: put before the name. Default: none.
         schema: on a database, as for `redbolt.sql.Lock`.
 
     Returns:
-        Whether a run or a booking was recorded.
+        Whether there was a run or a call to forget.
 
     Raises:
-        NodesUnavailable: no majority of the servers has done it.
+        NodesUnavailable: the reset did not succeed on a majority of the servers.
     """
     nodes, key = _resolve(servers, name, prefix, schema)
     done, causes = [], {}

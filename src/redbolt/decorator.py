@@ -79,17 +79,18 @@ def locked(
 
     Args:
         client: the server, as for `redbolt.Lock`; with several of them the lock is a `redbolt.RedLock`. Or a
-            function that returns them. It runs in each call, and the first call checks the lock's options.
+            function that returns them. That function runs on each call, and the lock's options are then
+            checked on the first call.
         name: the name of the lock. ``{order_id}`` stands for the argument of that name, ``{order.id}`` for
             its attribute. Or a function that gets the arguments and returns the name.
         timeout: the length of the lease, as for `redbolt.Lock`. None (the default): it is renewed.
-        busy: what happens while another caller holds the lock. "wait" (the default): the call waits, with
-            ``blocking_timeout`` no longer than that, and then raises `LockTimeout`. "raise": `LockTimeout` at
-            once. "skip": the function is not called.
+        busy: what happens while another caller holds the lock. "wait" (the default): the call waits; if
+            ``blocking_timeout`` passes, it raises `LockTimeout`. "raise": `LockTimeout` at once. "skip": the
+            function is not called.
         otherwise: what the call returns if the function was skipped. Default None.
         lock_class: another type of lock from `redbolt`, such as `redbolt.ReentrantLock`, or
-            `redbolt.Semaphore` with ``permits``. Or a class of your own that is derived from one, for an
-            ``async`` function from one of `redbolt.asyncio`.
+            `redbolt.Semaphore` with ``permits``. Or your own subclass of such a lock; for an ``async``
+            function, it must derive from a lock of `redbolt.asyncio`.
         **options: further options of `redbolt.Lock` or `redbolt.RedLock`. With ``blocking_timeout``, "raise"
             and "skip" wait as well.
 

@@ -232,9 +232,10 @@ def leader(
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum.
         name: the name of the election, which is the name of its lock.
         on_change: called as ``on_change(True)`` when this process begins to lead, and as ``on_change(False)``
-            when it has stopped, before another one can lead if it was closed. It runs in a background thread.
-            If ``on_change(True)`` is still running then, ``on_change(False)`` is called in a second thread,
-            and again when both have returned. If ``on_change(True)`` raises, the process steps down.
+            when it stops leading. After `Leader.close`, that call comes before another process can lead. The
+            callback runs in a background thread. If ``on_change(True)`` is still running when leadership
+            ends, ``on_change(False)`` is called in a second thread, and again when both have returned. If
+            ``on_change(True)`` raises, the process steps down.
         **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix`` or ``timeout``
             with ``renew=True`` for a different lease length.
 

@@ -59,11 +59,12 @@ class RedboltError(_redis.RedisError):
 
 
 class LockError(RedboltError, _redis.LockError):
-    """An operation on a lock failed. Base class of the errors below.
+    """An operation on a lock failed. Base class of the errors below. Like the LockError of redis-py, it is a
+    ValueError.
 
     ``lock_name`` is the key of the lock. ``causes`` maps the address of a node to its reply, or to the reason
-    why it did not reply; it is empty if no request was sent. ``result`` exists only if an
-    idempotent function has returned in the call that failed, and is what it returned.
+    why it did not reply; it is empty if no request was sent. If an idempotent function returned before the
+    call failed, ``result`` is its return value; otherwise there is no such attribute.
     """
 
     result: Any
@@ -144,8 +145,8 @@ class TransactionError(LockError):
 
 
 class TransactionConflict(TransactionError):
-    """A key that the transaction has read and writes has expired meanwhile, or was changed by a client
-    without the lock. Nothing was written, and the lock is released. ``key`` is that key.
+    """The transaction read and wrote a key that has meanwhile expired, or was changed by a client without the
+    lock. Nothing was written, and the lock is released. ``key`` is that key.
     """
 
     key: str = ""
@@ -162,8 +163,8 @@ class ResultUnavailable(LockError):
 
 
 class OutOfStock(LockError):
-    """A `Stock` has too little for a cart. Nothing was taken. ``short`` has the quantity that lacks of each
-    article of which there is too little.
+    """A `Stock` does not have enough for a cart. Nothing was taken. ``short`` maps each article that is short
+    to the missing quantity.
     """
 
     short: Mapping[Any, int] = {}
@@ -174,22 +175,23 @@ class OverLimit(OutOfStock):
 
 
 class OrderMismatch(LockError):
-    """A `Stock` knows the id with another cart, customer or kind of call, or the order does not allow the
-    call: a refund of more than was sold, for example. Nothing was changed.
+    """The id was already used for another cart, customer or method of a `Stock`, or the order does not allow
+    the call, such as a refund of more than was sold. Nothing was changed.
     """
 
 
 class OrderEnded(LockError):
-    """A `Stock` has no goods for an order. ``state`` says why: "expired", "cancelled", or "unknown" for an id
-    that was never used or has been forgotten. The goods of a forgotten order may have been sold.
+    """An order of a `Stock` no longer holds any goods. ``state`` says why: "expired", "cancelled", or
+    "unknown" for an id that was never used or has been forgotten. The goods of a forgotten order may have
+    been sold.
     """
 
     state: str = "unknown"
 
 
 class OutcomeUnknown(LockError):
-    """A `Stock` may have been changed: the server does not tell, or too few replicas have confirmed it. A
-    call with an id can be repeated, or cancelled.
+    """A `Stock` may have been changed: the server did not report the outcome, or too few replicas confirmed
+    the change. If the call had an id, you can repeat it or cancel its order.
     """
 
 

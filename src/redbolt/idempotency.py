@@ -46,8 +46,8 @@ def idempotent(
 
     Args:
         client: one server, as for `redbolt.Lock`, or a function that returns it.
-        name: the name of the lock and its result, as for `redbolt.locked`. None or empty text in it is
-            refused.
+        name: the name of the lock and its result, as for `redbolt.locked`. A call is refused if an argument
+            would put None or an empty string into the name.
         keep: how long the result is kept: seconds, a timedelta, or text. Default "24h".
         fingerprint: what must be equal in calls with the same name. True: all arguments but ``self`` or
             ``cls``. Or names of parameters, or a function that gets the arguments and returns data. None (the
@@ -58,7 +58,8 @@ def idempotent(
         **options: further arguments of `redbolt.Lock`, such as ``blocking_timeout`` and ``prefix``.
 
     Raises:
-        FingerprintMismatch: from the decorated function: the name has run with other arguments.
+        FingerprintMismatch: from the decorated function: the function has already run under this name with
+            other arguments.
         ResultUnavailable: from the decorated function: the function has run, but its result is too large or
             fails the codec.
         LockError: from the decorated function: any error of `redbolt.Lock.transaction`. If the function has

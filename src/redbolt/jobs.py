@@ -73,16 +73,16 @@ def once(
         @redbolt.once("redis://localhost:6379", "report", cron="0 2 * * 1-5", tz="Asia/Shanghai")
         def report(): ...
 
-    A run that has succeeded is remembered on the server until the next one is due, by the server's clock. A
-    run that fails is forgotten at once, so that another host may try. The same holds when a host dies: its
-    lock ends after 30 seconds.
+    A successful run is remembered on the server until the next one is due, by the server's clock. A run that
+    fails is forgotten at once, so that another host may try. The same holds when a host dies: its lock ends
+    after 30 seconds.
 
     With ``cron``, a call counts for the latest scheduled time, and may be early by a minute at most. With
     ``every``, it may be early by a tenth of the period. Early and late runs do not move those that follow.
     A call more than ten minutes after the latest time of ``cron`` logs a warning.
 
-    A call does not wait for a run on another host. It waits for servers that do not answer, for one lease
-    length.
+    A call does not wait for a run on another host. If the servers do not answer, it waits for them for up to
+    one lease length.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum. Or a function that
@@ -92,8 +92,8 @@ def once(
         cron: instead of ``every``: five fields as in a crontab, or a macro such as ``"@daily"``. It needs the
             extra ``cron``.
         tz: the time zone of ``cron``: an IANA name or a tzinfo. Default: UTC.
-        at_least: for this long after a run has begun there is no other one, even if it has failed, unless its
-            host dies. Default 0.
+        at_least: no other run starts for this long after a run has begun, even if that run fails. This does
+            not hold if its host dies. Default 0.
         at_most: after this time others may run the job, even if this run has not ended; that is then
             reported by `LockLost`. None (the default): no limit while the process lives.
         otherwise: what the call returns if the job was not run. Default None.

@@ -23,8 +23,9 @@ class Lock(SyncLock):
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``), a
             ``redis.Redis`` or ``valkey.Valkey`` whose settings are copied, or a `Node`.
         name: name of the lock.
-        timeout: length of the lease in seconds, rounded up to whole milliseconds. None (the default): 30
-            seconds, renewed every 10 seconds while the holder lives.
+        timeout: length of the lease in seconds, rounded up to whole milliseconds. Such a lease is not renewed
+            unless you pass ``renew=True``. None (the default): a lease of 30 seconds, which is renewed every
+            10 seconds while the holder lives.
         sleep: longest pause in seconds between two attempts of a waiting `acquire`, if the server cannot
             report a release. Default 0.1.
         blocking: whether `acquire` waits while the lock is taken. Default True.
@@ -34,8 +35,9 @@ class Lock(SyncLock):
             can release it. False: the object has one current lease, which any thread may release.
         raise_on_release_error: False: the end of a ``with`` block logs a failed release instead of raising
             the error. Default True.
-        prefix: prepended to the name to form the key, to keep locks apart from data. Default none.
-        retry: a `Retry` with the pauses between attempts and their number; replaces ``sleep``.
+        prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
+            given to `connect`. Default: none.
+        retry: a `Retry` that sets the number of attempts and the pauses between them; replaces ``sleep``.
         node_timeout: seconds that a node may take to answer. Default: the client's socket timeout, at most 1;
             up to 3 for a TLS connection that is new or distant.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
@@ -44,25 +46,27 @@ class Lock(SyncLock):
         local_queue: True (the default): the waiters of this process form one queue, and only the first of
             them contacts the servers. False: each waiter tries for itself, and the lock is not handed off.
         waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a way of waiting. None
-            (the default): the first of them that the server supports. See the property `waiting`.
+            (the default): the first of these that the server supports. See the property `waiting`.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
             Renewal ends with the release, with the lock object, with the thread that holds the lock (if
             ``thread_local``), and with the process.
         max_hold: seconds after which renewal stops and the lease is lost, in case the holder hangs. At least
             one lease length. None (the default): no limit.
         on_lost: called once as ``on_lost(lease, reason)``, in a thread of its own, when a lease is lost while
-            it is held: before the end of its validity if it is renewed, else at the end. Default none.
+            it is held. For a renewed lease, the call comes before the lease runs out; for a fixed lease, when
+            it runs out. Default: none.
         restart_grace: for servers that lose their data when they restart. For this many seconds after its
             start, a server can refuse a lock but not grant one. Choose at least the longest lease that any
             client uses on these servers. Costs one query on each new connection. None (the default): a
             restarted server can grant locks at once.
         fence: whether `fence` gives each holder a number that is higher than those of all earlier holders.
             The lock is then not handed off. Default False.
-        replicas: how many replicas of the server have to confirm that the lock is taken, so that it outlives
-            a failover to one of them. If fewer do, it is not acquired. They also confirm the data of a
-            transaction. The lock is then not handed off. Default 0.
-        replica_timeout: seconds that the replicas may take. Default 0.1, with ``replica_fsync`` 2.
-        replica_fsync: whether they must have it on disk, too. Needs Redis or Valkey 7.2. Default False.
+        replicas: how many replicas of the server have to confirm that the lock is taken, so that the lock
+            survives a failover to one of them. If fewer confirm, the lock is not acquired. They also confirm
+            the data of a transaction. The lock is then not handed off. Default 0.
+        replica_timeout: seconds that the replicas may take to confirm. Default 0.1, with ``replica_fsync`` 2.
+        replica_fsync: whether the replicas must also have written the change to disk. Needs Redis or Valkey
+            7.2. Default False.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
@@ -77,8 +81,8 @@ class RedLock(QuorumLock, Lock):
     https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all nodes at
     once, and the call returns as soon as a quorum has answered.
 
-    With a name, the object is used like `Lock`. In the manager style, each call of `lock`, `unlock` and
-    `extend` names a resource, and the object needs no name.
+    There are two ways to use the object. With a name, it works like `Lock`. In the "manager style" it needs
+    no name: you pass the name of a resource to each call of `lock`, `unlock` and `extend`.
 
     Args:
         clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is

@@ -78,7 +78,8 @@ def observe(observer: Observer) -> Callable[[], None]:
     It runs synchronously in the thread that uses the lock. Its exceptions are logged; those of a signal
     handler propagate to the caller. It may use locks, whose events are not reported.
 
-    Of a `Stock` or a `RateLimiter` it gets only "failed"; `observe_calls` reports all their calls.
+    From a `Stock` or a `RateLimiter`, the observer gets only "failed" events; `observe_calls` reports all
+    their calls.
 
     Returns:
         A function that stops the reporting.
@@ -102,7 +103,7 @@ def _change(change: Callable[[tuple[Observer, ...]], tuple[Observer, ...]]) -> N
 def observe_calls(observer: CallObserver) -> Callable[[], None]:
     """Call an observer with each `Call` of all stocks and rate limiters in this process, when it has ended.
 
-    It runs as an observer of `observe` does. The calls that it makes itself are not reported.
+    The observer runs in the same way as one passed to `observe`. Its own calls are not reported.
 
     Returns:
         A function that stops the reporting.
@@ -164,9 +165,9 @@ class Counts:
 
     Attributes:
         acquired, refused, released, lost, failed: how often; see `Event.what`.
-        renewed: how often the leases were renewed that have ended.
-        waited: for how long the callers have waited that have acquired a lock.
-        held: for how long locks were held.
+        renewed: the number of lease renewals, counted when each lease ends.
+        waited: how long callers waited for the locks that they acquired.
+        held: how long locks were held.
     """
 
     acquired: int = 0
@@ -214,8 +215,8 @@ class Stats(Counts):
         groups: the same for locks with similar names; see `group_of`. After the first 200 groups, all others
             count as "...".
         faults: how often each server could not answer.
-        calls: the calls of stocks and rate limiters, by class and method, such as "Stock.take". Those that
-            the server has failed also count in ``failed`` and ``faults``.
+        calls: the calls of stocks and rate limiters, by class and method, such as "Stock.take". Calls that
+            failed because of the server also count in ``failed`` and ``faults``.
     """
 
     groups: dict[str, Counts] = field(default_factory=dict)
@@ -269,8 +270,8 @@ _collectors: list[_Collector] = []
 
 
 def stats() -> Stats:
-    """Return what the locks, stocks and rate limiters of this process have done since the first call, which
-    begins to count.
+    """Return what the locks, stocks and rate limiters of this process have done so far. Counting begins with
+    the first call of this function.
     """
     with _changing:
         if not _collectors:

@@ -43,10 +43,10 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         with redbolt.MultiLock(stock, coupon):
             ...
 
-    Up to six locks of the class `Lock` on one server, in a cluster in one slot, with equal settings, cost one
-    round trip if they are free. All others are acquired one after the other, in an order that is the same in
-    all processes that use the same addresses. So two multi-locks never wait for each other, whatever the
-    order of their arguments.
+    Up to six free locks are acquired in one round trip if they are of the class `Lock`, have equal settings,
+    and are on one server (in a cluster, in one slot). In all other cases, the locks are acquired one after
+    the other, in an order that is the same in all processes that use the same addresses. So two multi-locks
+    never wait for each other, whatever the order of their arguments.
 
     Args:
         locks: locks of any classes and on any servers.

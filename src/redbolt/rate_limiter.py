@@ -16,21 +16,23 @@ __all__ = ["Admission", "RateLimiter"]
 
 
 class RateLimiter(LimiterBase):
-    """Grants at most so many calls in any window of a period. The waiters of a process go in order.
+    """Limits how many calls are granted within a sliding window of time, across all processes.
 
         limiter = redbolt.RateLimiter(client, "sms", "10/s", "500/min")
         with limiter:
             send(message)
 
-    It also decorates a function. There and in ``with``, a refusal raises `RateLimited`. Threads may share it.
+    A limiter can also decorate a function. As a decorator and in a ``with`` statement, it raises
+    `RateLimited` if it refuses a call. Threads may share a limiter. Within a process, waiting callers are
+    served in order.
 
     Args:
         client: the server, as for `Lock`.
-        name: the key of the limiter. It expires when nobody uses it.
+        name: the key of the limiter. The key expires when the limiter is no longer used.
         *limits: each is text such as ``"10/s"``, ``"500 per minute"`` or ``"5/10s"``, or a tuple of a count
             and a period. All of them apply.
-        quotas: further things that calls use up, each with a limit or a list of limits, such as
-            ``{"tokens": "30k/min"}``. Default None.
+        quotas: limits on other resources that calls consume. It maps the name of each resource to a limit or
+            a list of limits, as in ``{"tokens": "30k/min"}``. Default None.
         **options: as for `Lock`. A call that would wait longer than ``blocking_timeout`` is refused at once.
 
     Raises:
@@ -48,16 +50,17 @@ class RateLimiter(LimiterBase):
         *,
         uses: Mapping[str, int] | None = None,
     ) -> Admission:
-        """Wait until the limits permit a call. A refusal uses up nothing.
+        """Wait until the limits permit a call. A refused call does not count towards any limit.
 
         Args:
-            weight: as how many calls it counts. Default 1.
+            weight: how many calls this one counts as. Default 1.
             blocking, blocking_timeout: as in the constructor, for this call.
-            uses: how much it uses of each quota, such as ``{"tokens": 1200}``. All is booked for one time, or
-                nothing is. Default None.
+            uses: how much of each quota the call uses, such as ``{"tokens": 1200}``. The call is granted only
+                when the limits and all of these quotas have room for it. Default None.
 
         Returns:
-            A true value if the call may go ahead, else a false one with ``retry_after``.
+            An `Admission`, which is true if the call may go ahead. If it is false, its ``retry_after`` says
+            how many seconds to wait.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
@@ -68,7 +71,7 @@ class RateLimiter(LimiterBase):
         return run(self._acquire_steps(engine, weight, blocking, blocking_timeout, uses), engine)
 
     def peek(self, weight: int = 1, *, uses: Mapping[str, int] | None = None) -> Admission:
-        """Ask whether `acquire` would grant a call at once, and what is left now. It books nothing.
+        """Ask whether `acquire` would grant a call at once, and how much is left. Uses up nothing.
 
         Args:
             weight, uses: as for `acquire`.
@@ -90,4 +93,4 @@ class RateLimiter(LimiterBase):
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Nothing is given back."""
+        """Do nothing: a granted call counts until it leaves the window."""

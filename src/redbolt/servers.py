@@ -58,7 +58,7 @@ class Servers(
 def connect(
     servers: NodeLike | Iterable[NodeLike] | SessionClient, **options: Unpack[ConnectKeywords]
 ) -> Servers:
-    """Return an object that creates all types of locks on these servers. Sends nothing.
+    """Return an object that creates locks, stocks and rate limiters. No server is contacted yet.
 
         r = redbolt.connect("redis://localhost:6379")
         with r.lock("order:17"):
@@ -68,7 +68,8 @@ def connect(
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.zookeeper`, and for a database those of
             `redbolt.sql`.
-        **options: default options of each lock, for example ``prefix="shop:"``.
+        **options: default options for everything that the object creates, for example ``prefix="shop:"``. The
+            ``prefix`` of a lock replaces this prefix, whereas that of a stock is appended to it.
     """
     if isinstance(servers, Connected):
         nodes: tuple[Any, ...] = servers._nodes

@@ -33,10 +33,11 @@ class Lock(SqlBase, ThreadLock):
         database: a ``postgresql://`` or ``mysql://`` URL, a connection of Django or an engine of SQLAlchemy.
             Only their settings are used: redbolt has two connections of its own.
         name: the name of the lock.
-        timeout: the length of the lease in seconds: the lock stays held this long if the process dies. It is
-            renewed until the release. None (the default): 30.
+        timeout: the length of the lease in seconds: the lock stays held this long if the process dies. Unlike
+            on Redis, the lease is always renewed until the release. None (the default): 30.
         schema: the schema of the table ``redbolt_locks``; on MySQL, its database. It must exist. None (the
-            default): that of ``?schema=`` in the URL, else the one that the login finds by itself.
+            default): the ``?schema=`` of the URL, or else the schema in which the database user finds the
+            table.
         blocking, blocking_timeout, prefix, thread_local, max_hold, on_lost: as for `redbolt.Lock`.
 
     Raises:
@@ -44,19 +45,22 @@ class Lock(SqlBase, ThreadLock):
     """
 
     def verify(self, connection: Any) -> None:
-        """Keep any successor out until your transaction ends. Call it last before the commit.
+        """Check that the lock is still held, and keep the next holder out until your transaction ends.
 
-        If the transaction outlasts the lock, its own thread may acquire the lock again. Others wait for its
-        end, and get `LockTimeout` after the length of a lease.
+        Call this as the last step before the commit.
+
+        If the transaction is still open after the lock is released, the same thread may acquire the lock
+        again. Other callers wait for the transaction to end, and get `LockTimeout` after the length of a
+        lease.
 
         Args:
-            connection: that of the transaction, in the lock's database: a connection of Django or of a
-                driver, or a connection or session of SQLAlchemy.
+            connection: the connection that runs the transaction, in the lock's database: a connection of
+                Django or of a driver, or a connection or session of SQLAlchemy.
 
         Raises:
             LockLost: the lock is lost, so the transaction must be rolled back.
             LockError: the caller does not hold the lock, or there is no transaction.
-            TypeError: it is a pool, an engine, or something else that cannot have a transaction.
+            TypeError: ``connection`` is a pool, an engine, or something else that cannot have a transaction.
         """
         make_calls(verify_calls(self, connection, call_now))
 

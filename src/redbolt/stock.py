@@ -27,27 +27,35 @@ _Arguments = TypeVarTuple("_Arguments")
 
 
 class Stock(StockBase):
-    """The counts of articles, from which carts are taken or reserved: whole, and exactly once.
+    """An inventory on a Redis or Valkey server. A cart is sold or reserved in full, and exactly once.
 
         stock = redbolt.Stock(client, prefix="stock:")
         stock.add({"chair": 100})
         stock.take({"chair": 2}, id="order-17")
 
-    A count is a plain integer under ``prefix + article``; a missing key is 0. An article, an id or a customer
-    is a string, an integer or a UUID. Threads may share a stock.
+    A cart is a dict that maps articles to quantities. The count of an article is a plain integer under the
+    key ``prefix + article``; a missing key counts as 0. Articles, ids and customers are strings, integers or
+    UUIDs. Threads may share a stock.
 
-    Each call that changes something raises `OutcomeUnknown` if the server does not tell whether it has, and
-    `NodesUnavailable` or `SetupError` if it has not. Invalid arguments raise ValueError or TypeError.
+    A call that changes the stock raises `OutcomeUnknown` if it cannot find out whether the server made the
+    change. After `NodesUnavailable` or `SetupError`, nothing was changed. Invalid arguments raise ValueError
+    or TypeError. Every `LockError` is a ValueError too, so ``except ValueError`` also catches
+    `OutcomeUnknown`.
+
+    A failover or a restart of the server can lose the latest sales, and the stock then sells those goods
+    again. To guard against that, pass ``replicas``, and run the server with ``appendfsync always``.
 
     Args:
         client: the server, as for `Lock`.
-        prefix: the beginning of each count's key. Default ``"stock:"``. In a cluster it needs a hash tag.
-        keep: for how long an id is remembered after its last change, or after its reservation has ended.
-            Default a day.
-        log: the key of a stream that gets each change, in the same step. Default None.
-        lock: the name of the lock under which other code changes a count, such as ``"lock:{article}"``.
-            A call waits while that is held. Default None.
-        **options: as for `Lock`: ``replicas``, or ``blocking_timeout`` for the wait for those locks.
+        prefix: the prefix of the keys that hold the counts. Default ``"stock:"``. In a cluster it needs a
+            hash tag, as in ``"{shop}:stock:"``. A prefix given to `connect` is put before it.
+        keep: how long an id is remembered after the last change of its order, or after its reservation has
+            ended. Default: one day.
+        log: the key of a stream in which each change is logged, atomically with the change. Default None.
+        lock: the name of the lock under which other code changes a count, such as ``"lock:{article}"``. A
+            call that changes the count waits while that lock is held. Default None.
+        **options: options of `Lock`, such as ``replicas``. ``blocking_timeout`` limits the wait for the locks
+            that ``lock`` names.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.
@@ -57,11 +65,11 @@ class Stock(StockBase):
     _lock_type = Lock
 
     def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
-        """Add goods. Returns the new counts.
+        """Add goods, as after a delivery. Returns the new count of each article in the cart.
 
         Args:
             cart: a quantity for each of at most 1,000 articles.
-            id: names the delivery, so that it is added once however often it is reported.
+            id: identifies the delivery. Repeating the call with the same id adds nothing.
         """
         return self._run_steps("add", changes.add, cart, id)
 
@@ -73,19 +81,20 @@ class Stock(StockBase):
         customer: Name | None = None,
         limit: int | None = None,
     ) -> dict[Article, int]:
-        """Sell a whole cart, or nothing. Returns what is left of its articles.
+        """Sell a whole cart, or nothing. Returns how much of each of its articles is still for sale.
 
         Args:
             cart: a quantity for each of at most 1,000 articles.
-            id: names the order. The same call again gets the same answer and deducts nothing, in any process.
-                A refused call does not use up its id.
-            customer: who buys. What a customer has bought or reserved counts towards ``limit``.
-            limit: how much of each article the customer may get in all.
+            id: identifies the order. Repeating the call with the same id, in any process, returns the same
+                result and deducts nothing. After `OutOfStock` or `OverLimit`, the id is still unused.
+            customer: the buyer. Everything that this customer has bought or reserved counts towards
+                ``limit``.
+            limit: how much of each article the customer may get in total. It needs ``customer``.
 
         Raises:
-            OutOfStock: there is too little. ``short`` says what lacks.
-            OverLimit: the customer would get too much.
-            OrderMismatch: the id belongs to another cart, customer or kind of call.
+            OutOfStock: there is not enough of an article. ``short`` has the missing quantities.
+            OverLimit: the customer would exceed ``limit``.
+            OrderMismatch: the id was already used for another cart, customer or method.
             OrderEnded: the order with this id was cancelled or has expired.
         """
         return self._run_steps("take", sales.sell, cart, id, customer, limit)
@@ -99,7 +108,9 @@ class Stock(StockBase):
         customer: Name | None = None,
         limit: int | None = None,
     ) -> dict[Article, int]:
-        """As `take`, but the goods are for sale again unless `confirm` is called in time.
+        """Reserve a whole cart, or nothing. The result and the errors are those of `take`.
+
+        The goods go back on sale unless `confirm` is called within ``ttl``.
 
         Args:
             cart, id, customer, limit: as for `take`.
@@ -116,7 +127,7 @@ class Stock(StockBase):
         self._run_steps("confirm", changes.confirm, id)
 
     def extend(self, id: Name, ttl: Seconds) -> None:
-        """Have the reservation ``id`` end ``ttl`` from now. Does nothing if its goods are sold already.
+        """Move the end of the reservation ``id`` to ``ttl`` from now. Does nothing if the order is sold.
 
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
@@ -124,11 +135,13 @@ class Stock(StockBase):
         self._run_steps("extend", changes.extend, id, ttl)
 
     def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
-        """Give the reservation ``id`` another cart: whole, or it keeps the old one. Returns what is left of
-        the new cart's articles. Its end and its customer's limit stay. The same call again changes nothing.
+        """Replace the cart of the reservation ``id``. Returns how much of each article in it is for sale.
+
+        If the new cart cannot be reserved in full, the reservation keeps its old cart. The expiry time and
+        the customer's limit stay the same. Repeating the call changes nothing.
 
         Raises:
-            OutOfStock: there is too little. ``short`` says what lacks.
+            OutOfStock: there is not enough of an article. ``short`` has the missing quantities.
             OverLimit: the customer would get more than the ``limit`` of the reservation.
             OrderMismatch: the order is sold already.
             OrderEnded: the reservation has expired, was cancelled, or is not known.
@@ -136,51 +149,58 @@ class Stock(StockBase):
         return self._run_steps("change", changes.change, id, cart)
 
     def release(self, id: Name) -> bool:
-        """End the reservation ``id``, as after a payment that has failed. A sale stays as it is. Returns
-        whether this call has ended the reservation.
+        """End the reservation ``id``, as after a failed payment. Returns whether this call ended it.
+
+        The reserved goods go back on sale. An order that is already sold is not changed.
 
         An unknown id is remembered as cancelled, so a `reserve` that is still on its way takes nothing.
         """
         return self._run_steps("release", changes.release, id)
 
     def cancel(self, id: Name) -> bool:
-        """Put the goods of an order back, whether they are reserved or sold. Returns whether this call did.
+        """Put the goods of an order back on sale, reserved or sold. Returns whether this call put them back.
 
-        An unknown id is remembered as cancelled, so a call that is still on its way takes nothing. If the
-        order is older than ``keep``, its goods do not come back: `order` gives None for it, and `add` helps.
+        An unknown id is remembered as cancelled, so a `take` or `reserve` that is still on its way takes
+        nothing. An order that has not changed for longer than ``keep`` is forgotten, and `order` returns None
+        for it. Cancelling it puts nothing back; use `add` instead.
         """
         return self._run_steps("cancel", changes.cancel, id)
 
     def refund(
         self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
     ) -> dict[Article, int]:
-        """Put a part of a sale back, and give the customer's limit back for it. Returns the new counts.
+        """Put part of a sold order back on sale. Returns the new counts.
+
+        The returned goods no longer count towards the customer's limit.
 
         Args:
             order: the id of the sale.
             cart: a quantity for each article that comes back.
-            id: names the refund, so that it is made once however often it is reported.
+            id: identifies the refund. Repeating the call with the same id puts nothing more back.
 
         Raises:
-            OrderMismatch: the order has less, or is only reserved; or ``id`` belongs to another call.
+            OrderMismatch: the order holds less than ``cart``, or is only reserved; or ``id`` was already used
+                for another call.
             OrderEnded: the order has expired, was cancelled, or is not known.
         """
         return self._run_steps("refund", changes.refund, order, cart, id)
 
     def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
-        """Say how much is on the shelf, reserved goods included. Returns how much is for sale.
+        """Set how much is on the shelf, including reserved goods. Returns how much is for sale.
 
-        Open reservations stay. If they hold more than is there, nothing is for sale until enough is back.
+        Open reservations are kept. If they hold more than is on the shelf, nothing is for sale until enough
+        of them have ended, or goods are added.
 
         Args:
-            counts: a number from 0 for each of at most 1,000 articles.
-            id: names the recount, so that a late repeat does not undo the sales since.
+            counts: a count of 0 or more for each of at most 1,000 articles.
+            id: identifies the recount, so that a late repeat of the call does not undo the sales made since.
         """
         return self._run_steps("set", changes.set_counts, counts, id)
 
     def reset_limits(self) -> None:
-        """Begin a new sale: earlier purchases no longer count towards a customer's ``limit``, and their
-        refunds no longer raise it. Open reservations go on counting.
+        """Begin a new sale, in which earlier purchases do not count towards a customer's ``limit``.
+
+        Refunding an earlier purchase does not let the customer buy more. Open reservations still count.
         """
         self._run_steps("reset_limits", changes.reset_limits)
 
@@ -189,17 +209,21 @@ class Stock(StockBase):
         return self._run_steps("available", reads.available, article)
 
     def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
-        """Ask the server how much of each article is for sale, and how much is reserved. Each 1,000 articles
-        take one request.
+        """Ask the server how much of each article is for sale, and how much is reserved.
+
+        One request reads up to 1,000 articles.
         """
         return self._run_steps("counts", reads.counts, articles)
 
     def order(self, id: Name) -> Order | None:
-        """Ask the server for an order. None if the id is not known, or is not that of an order."""
+        """Ask the server for an order.
+
+        Returns None if the id is unknown, or belongs to a delivery, a refund or a recount.
+        """
         return self._run_steps("order", reads.order, id)
 
     def reservations(self, article: Name) -> list[Order]:
-        """Ask the server for the open reservations of an article, the first to end first.
+        """Ask the server for the open reservations of an article, sorted by their expiry time.
 
         They are read in pages, so one that is made or changed meanwhile may be missing.
         """

@@ -43,17 +43,18 @@ class Held:
         kind: "lock", "reentrant", "read" or "write"; None if the key is free or not a lock.
         token: the value that marks the holder.
         host, pid, caller, place, since: the holder; see `redbolt.Lock.holder`.
-        holds: how often it holds the lock.
-        others: how many hold it as well; only a read lock has several holders.
+        holds: how many times the holder has acquired the lock without releasing it.
+        others: how many other holders there are; only a read lock has several holders.
         left: seconds until the lock ends if it is not renewed; None if it never expires.
-        waiting: how many processes are in its queue on the server; of a fair lock, how many callers.
+        waiting: how many processes are in its queue on the server; for a fair lock, how many callers.
         other: the type of the key, if it is not a lock.
-        error: why the server could not say.
+        error: why the server gave no answer, or None.
         guess: the key blocks a lock of this name, but has no redbolt label, so it may be data.
-        needs_force: it is a guess, and not a random token or a Redisson lock that expires.
-        rests_until, next_run, last_run: of a job: when it may run again, when it is due, and when its last
+        needs_force: ``redbolt unlock`` needs ``--force`` for this key: it is a guess, and does not look like
+            a random token or a Redisson lock that expires.
+        rests_until, next_run, last_run: for a job: when it may run again, when it is due, and when its last
             successful run began.
-        limiter: of a rate limiter: what it has booked. Its ``kind`` is None, since nobody holds it.
+        limiter: for a rate limiter: what it has booked. Its ``kind`` is None, since nobody holds it.
         quotas: the same for each of its quotas; None if the user may not scan for them.
     """
 
@@ -81,7 +82,7 @@ class Held:
     quotas: dict[str, Usage] | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the attributes as a dict that can be written as JSON."""
         return asdict(self)
 
     def __str__(self) -> str:

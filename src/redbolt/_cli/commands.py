@@ -316,7 +316,7 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 @schema_option
 @json_option
 def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
-    """Examine the engine and the servers."""
+    """Check that the engine and the servers are ready for locks."""
     from redbolt._cli.doctor import examine
 
     found = examine(nodes)

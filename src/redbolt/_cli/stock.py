@@ -67,7 +67,7 @@ def show_counts(
 @click.argument("article", type=Name())
 @_common_options
 def show_reservations(article: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bool) -> None:
-    """List the open reservations of ARTICLE, the first to end first.
+    """List the open reservations of ARTICLE, sorted by their expiry time.
 
     The exit code is 69 if the server does not answer.
     """
@@ -145,7 +145,7 @@ def set_count(
     replicas: int,
     yes: bool,
 ) -> None:
-    """Say that COUNT of ARTICLE are on the shelf, reserved goods included.
+    """Set the quantity of ARTICLE on the shelf to COUNT, including reserved goods.
 
     Open reservations stay. Give --prefix, --log, --lock, --keep and --replicas the values that your
     application gives its Stock.

@@ -15,9 +15,10 @@ class Admission:
 
     Attributes:
         retry_after: the seconds until a refused call would be granted, unless others come first; else 0.0.
-            Only this attribute counts in a comparison.
-        limit: the count of the limit that has least left. Quotas are not considered.
-        remaining: what is left of that limit. A granted call is already deducted.
+            Comparing two admissions compares only this attribute.
+        limit: how many calls the limit with the least room left allows in its period. Quotas are not
+            considered.
+        remaining: how many more calls that limit allows. A granted call is already deducted.
         reset_after: the seconds until the oldest call leaves that limit's window; 0.0 if it is empty.
     """
 

@@ -320,7 +320,7 @@ class LockBase(ABC):
 
     @property
     def fence(self) -> int | None:
-        """The fencing number of the current lease, which is higher than that of every holder before. None if
+        """The fencing number of the current lease, which is higher than that of every earlier holder. None if
         there is no lease. The lock must have been created with ``fence=True``.
         """
         if not self._lock_profile.options.fence:

@@ -68,16 +68,19 @@ class SyncLock(LockBase, SyncTransactions):
         Args:
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
             token: the value of the key for this acquisition. Use each token only once. Default: a random one.
-            unknown: no other arguments are accepted; the error names the right one.
+            unknown: any other keyword argument raises TypeError, with a hint if it is the name that another
+                lock library uses.
 
         Returns:
             True if the lock was acquired; False if another client still holds it.
 
         Raises:
             LockError: the caller holds the lock already, and the lock is not reentrant.
-            NodesUnavailable: no quorum of nodes could be reached. Raised at once without blocking, else at
-                the end of the waiting time; if that is unlimited, after one lease length.
-            SetupError: waiting cannot help: wrong credentials, missing permissions, no such database.
+            NodesUnavailable: no quorum of nodes could be reached. A call that does not block raises it at
+                once. A blocking call raises it after ``blocking_timeout``, or after one lease length if it
+                has no time limit.
+            SetupError: there is a problem that waiting cannot solve, such as wrong credentials, missing
+                permissions or a database that does not exist.
             ValueError, TypeError: an argument is invalid; nothing was sent.
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
@@ -132,7 +135,7 @@ class SyncLock(LockBase, SyncTransactions):
         Args:
             additional_time: seconds to add to the remaining time of the lease.
             replace_ttl: True: set the remaining time to these seconds instead of adding them. Default False.
-                A renewed lease does not become shorter than a renewal makes it.
+                A lease that is renewed cannot be made shorter than its full length.
 
         Returns:
             True. If an earlier extension raised `NodesUnavailable`, the lease does not become longer than
@@ -176,7 +179,7 @@ class SyncLock(LockBase, SyncTransactions):
 
         Raises:
             NodesUnavailable: too few nodes answered to decide.
-            TypeError: several may hold this type of lock, and the servers do not know them.
+            TypeError: this type of lock can have several holders, and the servers do not record who they are.
         """
         self._check_named()
         engine = self._lock_engine

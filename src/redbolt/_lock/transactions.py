@@ -53,15 +53,15 @@ class SyncTransactions:
         blocking_timeout: Seconds | None = None,
         decode: bool | None = None,
     ) -> SyncTransaction:
-        """Return a transaction: data that the lock guards, for a ``with`` block.
+        """Return a transaction, in whose ``with`` block you read and write the data that the lock guards.
 
             with lock.transaction("stock:42") as tx:
                 if (left := int(tx["stock:42"])) > 0:
                     tx["stock:42"] = left - 1
 
-        The block acquires the lock, in the same round trip as it reads the data. At its end, what was written
-        and the release are one request, which the server carries out only if the lock is still held. If the
-        block raises an exception, nothing is written. See `redbolt.Transaction`.
+        Entering the block acquires the lock and reads the data in one round trip. At the end of the block,
+        one request writes the changes and releases the lock. The server carries out that request only if the
+        lock is still held. If the block raises an exception, nothing is written. See `redbolt.Transaction`.
 
         Args:
             keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
@@ -70,10 +70,11 @@ class SyncTransactions:
             decode: True: values are read as text in UTF-8. Default: as bytes.
 
         Raises:
-            LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, as by a ``with``
-                statement on the lock.
+            LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, for the same reasons as
+                in ``with lock:``.
             LockLost: at the end of the block: the lock was lost, and nothing was written.
-            TransactionConflict: a key that the block has read and writes has changed; nothing was written.
+            TransactionConflict: the block read and wrote a key, and that key was changed meanwhile; nothing
+                was written.
             TransactionError: the server refused the data; nothing was written.
             ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
                 or it was written, and fewer replicas than ``replicas`` have confirmed that.
@@ -110,7 +111,7 @@ class SyncTransactions:
         blocking_timeout: Seconds | None = None,
         decode: bool | None = None,
     ) -> T:
-        """Run a function as a transaction, and return its result. This is the form for a hot key.
+        """Run a function as a transaction, and return its result. Use this for a heavily contended key.
 
             def sell(tx):
                 tx["stock:42"] = left = int(tx["stock:42"]) - 1
@@ -119,12 +120,13 @@ class SyncTransactions:
             left = lock.update(sell, "stock:42")
 
         The holder of the lock runs the functions of the threads that wait in this process, and commits them
-        together; one that calls ``tx.run`` runs alone. If a key has changed meanwhile, they run again with
-        fresh values.
+        together; a function that calls ``tx.run`` runs alone. If a key has changed meanwhile, the functions
+        run again with fresh values.
 
         Args:
             function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run
-                more than once, and in another thread. If it raises an exception, nothing of it is written.
+                more than once, and in another thread. If it raises an exception, none of its changes are
+                written.
             keys, blocking, blocking_timeout, decode: as for `transaction`.
 
         Returns:

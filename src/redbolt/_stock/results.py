@@ -30,7 +30,7 @@ class Order(NamedTuple):
         state: "reserved", "sold", "expired" or "cancelled". An order that was released, or refunded in full,
             is cancelled.
         cart: what it holds now, after changes and refunds. Empty if it has expired or was cancelled.
-        customer: who has ordered, or None.
+        customer: the customer who placed the order, or None.
         until: when a reservation ends or has expired, in UTC. None in the other states.
     """
 

@@ -30,7 +30,8 @@ _Arguments = TypeVarTuple("_Arguments")
 class Stock(StockBase):
     """`redbolt.Stock` for tasks, with the same arguments, keys and errors.
 
-    A call that is cancelled may have been made. Give it an ``id``, and repeat it or `cancel` it.
+    If a task is cancelled during a call, the server may still have made the change. Pass an ``id``, so that
+    you can repeat the call or `cancel` the order.
     """
 
     _lock_type = Lock
