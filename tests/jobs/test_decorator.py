@@ -202,7 +202,7 @@ def test_what_cannot_work(valkeys: LocalNodes) -> None:
         @redbolt.locked(url, "order:{ordr_id}")
         def ship(order_id): ...
 
-    with pytest.raises(ValueError, match=r"has \{0\}, and ship has no parameters"):
+    with pytest.raises(ValueError, match=r"has \{0\}, which is not a parameter: ship has no parameters"):
 
         @redbolt.locked(url, "order:{0}")
         def ship(): ...

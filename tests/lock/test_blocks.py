@@ -250,7 +250,7 @@ def test_a_loss_is_asked_for_where_the_lock_is_held(engine_kind: str, valkey: Lo
         helper(lambda: lock.lost)
     raw(valkey, "DEL", NAME)
     assert helper(lost.wait, 5 * SLACK)
-    with pytest.raises(LockNotOwned, match=r"read lock\.lost in that task"):
+    with pytest.raises(LockNotOwned, match=r"read lock\.lost in that thread"):
         helper(lambda: lock.lost)
     with pytest.raises(LockLost):
         lock.release()

@@ -142,7 +142,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
         node.resume()
     text = str(caught.value)
     assert "2 of 5 nodes answered" in text
-    assert "2 of them that it is taken" in text
+    assert "2 of them that the lock is taken" in text
     assert "needs 3" in text
     assert caught.value.lock_name == "name"
     assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in list(valkeys)[2:]}

@@ -209,7 +209,7 @@ def test_a_new_table_beside_the_default_one_is_reported(database, make_schema, c
     cycle(database.url)
     cycle(database.url, schema="locks")
     [warning] = warnings(caplog)
-    assert "uses that in 'locks'" in warning
+    assert "uses the one in 'locks'" in warning
 
 
 # ---- a vanished table ----
