@@ -235,7 +235,7 @@ def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real
 def test_the_default_engine(real: TlsNode) -> None:
     assert str(redbolt.engine(Lock(real.url(), "name"))) == "native (the default)"
     checked = redis.Redis(host="localhost", port=real.port, ssl=True, ssl_validate_ocsp=True)
-    reason = "this way to use TLS is honoured by the pure engine only"
+    reason = "this TLS configuration is honoured by the pure engine only"
     assert redbolt.engine(Lock(checked, "name")).reason == reason
 
 

@@ -197,7 +197,7 @@ def test_static_and_class_methods(engine_kind: str, valkey: LocalNode) -> None:
 
 def test_what_cannot_work(valkeys: LocalNodes) -> None:
     url = valkeys[0].url
-    with pytest.raises(ValueError, match=r"has \{ordr_id\}, and ship has \{order_id\}"):
+    with pytest.raises(ValueError, match=r"has \{ordr_id\}, which is not a parameter: ship has \{order_id\}"):
 
         @redbolt.locked(url, "order:{ordr_id}")
         def ship(order_id): ...
@@ -208,7 +208,7 @@ def test_what_cannot_work(valkeys: LocalNodes) -> None:
         def ship(): ...
 
     for name in ("order:{order_id:{width}}", "order:{}"):
-        with pytest.raises(ValueError, match="and ship has"):
+        with pytest.raises(ValueError, match="not a parameter: ship has"):
 
             @redbolt.locked(url, name)
             def ship(order_id): ...

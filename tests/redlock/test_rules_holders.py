@@ -85,7 +85,7 @@ def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field
     field.strike()
     with within(T + E), pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
-    told = r"(2 of 5 nodes answered, 1|3 of 5 nodes answered, 2) of them that it is taken; it needs 3"
+    told = r"(2 of 5 nodes answered, 1|3 of 5 nodes answered, 2) of them that the lock is taken; it needs 3"
     with check_of_time():
         assert re.search(told, str(caught.value))
         assert set(caught.value.causes) == field.addresses()

@@ -60,7 +60,7 @@ def test_a_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
 
 
 def test_a_name_that_the_sentinels_do_not_know(engine_kind: str, group: LocalSentinels) -> None:
-    with pytest.raises(SetupError, match="know no primary with the name 'mane', but 'main'"):
+    with pytest.raises(SetupError, match="know no primary with the name 'mane'; they know 'main'"):
         Lock(group.url.replace("/main", "/mane"), "name", engine=engine_kind).acquire()
 
 
