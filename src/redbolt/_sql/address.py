@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple
@@ -156,7 +157,8 @@ def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
     return Address(kind, settings, shown, table, key, _EngineLogin(kind, engine, schema), schema)
 
 
-class _EngineLogin(NamedTuple):
+@dataclass(frozen=True)
+class _EngineLogin:
     """The `Borrow` of an engine."""
 
     kind: str
