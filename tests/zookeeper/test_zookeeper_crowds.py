@@ -9,6 +9,7 @@ import redbolt.zookeeper
 from redbolt.asyncio.zookeeper import Lock
 from tests.support.crowds import Crowd
 
+pytestmark = pytest.mark.peers
 MOST_THREADS = 38  # the workers, the heartbeat, and those of kazoo
 
 
