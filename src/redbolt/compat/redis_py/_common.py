@@ -295,10 +295,13 @@ class Common(ABC, Generic[C]):
         if votes is not None and votes.deleted:
             return votes
 
+        # A retry that had to follow the engine's undo would get no reply, and count as done.
+        _, (token, *_) = scripted
+        yield from self._settle_writes(token, engine)
+
         exists = yield from self._ask_server((EXISTS, ()), engine)
         is_undisputed = exists is not None and exists.verdict == REFUSED
         if not is_undisputed:
-            _, (token, *_) = scripted
             key = self._server_key()
             is_undisputed = yield from hangs_up_again(engine, key, token, hung_up, self._limit_ns)
         if judge_release(Finding(False, is_repeat=True, is_undisputed=is_undisputed)) is not Outcome.RELEASED:
