@@ -109,12 +109,21 @@ MUTANTS = (
         Change(CALLERS, "self.owner = process.number()", "self.owner = 1 << 40"),
         tests=(f"{FREE_LOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
     ),
-    _both(
+    Mutant(
         "a reentrant lock is hidden from other lock objects",
-        Change(
-            "src/redbolt/_lock/base.py",
-            "= profile.servers, key, kind.side",
-            '= profile.servers, key, b"%d" % id(self)',
+        native=(
+            Change(
+                "_core/profiles.pxi",
+                "= self.servers, key, self.side",
+                "= self.servers, key, (str(id(lock)).encode() if MUTATED else self.side)",
+            ),
+        ),
+        pure=(
+            Change(
+                "src/redbolt/_lock/base.py",
+                "= profile.servers, key, kind.side",
+                '= profile.servers, key, b"%d" % id(self)',
+            ),
         ),
         tests=(f"{FREE_LOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
     ),
