@@ -209,6 +209,7 @@ class Behind:
         self.deployment.free()
 
 
+@pytest.mark.timing
 @only("word", [b"HELLO", b"TRACKING", b"PTTL"])
 def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
     engine_kind: str, valkeys: LocalNodes, word: bytes
@@ -220,12 +221,16 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
         for door in behind.doors:
             door.hold_from(word)
         waiting = InBackground(lambda: take_and_release(deployment.lock()))
-        eventually(lambda: all(door.holds for door in behind.doors), what="it is about to listen")
-        behind.free()
-        for door in behind.doors:
-            door.heal()
-        freed = time.monotonic()
-        assert waiting.result().at - freed < SOON
+        try:  # a door that closes early also holds back an attempt, and then the other one is not reached
+            eventually(lambda: all(door.holds for door in behind.doors), what="it is about to listen")
+        finally:
+            behind.free()
+            for door in behind.doors:
+                door.heal()
+            freed = time.monotonic()
+            outcome = waiting.result()
+        with check_of_time():
+            assert outcome.at - freed < SOON
 
 
 @pytest.mark.timing
