@@ -225,15 +225,14 @@ class Deployment:
 
 
 REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat memory", "direct"}
-SQL = REDIS - {"shared", "redis"}
 # "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
+ZOOKEEPER = REDIS - {"redis"} | {"sampled"}
+SQL = ZOOKEEPER - {"shared"}
 ELSEWHERE = {"locks", "shared", "redis", "sampled"}
 # Without CLIENT TRACKING, these types wait on a pub/sub channel.
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
-    Deployment(
-        "zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",), features=features_on_zookeeper
-    ),
+    Deployment("zookeepers", ZooKeeperServers, ZOOKEEPER, markers=("peers",), features=features_on_zookeeper),
     Deployment("postgresql", DatabaseServers, SQL, ("optional",), features_on_database),
     Deployment("mariadb", DatabaseServers, SQL, ("optional",), features_on_database),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),

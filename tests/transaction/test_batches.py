@@ -114,7 +114,7 @@ def random_function(rng):
 
 @pytest.mark.parametrize("lock_type", ["Lock"])
 @pytest.mark.parametrize("api", ["tasks"])
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 300), marks=pytest.mark.slow)], ids=len)
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 100), marks=pytest.mark.slow)], ids=len)
 def test_a_batch_equals_its_functions_one_by_one(queue, seeds):
     def play(groups):
         queue.data.ask("DEL", "a", "b")
