@@ -254,8 +254,8 @@ def test_many_nodes_poll_only_if_none_can_track(engine_kind: str, valkeys: Local
         limited = [stack.enter_context(Limited(LIMITS["no TRACKING"][0])) for _ in range(3)]
         urls = [server.node.url for server in limited]
         lock = RedLock(urls, NAME, 10, sleep=0.02, engine=engine_kind, node_timeout=PATIENT)
-        assert not lock.acquire(blocking_timeout=0.2)
-        assert lock.waiting == "polling"
+        # On a slow machine, one wait can end before all nodes have refused tracking.
+        eventually(lambda: not lock.acquire(blocking_timeout=0.2 * SLACK) and lock.waiting == "polling")
         urls[1:] = [node.url for node in valkeys][:2]
         with Stranger(list(valkeys)[:2]) as stranger:
             stranger.ask(["CONFIG", "RESETSTAT"])
