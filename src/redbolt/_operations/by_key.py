@@ -57,8 +57,9 @@ class ByKey(NamedTuple):
         token = token_bytes(given)
         call = RELEASE, (token,)
 
-        first = votes = sender.votes()
+        votes = sender.votes()
         yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
+        first = votes
         started_ns = votes.started_ns
         is_repeat = votes.verdict != GRANTED
         is_undisputed = is_repeat and is_only_queued(sender, votes)

@@ -17,8 +17,22 @@ __all__ = ["can_log_in", "connect", "is_told_by_url", "settings_in"]
 
 _PATIENCE: Final = 10  # seconds for an engine for asyncio
 _CHOOSE_TABLE: Final = frozenset(
-    ["host", "port", "unix_socket", "user", "database", "dbname", "db", "options", "server_settings"]
-) | {"init_command", "read_default_file", "service", "dsn"}
+    [
+        "host",
+        "port",
+        "unix_socket",
+        "user",
+        "database",
+        "dbname",
+        "db",
+        "options",
+        "server_settings",
+        "init_command",
+        "read_default_file",
+        "service",
+        "dsn",
+    ]
+)
 
 
 def settings_in(url: AlchemyUrl) -> Settings:
@@ -33,7 +47,8 @@ def settings_in(url: AlchemyUrl) -> Settings:
 
 def can_log_in(engine: AlchemyEngine) -> bool:
     """False if the URL has ``sslmode`` for asyncpg, which rejects it, and no hook could translate that."""
-    return engine.driver != "asyncpg" or "sslmode" not in engine.url.query or not is_told_by_url(engine)
+    has_rejected_option = engine.driver == "asyncpg" and "sslmode" in engine.url.query
+    return not (has_rejected_option and is_told_by_url(engine))
 
 
 def is_told_by_url(engine: AlchemyEngine) -> bool:
