@@ -57,9 +57,8 @@ def pytest_report_header() -> list[str]:
     return [f"engines: {', '.join(map(_engine_line, KINDS))}", f"servers: {', '.join(servers)}"]
 
 
-if (
-    signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-):  # as in the background of a script: programs would inherit it
+# The background jobs of a script ignore SIGINT, and the programs that tests start would inherit that.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -288,6 +287,17 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
         redbolt.close()  # hands its connections to the agent
     gc.collect()
     gc.freeze()  # so that later collections skip the objects that exist already
+
+
+@pytest.fixture(autouse=True)
+def _leaves_signals_alone() -> Iterator[None]:
+    """Check that a test restores the signal handlers. Later tests, and their programs, would get its own."""
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    yield
+    changed = [number for number, handler in before.items() if signal.getsignal(number) is not handler]
+    for number in changed:
+        signal.signal(number, before[number])
+    assert changed == [], "the test has changed how this process handles signals"
 
 
 @pytest.fixture(autouse=True)

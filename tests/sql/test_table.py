@@ -4,6 +4,8 @@ import asyncio
 import json
 import logging
 import pickle
+import subprocess
+import sys
 from contextlib import closing
 from urllib.parse import quote
 
@@ -155,7 +157,8 @@ def test_the_command_takes_a_schema(database, make_schema):
     lock = Lock(database.url, "chair", schema=ODD)
     assert lock.acquire()
     assert command("who", "chair", node=f"{database.url}?schema={quote(ODD)}").exit_code == 0
-    assert command("run", "--schema", ODD, "--no-wait", "chair", "true").exit_code == 75
+    run = ["run", "--node", database.url, "--schema", ODD, "--no-wait", "chair", "true"]
+    assert subprocess.run([sys.executable, "-m", "redbolt", *run]).returncode == 75  # it takes over signals
     assert json.loads(command("ls", "--json", "--schema", ODD).stdout)["name"] == "chair"
     assert command("unlock", "chair", "-y", "--schema", ODD).exit_code == 0
     assert not lock.owned()
