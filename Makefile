@@ -61,7 +61,7 @@ instructions: setup
 test: setup
 	$(PYTEST) --quick $(or $(ARGS),$(SHARED))
 
-test-rest: CASES := --rest
+test-rest: CASES := --rest --pairwise
 test-rest test-all: setup
 ifeq ($(ARGS),)
 	$(PYTEST) $(CASES) $(SHARED) -m "not timing"; status=$$?; $(PYTEST) $(CASES) $(TIMED) -m timing && exit $$status
@@ -91,7 +91,7 @@ build/redis-$(OLDEST): pyproject.toml | setup
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
 test-oldest: build/redis-$(OLDEST)
 	$(BIN)/python -c 'import redis; assert redis.__version__ == "$(OLDEST)", redis.__file__'
-	$(PYTEST) $(or $(ARGS),$(SHARED) $(OLDEST_TESTS))
+	$(PYTEST) $(or $(ARGS),$(SHARED) --pairwise $(OLDEST_TESTS))
 
 build/pyright/node_modules: tests/type_checks/package.json tests/type_checks/package-lock.json
 	mkdir -p $(@D)
@@ -150,7 +150,10 @@ UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT
 	LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
 	UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1
 
-sanitize: SHARED = --numprocesses=5 --dist=loadfile
+# The pure engine, the simulation and the builds run none of the instrumented code.
+sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise --ignore-glob='*/test_simulation*' \
+	--ignore=tests/engine/pure --ignore=tests/project/test_build.py --ignore=tests/release
+sanitize: export REDBOLT_TEST_ENGINES = native
 sanitize: setup
 	rm -rf $(SANITIZED)/reports
 	mkdir -p $(SANITIZED)/reports $(SANITIZED)/lib

@@ -163,7 +163,9 @@ def test_a_row_that_fails_is_reported_beside_the_others():
     assert rows["with Lock(client, name)"]["p50 us"]
 
 
-@pytest.mark.parametrize("command", ["--asyncio cycles", "stock --peers", "handoff --peers", "renew --peers"])
+@pytest.mark.parametrize(
+    "command", [f"--asyncio cycles {SHORT}", "stock --peers", f"handoff --peers {SHORT}", "renew --peers"]
+)
 def test_a_missing_peer_ends_a_full_run(command):
     done = bench(command, status=1)
     assert done.stderr.endswith(": no network\n")

@@ -17,7 +17,7 @@ from tests.support import old_release
 from tests.support.clients import raw
 from tests.surface import pickles
 
-pytestmark = pytest.mark.optional  # git
+pytestmark = [pytest.mark.optional, pytest.mark.every_combination]  # git
 
 with_stock = pytest.mark.parametrize("release", old_release.since("691c65a"), indirect=True)
 """Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""

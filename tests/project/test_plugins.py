@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,19 @@ def test_sampled(server, number): pass
 def test_whole(server): pass
 @pytest.mark.optional
 def test_marked(): pass
+"""
+
+TABLES = """
+def table(test):
+    for name, values in {"engine_kind": ["native", "pure"], "b": [[1], [2], [3]], "c": "xyz"}.items():
+        test = pytest.mark.parametrize(name, values, ids=lambda value: value[0])(test)
+    return test
+@table
+def test_thinned(engine_kind, b, c): pass
+@table
+@pytest.mark.every_combination
+def test_whole(engine_kind, b, c): pass
+def test_plain(): pass
 """
 
 SKIPS = """
@@ -174,6 +188,21 @@ def test_quick_and_rest_run_each_case_once(tmp_path):
     assert sorted(quick + rest) == cases("PASSED", run(tmp_path, CASES))
     assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
     assert {"pure" in case for case in quick[:2]} == {True, False}
+
+
+def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
+    def pairs(names):
+        return {pair for name in names for pair in combinations(re.findall(r"\w+", name)[1:], 2)}
+
+    everything = cases("PASSED", run(tmp_path, TABLES))
+    ran = cases("PASSED", run(tmp_path, TABLES, "--quick"))
+    ran += cases("PASSED", run(tmp_path, TABLES, "--rest", "--pairwise"))
+    assert len(set(ran)) == len(ran)
+
+    thinned = [name for name in ran if name.startswith("thinned")]
+    assert len(thinned) < 12
+    assert pairs(thinned) == pairs(everything)
+    assert set(ran) - set(thinned) == {name for name in everything if not name.startswith("thinned")}
 
 
 def test_cases_that_need_an_optional_program_are_left_to_the_rest(tmp_path):

@@ -79,7 +79,6 @@ FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scene in which nothi
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mistakes_are_found(mutant: str) -> None:
-    with simulate(
-        "--first", str(FIRST_SEEDS.get(mutant, 0)), "--seeds", "200", "--mutant", mutant
-    ) as process:
+    first = str(FIRST_SEEDS.get(mutant, 0))
+    with simulate("--first", first, "--seeds", "200", "--processes", "1", "--mutant", mutant) as process:
         finish(process, 250)

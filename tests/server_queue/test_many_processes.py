@@ -119,6 +119,7 @@ def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
         ("Semaphore", "Semaphore"),
     ],
 )
+@pytest.mark.every_combination
 def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
     sellers = shop.busy(ours)
     finish(shop.sellers(theirs, 3, old_release.environment(), sales=1), 15)
@@ -134,6 +135,7 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
         *((one, one) for one in TYPES),
     ],
 )
+@pytest.mark.every_combination
 def test_an_earlier_release_shares_the_queue(shop, ours, theirs):
     """Its transactions ask for data with their reservation, and get none. Its writers have no queue."""
     ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment("d879968"))

@@ -17,7 +17,11 @@ from tests.support.clients import eventually
 from tests.support.old_process import OldProcess
 from tests.surface import pickles
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", old_release.since("691c65a"))]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.every_combination,
+    pytest.mark.parametrize("release", old_release.since("691c65a")),
+]
 
 LEASE = 600  # seconds; no stall outlasts it
 

@@ -19,7 +19,7 @@ from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.old_process import OldProcess
 
-pytestmark = [pytest.mark.optional, each_way]  # git
+pytestmark = [pytest.mark.optional, pytest.mark.every_combination, each_way]  # git
 
 
 @pytest.fixture(scope="module", params=old_release.since("691c65a"))

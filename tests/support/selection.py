@@ -3,6 +3,9 @@
 A quick run has one case of each test function for each engine. A hash of the cases' names picks the other
 parameters, so they vary from function to function and every run is the same. It has no case that needs an
 optional program, installed or not, so the two halves fit together also if they run on different machines.
+
+``--pairwise`` thins out the tests that have three or more parameters: each value of one parameter still meets
+each value of every other, but not in all combinations of the remaining ones.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ import gc
 import hashlib
 import os
 from collections import Counter, defaultdict
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
+from itertools import combinations
 
 import pytest
 
@@ -25,6 +29,7 @@ SLOW = 1.0  # seconds
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run one case of each fast test for each engine")
     parser.addoption("--rest", action="store_true", help="run the cases that --quick leaves out")
+    parser.addoption("--pairwise", action="store_true", help="cover only each pair of parameter values")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -68,13 +73,61 @@ def _hash(item: pytest.Item) -> bytes:
     return hashlib.sha256(item.name.encode()).digest()
 
 
+def _as_key(value: object) -> object:
+    try:
+        hash(value)
+    except TypeError:
+        return id(value)
+    return type(value), value
+
+
+def _pairs(case: pytest.Function) -> set[object]:
+    values = [(name, _as_key(value)) for name, value in case.callspec.params.items()]
+    return set(combinations(values, 2))
+
+
+def _covering(cases: list[pytest.Function], given: set[pytest.Function]) -> Iterable[pytest.Function]:
+    """Pick the case with the most new pairs, until the picked and the ``given`` ones have all pairs."""
+    pairs = {case: _pairs(case) for case in sorted(cases, key=_hash)}
+    missing = set().union(*pairs.values()).difference(*(pairs[case] for case in given.intersection(cases)))
+    while missing:
+        best = max(pairs, key=lambda case: len(pairs[case] & missing))
+        missing -= pairs.pop(best)
+        yield best
+
+
+def _pairwise_cases(items: list[pytest.Function], quick: set[pytest.Function]) -> set[pytest.Function]:
+    chosen = set(quick)
+    tables = defaultdict(list)
+    for item in items:
+        has_few_parameters = not hasattr(item, "callspec") or len(item.callspec.params) < 3
+        if has_few_parameters or item.get_closest_marker("every_combination"):
+            chosen.add(item)
+        else:
+            tables[item.parent, item.originalname].append(item)
+    for cases in tables.values():
+        chosen.update(_covering(cases, quick))
+    return chosen
+
+
 @pytest.hookimpl(tryfirst=True)  # before -k and -m, which must not change the choice
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    if config.option.quick or config.option.rest:
-        quick = _quick_cases(items)
-        kept = quick if config.option.quick else set(items) - quick
-        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-        items[:] = [item for item in items if item in kept]
+    options = config.option
+    if not (options.quick or options.rest or options.pairwise):
+        return
+
+    quick = _quick_cases(items)
+    if options.quick:
+        kept = quick
+    elif options.pairwise:
+        kept = _pairwise_cases(items, quick)
+    else:
+        kept = set(items)
+    if options.rest:
+        kept -= quick
+
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
 
 
 def _reason(skipped: pytest.TestReport | pytest.CollectReport) -> str:
