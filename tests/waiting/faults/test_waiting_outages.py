@@ -110,23 +110,21 @@ def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -
 
 @pytest.mark.timing
 @only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+@only("how", ["pause", "kill"])
 def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
-    deployment: Deployment, nodes: LocalNodes
+    deployment: Deployment, nodes: LocalNodes, how: str
 ) -> None:
-    for how in ("pause", "kill"):
-        deployment.take(ttl_ms=60_000)
-        waiting = deployment.waiter(deployment.lock(node_timeout=T), blocking_timeout=0.4)
-        getattr(nodes[0], how)()
-        try:
-            outcome = waiting.result()
-            took = outcome.took
-            assert not outcome.granted
-        except redbolt.NodesUnavailable:
-            took = 0.4
-        with check_of_time():
-            assert took < 0.4 + T + E
-        if how == "pause":
-            nodes[0].resume()
+    deployment.take(ttl_ms=60_000)
+    waiting = deployment.waiter(deployment.lock(node_timeout=T), blocking_timeout=0.4)
+    getattr(nodes[0], how)()
+    try:
+        outcome = waiting.result()
+        took = outcome.took
+        assert not outcome.granted
+    except redbolt.NodesUnavailable:
+        took = 0.4
+    with check_of_time():
+        assert took < 0.4 + T + E
 
 
 # ---- many nodes ----
