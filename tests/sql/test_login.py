@@ -158,6 +158,15 @@ def test_no_pickle_drops_what_an_engine_adds_to_its_url():
     pickle.dumps(Lock(engine_for(url, "asyncpg", connect_args={"timeout": 5}), "job"))
 
 
+def test_no_pickle_drops_hosts_that_replace_those_of_the_url():
+    url = "postgresql://shop@/shop?host=one.invalid:5432&host=two.invalid:5432"
+    pickle.dumps(Lock(engine_for(url, "asyncpg"), "job"))
+
+    elsewhere = engine_for(url, "asyncpg", connect_args={"host": ["three.invalid", "four.invalid"]})
+    with pytest.raises(TypeError, match="create the lock from a URL"):
+        pickle.dumps(Lock(elsewhere, "job"))
+
+
 @on([("postgresql", "asyncpg")])
 def test_sslmode_counts_in_the_url_of_an_engine_that_rejects_it(database, driver):
     use(engine_for(f"{database.url}?sslmode=disable", driver))

@@ -60,17 +60,12 @@ def is_told_by_url(engine: AlchemyEngine) -> bool:
         return False
 
     _, of_url = engine.dialect.create_connect_args(engine.url)
-    added = (name for name, value in arguments.items() if name not in of_url or _differs(value, of_url[name]))
+    added = (name for name, value in arguments.items() if name not in of_url or value != of_url[name])
     return not any(is_about_tls(name) or name in _CHOOSE_TABLE for name in added)
 
 
 def _is_of_alchemy(hook: object) -> bool:
     return str(getattr(hook, "__module__", "")).startswith("sqlalchemy.")
-
-
-def _differs(given: object, of_url: object) -> bool:
-    """Objects that a dialect derives from the URL are new each time, so only their type can be compared."""
-    return given != of_url if isinstance(of_url, str | int | dict) else type(given) is not type(of_url)
 
 
 def connect(engine: AlchemyEngine, dialect: Logins) -> object:
