@@ -11,7 +11,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     cdef ConnectionSet* cs
     cdef int i
     connections.engine = engine
-    connections.make_future = adapter.future
+    connections.make_future = adapter.future_factory(ReplyFuture) if hasattr(adapter, "future_factory") else adapter.future
     connections.listen = adapter.listen
     connections.flush_soon = adapter.flush_soon
     connections.run_timers_by = adapter.run_timers_by
@@ -271,17 +271,41 @@ cdef class LoopConnections:
         self.advance(index, POLLOUT)
 
     cdef int advance(self, int index, short events) except -1:
+        """Process the events of a node. The first task whose request they decide goes on at the end of this call. The
+        others are scheduled before that, so they keep their order, and do not depend on what the first one does.
+        """
+        cdef ReplyFuture first = None
         if not self.begin_callback():
             return 0
+
         try:
-            if self.cs.kind:
-                resume_tracker(self.e, self.cs, self.timers_ns, False)
-            if 0 <= index < self.e.nodes:
-                loop_advance(self.e, self.cs, index, events)
-            self.deliver_all()
-        finally:
-            self.finish()
+            try:
+                if self.cs.kind:
+                    resume_tracker(self.e, self.cs, self.timers_ns, False)
+                if 0 <= index < self.e.nodes:
+                    loop_advance(self.e, self.cs, index, events)
+                first = self.first_decided()
+                if first is not None:
+                    first.holds_callbacks = True
+                self.deliver_all()
+            finally:
+                self.finish()
+        except:
+            if first is not None:
+                first.release_callbacks()
+            raise
+
+        if first is not None:
+            first.wake_task()
         return 0
+
+    cdef ReplyFuture first_decided(self):
+        """The future that gets its result next; None if there is none, or if it is a future of asyncio."""
+        count_all_votes(self.cs)
+        if self.cs.done == NULL:
+            return None
+        future = self.futures.get(self.cs.done.request.number)
+        return future if type(future) is ReplyFuture else None
 
     def flush(self):
         """Send the commands of this iteration of the loop."""
@@ -432,10 +456,10 @@ cdef class LoopConnections:
         if votes.loop_request == c and not (granted and tries):
             votes.let_go()
         loop_request_free(c)
-        if given_up or future is None or future.done():
+        if given_up or future is None:
             return 0
         try:
-            future.set_result(granted if tries else None)
+            set_result(future, granted if tries else None)
         except RuntimeError:
             pass  # the loop was closed
         return 0

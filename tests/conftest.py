@@ -19,7 +19,7 @@ import pytest
 import redbolt
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
-from redbolt._engine import Engine, choose, drivers, engine_for
+from redbolt._engine import Engine, choose, drivers, engine_for, loop_adapter
 from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
@@ -272,6 +272,14 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
         drivers, "sleep_until", lambda until_ns: taken.append((until_ns - _clock.now_ns()) / 1e9)
     )
     return taken
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _debug_mode_wakes_directly() -> None:
+    """Most tests run their loop in debug mode. Let it wake tasks as it does in production."""
+    pytest.MonkeyPatch().setattr(
+        loop_adapter, "allows_direct_wake", lambda loop: isinstance(loop, asyncio.SelectorEventLoop)
+    )
 
 
 @pytest.fixture(scope="session", autouse=True)

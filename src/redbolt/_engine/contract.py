@@ -509,7 +509,9 @@ class LoopAdapter(Protocol):
     """What `LoopConnections` need of an event loop. It outlives neither the loop nor a fork."""
 
     def future(self) -> Future[Any]:
-        """A new future of the loop."""
+        """A new future of the loop. If the adapter has a method ``future_factory``, the engine may instead
+        offer it a type of its own, and use the function that it returns.
+        """
 
     def listen(self, index: int, fd: int, events: int) -> None:
         """Call `LoopConnections.read` and `LoopConnections.write` of node ``index`` whenever ``fd`` is ready.
@@ -607,7 +609,9 @@ class LoopConnections(Protocol):
         """
 
     def read(self, index: int) -> None:
-        """Data has come from that node. Each future whose round is decided by it gets its result."""
+        """Data has come from that node. Each future whose round is decided by it gets its result. The
+        task that awaits the first of them may run before this returns, so no task may call it.
+        """
 
     def write(self, index: int) -> None:
         """More can be sent to that node, or it is connected now."""
