@@ -128,15 +128,19 @@ def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
         loop.set_exception_handler(lambda _, context: complaints.append(str(context["exception"])))
         asker = Asker(engine_for((redbolt.Node.from_url(node.url),), "native"))
         first = asker.attempt(b"first", limit=20)
+        woken = []
+        first.future.add_done_callback(woken.append)
         asker.attempt(b"second", limit=20).future.add_done_callback(print)
         await soon(lambda: len(node.received()) == 2)
 
         loop.call_soon = fail_once
         go.set()
-        verdict = (await first).verdict
-        asker.close()
-        asker.engine.close()
-        return verdict
+        try:
+            await soon(lambda: woken)
+        finally:
+            asker.close()
+            asker.engine.close()
+        return first.votes.verdict
 
     go = threading.Event()
     with ScriptedNode([expect("SET"), expect("SET"), wait(go), send(OK + OK)]) as node:
