@@ -314,7 +314,7 @@ def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
         listener.ask("SUBSCRIBE", mailbox)
         raw(valkey, "SET", NAME, FOREIGN, "PX", long_ms)
         for arrival, ticket in enumerate(tickets):
-            run_script("join", ticket, arrival, f"{mailbox} {long_ms} {long_ms} ", 0, long_ms)
+            run_script("join", ticket, arrival, f"{mailbox} %d {long_ms} ", long_ms)
 
         reserved_for = []
         for ticket in tickets[:-1]:

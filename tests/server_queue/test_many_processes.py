@@ -129,16 +129,19 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
 
 @pytest.mark.optional
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("ours", "theirs", "release"),
     [
-        *(("transaction", theirs) for theirs in ("Lock", "transaction", "update")),
-        *((one, one) for one in TYPES),
+        *(("transaction", theirs, "d879968") for theirs in ("Lock", "transaction", "update")),
+        *((one, one, "d879968") for one in TYPES),
+        ("Lock", "Lock", "691c65a"),
     ],
 )
 @pytest.mark.every_combination
-def test_an_earlier_release_shares_the_queue(shop, ours, theirs):
-    """Its transactions ask for data with their reservation, and get none. Its writers have no queue."""
-    ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment("d879968"))
+def test_an_earlier_release_shares_the_queue(shop, ours, theirs, release):
+    """The transactions of d879968 ask for data with their reservation, and get none. Its writers have no
+    queue.
+    """
+    ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment(release))
     eventually(lambda: len(set(shop.ask("LRANGE", "sellers", 0, -1))) == WORKERS + 3, 30)
     eventually(lambda: len(set(shop.next_sales(100))) > WORKERS, 30)
     finish(earlier)

@@ -11,6 +11,18 @@ MAILBOX = "redbolt_mailbox:ab"
 LATER = 9 * 10**15
 PLACE = f"{MAILBOX} {LATER} 60000 "
 TURN = "5 1 2 holder"
+NARROW_FORMAT = b"""
+local wide = string
+local string = {match = wide.match, find = wide.find, sub = wide.sub, gsub = wide.gsub}
+function string.format(form, ...)
+  local values = {...}
+  for i, value in ipairs(values) do
+    if type(value) == 'number' and value >= 2^31 and form ~= '%.0f' then values[i] = -2^31 end
+  end
+  return wide.format(form, unpack(values))
+end
+"""
+"""Makes "%d" overflow as on a server where it has 32 bits."""
 
 
 class Script:
@@ -18,13 +30,18 @@ class Script:
 
     def __init__(self, client):
         self.client = client
+        self.source = source_of("queue")
 
     def run(self, *arguments):
-        return self.client.eval(source_of("queue"), 3, "name", TICKETS, SLEEPERS, *arguments)
+        return self.client.eval(self.source, 3, "name", TICKETS, SLEEPERS, *arguments)
 
     def join(self, ticket, arrival=""):
         """Returns the arrival."""
-        return self.run("join", ticket, arrival, f"{MAILBOX} 60000 600 ", 0, 60_000).split()[-1]
+        return self.ask(ticket, arrival)[-1]
+
+    def ask(self, ticket, arrival=""):
+        """Join. Returns the words of the reply."""
+        return self.run("join", ticket, arrival, f"{MAILBOX} %d 600 ", 60_000).split()
 
     def line_up(self, place=PLACE, turn=TURN):
         """The holder has deleted the key, and two wait. The place of "next" is the given one."""
@@ -99,13 +116,55 @@ def test_the_usual_join_takes_a_place_with_few_commands(script, nodes):
     script.line_up()
     script.set_life(90_000)
     script.client.set("name", "other", px=60_000)
+    script.join("earlier")
     before = script.now()
 
     with Monitor(nodes[0]) as monitor:
         arrival = int(script.join("new", "?"))
-        assert commands_of(monitor) == "PTTL TIME PTTL ZADD HSET ZRANK"
+        assert commands_of(monitor) == "PTTL PTTL TIME ZADD HSET"
 
     assert before <= arrival <= script.now()
+    assert script.client.hget(SLEEPERS, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
+
+
+@pytest.mark.parametrize("ttl_ms", [500, 600, 800])
+def test_a_newcomer_looks_again_when_the_key_expires(script, ttl_ms):
+    script.line_up()
+    script.set_life(90_000)
+    # Within one script the key cannot expire, however slow the machine is.
+    script.source = b"redis.call('set', KEYS[1], 'other', 'PX', %d)\n%b" % (ttl_ms, script.source)
+    before = script.now()
+
+    word, pause, _ = script.ask("new")
+    assert word == b"behind"
+    assert ttl_ms * 1000 - (script.now() - before) - 1000 <= int(pause) <= ttl_ms * 1000
+
+
+def test_a_newcomer_at_a_free_lock_has_the_first_served(script):
+    script.line_up(turn="5 1 2 earlier")
+    script.set_life(90_000)
+
+    assert script.ask("new", "?")[0] == b"behind"
+    assert script.client.get("name") == b"holder"
+
+
+def test_a_join_that_is_sent_again_is_not_behind_itself(script):
+    script.client.set("name", "other", px=60_000)
+
+    assert [script.ask("first")[0] for _ in range(2)] == [b"watch", b"watch"]
+
+
+def test_times_are_whole_where_a_format_has_32_bits(script):
+    script.source = NARROW_FORMAT + script.source
+    script.line_up()
+    script.set_life(90_000)
+    before = script.now()
+
+    script.run("leave", "holder")
+    arrival = int(script.join("new"))
+
+    ends = int(script.client.hget(SLEEPERS, "turn").split()[2])
+    assert before <= ends - 60_000_000 <= arrival <= script.now()
     assert script.client.hget(SLEEPERS, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
 
 

@@ -160,10 +160,11 @@ class Commands:
     def do_hget(self, key: bytes, field: bytes) -> Reply:
         return self._value(key, dict).get(field)
 
-    def do_hset(self, key: bytes, field: bytes, value: bytes) -> Reply:
+    def do_hset(self, key: bytes, *words: bytes) -> Reply:
         old = self._value(key, dict)
-        self._change(key, old | {field: value})
-        return int(field not in old)
+        new = old | dict(zip(words[::2], words[1::2], strict=True))
+        self._change(key, new)
+        return len(new) - len(old)
 
     def do_hdel(self, key: bytes, field: bytes) -> Reply:
         rest = dict(self._value(key, dict))

@@ -188,7 +188,7 @@ def _blind_reservation() -> _Patches:
 
 def _blind_quit() -> _Patches:
     """A waiter that gives up deletes the key, whoever holds it."""
-    yield from _queue(b"if general().read_lock() == ticket then", b"if true then")
+    yield from _queue(b"and call('type', lock).ok == 'string' and call('get', lock) == ticket then", b"then")
 
 
 def _endless_queue() -> _Patches:

@@ -34,7 +34,7 @@ __all__ = [
 ]  # fmt: skip
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
-_LIFE_MS: Final = 60_000  # the queue outlives the key by so much
+_JOIN_VALID_MS: Final = 60_000  # an attempt needs a lease, and a later reply does not count
 _REFUSED_NS: Final = 600_000_000_000  # a server without a queue is not asked again for so long
 # How often a place is confirmed, and how long it lasts without that. The first has other requests to send,
 # and if it lets a free lock wait, the next one finds that out.
@@ -56,9 +56,11 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
 
 
 @lru_cache(maxsize=64)
-def _place(mailbox: bytes, life_ms: int, terms: bytes) -> bytes:
-    """A place as it is sent. Formatting costs more than the cache (the row "hot Lock" of the meter)."""
-    return b"%b %d %b" % (mailbox, life_ms, terms)
+def _place(mailbox: bytes, terms: bytes, life_ms: int) -> tuple[bytes, bytes]:
+    """A place as it is sent, and its life. The script fills in the deadline. Formatting costs more than the
+    cache (the row "hot Lock" of the meter).
+    """
+    return b"%b %%d %b" % (mailbox, terms), b"%d" % life_ms
 
 
 @lru_cache(maxsize=8)
@@ -120,7 +122,7 @@ class TicketForm:
         self.key = spec.key
         self.keys = keys_of_queue(spec.key)
         self.has_label = spec.redis_type == "string" and not queue.is_shared
-        self.joining = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
+        self.joining = Settings(_JOIN_VALID_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
         self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
 
         nodes = queue.engine.nodes
@@ -192,9 +194,9 @@ class Ticket(Piggyback):
         self.is_listed = True
 
         arrival = self.arrival or (b"" if is_refused else b"?")
-        place = _place(mailbox, life_ms, form.terms)
+        place, life = _place(mailbox, form.terms, life_ms)
         tickets, places = form.keys
-        extra = tickets, places, arrival, place, b"0" if is_known else b"1"
+        extra = tickets, places, arrival if is_known else b"!" + arrival, place, life
         arguments = form.key, self.value, form.joining, extra
         return new_step(Attempt, (engine.votes(), arguments, 1 << self.node))
 
