@@ -1,4 +1,4 @@
-"""Requests to a single node that has answered them before; see ``_core/calm_node.pxi``."""
+"""Requests to a single node that has answered them before; see ``calm_node`` of each engine."""
 
 from __future__ import annotations
 

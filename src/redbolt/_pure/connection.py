@@ -381,27 +381,36 @@ class Connection(Opening):
         Afterwards the state may be DEAD or BROKEN.
         """
         self.busy = True
-        size = _LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ
+        data = self.read(_LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ)
+        self.take(data, current)
+        self.busy = False
+
+    def read(self, size: int = _READ) -> bytes:
+        """The first half of `receive`: return what has arrived. If that is nothing, it may have ended."""
         try:
             data = self.sock.recv(size)  # type: ignore[union-attr]
         except (BlockingIOError, InterruptedError):
-            pass
+            return b""
         except OSError as error:
             self.end(reason(error))
-        else:
-            if not data:
-                self.end("the server closed the connection")
-            elif self._take_replies(data, current):
-                unanswered = self.unanswered
-                if not unanswered:
-                    self.backlog = 0  # another thread may have added to it at the same time
-                    if self.run is not None:
-                        self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
-                if self.reader.fault is not None:
-                    self.end(self.reader.fault, BROKEN)
-                elif unanswered and isinstance(unanswered[0][0], Companion):
-                    self.reader.skip_long_value()
-        self.busy = False
+            return b""
+        if not data:
+            self.end("the server closed the connection")
+        return data
+
+    def take(self, data: bytes, current: Request | None) -> None:
+        """The second half of `receive`: process what was read."""
+        if not data or not self._take_replies(data, current):
+            return
+        unanswered = self.unanswered
+        if not unanswered:
+            self.backlog = 0  # another thread may have added to it at the same time
+            if self.run is not None:
+                self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
+        if self.reader.fault is not None:
+            self.end(self.reader.fault, BROKEN)
+        elif unanswered and isinstance(unanswered[0][0], Companion):
+            self.reader.skip_long_value()
 
     def _take_replies(self, data: bytes, current: Request | None) -> bool:
         """Match the replies in ``data`` with their commands. Return False if one has ended the connection."""

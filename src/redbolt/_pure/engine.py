@@ -14,9 +14,10 @@ from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt._engine import contract
-from redbolt._engine.contract import TRACKING_LOST
+from redbolt._engine.contract import MAX_KEY, TRACKING_LOST
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._pure.agent import AGENT
+from redbolt._pure.calm_node import receive_from_calm, send_if_calm
 from redbolt._pure.connection import (
     BROKEN,
     HANDSHAKE,
@@ -133,8 +134,7 @@ class Engine:
             self.ask_only(request, nodes)
         try:
             conn_set = self._pool.check_out(request, fresh)
-            self.start(votes, conn_set, request, lease_ms * 1_000_000 or ENDLESS_NS)
-            self._finish(votes, conn_set, request, settings.quorum)
+            self._ask(votes, conn_set, request, lease_ms * 1_000_000 or ENDLESS_NS, settings.quorum)
             votes.valid_until_ns = (
                 validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if lease_ms else NEVER
             )
@@ -175,8 +175,7 @@ class Engine:
             if prepared.writes:
                 votes.token = args[0]
             conn_set = self._pool.check_out(request, not prepared.writes)
-            self.start(votes, conn_set, request, DELETE_LIFE_NS)
-            self._finish(votes, conn_set, request, quorum)
+            self._ask(votes, conn_set, request, DELETE_LIFE_NS, quorum)
             if prepared.deletes and None in request.written:
                 self._pool.add_unsent_undos(request)
             self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
@@ -231,7 +230,7 @@ class Engine:
         wake_event: _engine.WakeEvent | None = None,
     ) -> Renewal:
         """Have the agent renew a lease that was just granted. Its attempt has looked for a fork."""
-        if settings.renew is not None:
+        if settings.renew is not None and len(key) + len(token) > MAX_KEY:  # else neither is too long
             check(PREPARED[settings.renew.index], (key, token, b""))  # the TTL does not matter here
         renewals = self._pool.renewals
         renewal = Renewal(renewals, key, token, settings, grant, until_ns, wake_event)
@@ -478,34 +477,81 @@ class Engine:
             conn.busy = False
         request.waiting &= ~(1 << node.index)
 
-    def _finish(self, votes: Votes, conn_set: ConnectionSet, request: Request, quorum: int) -> None:
-        """Count votes until they decide the request or it times out."""
-        ended = request.begun_ns
-        while (found := verdict(request.yes, request.no, request.open, request.asked, quorum)) == WAITING:
-            left_ns = request.due_ns - ended
+    def _ask(
+        self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int, quorum: int
+    ) -> None:
+        """Send the command, and count votes until they decide the request or it times out."""
+        now = self._ask_calm_node(votes, conn_set, request, life_ns)
+        if now is None:
+            self.start(votes, conn_set, request, life_ns)
+            now = request.begun_ns
+
+        found = GRANTED
+        if request.yes < quorum:
+            found = verdict(request.yes, request.no, request.open, request.asked, quorum)
+        while found == WAITING:
+            left_ns = request.due_ns - now
             if left_ns <= 0:
                 self.time_out(conn_set, request)
-                continue
-            timeout = _SLICE_MS if left_ns >= _SLICE_NS else -(-left_ns // _MS)
-            if request.waiting:
-                timeout = self._tick(conn_set, request, timeout)
-            for fd, events in conn_set.poll.poll(timeout):
-                conn = conn_set.by_fd.get(fd)
-                if conn is None:
-                    continue
-                if conn.state == READY and events == _POLLIN:
-                    conn.receive(request)
-                    if conn.state != READY:
-                        self.follow_up(conn_set, conn, request)
-                else:
-                    self.on_events(conn_set, conn, request, events)
-            ended = now_ns()
+            else:
+                timeout = _SLICE_MS if left_ns >= _SLICE_NS else -(-left_ns // _MS)
+                if request.waiting:
+                    timeout = self._tick(conn_set, request, timeout)
+                self._take_events(conn_set, request, conn_set.poll.poll(timeout))
+                now = now_ns()
+            found = verdict(request.yes, request.no, request.open, request.asked, quorum)
+
         if request.generation != process.generation:
             raise RuntimeError("the process was forked by a signal handler in the middle of a round")
         if request.measured:
-            self.measure(request, ended)
-        votes.ended_ns = ended
+            self.measure(request, now)
+        votes.ended_ns = now
         votes.verdict = found
+
+    def _ask_calm_node(
+        self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int
+    ) -> int | None:
+        """Send the command to the only node, wait for at most one slice, and return the time afterwards.
+        None if nothing was sent, because `start` is needed; see `redbolt._pure.calm_node`.
+        """
+        timeout_ns = request.node_timeout_ns
+        if self._size > 1 or conn_set.unfinished or timeout_ns < _SLICE_NS or timeout_ns % _MS:
+            return None
+        now = now_ns()
+        if now - conn_set.used_ns > _STALE_NS:
+            self.catch_up(conn_set, request, now)
+            now = conn_set.used_ns = now_ns()
+
+        conn = conn_set.conns[0]
+        votes.started_ns = now
+        conn_set.lock.acquire()
+        try:
+            if conn is None or not send_if_calm(conn, request, now, life_ns):
+                return None
+        finally:
+            conn_set.lock.release()
+
+        ready = conn_set.poll.poll(_SLICE_MS)
+        if ready == [(conn.fd, _POLLIN)] and conn.state == READY:
+            receive_from_calm(conn, request)
+            if conn.state != READY:
+                self.follow_up(conn_set, conn, request)
+        else:
+            self._take_events(conn_set, request, ready)
+        return now_ns()
+
+    def _take_events(self, conn_set: ConnectionSet, request: Request, ready: list[tuple[int, int]]) -> None:
+        """Process the result of a poll."""
+        for fd, events in ready:
+            conn = conn_set.by_fd.get(fd)
+            if conn is None:
+                continue
+            if conn.state == READY and events == _POLLIN:
+                conn.receive(request)
+                if conn.state != READY:
+                    self.follow_up(conn_set, conn, request)
+            else:
+                self.on_events(conn_set, conn, request, events)
 
     def on_events(self, conn_set: ConnectionSet, conn: Connection, request: Request, events: int) -> None:
         """Continue with a connection that is being opened, is full, has data to send, or was closed."""

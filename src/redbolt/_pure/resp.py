@@ -166,6 +166,7 @@ class Reader:
     def __init__(self) -> None:
         self.fault: str | None = None
         self.skips = 0  # bytes still to come of a value that is too long
+        self.is_empty = True  # it has no part of a reply
         self._buffer = b""
         self._scanned = 0  # no line ends before this offset
         self._missing = 0  # values that are still missing from the open list
@@ -181,7 +182,7 @@ class Reader:
         if self.skips:
             data, self.skips = data[self.skips :], max(0, self.skips - len(data))
             return () if self.skips else [(ERROR, TOO_LONG.encode()), *self._cut(data)]
-        if not self._buffer and not self._missing:
+        if self.is_empty:
             common = COMMON.get(data)
             if common is not None:
                 return common
@@ -225,6 +226,7 @@ class Reader:
             self.fault = str(garbage)
         self._buffer = buffer[place:]
         self._scanned = max(0, scanned - place)
+        self.is_empty = not self._buffer and not self._missing
         if self._passed + len(self._buffer) > MAX_REPLY:
             self.fault = "the reply is too long for any lock"
         return replies
@@ -344,6 +346,9 @@ class PreparedCommand:
         self.last = len(command.variants) - 1
         self.packers = tuple(map(_packer, command.variants))
         self.answers = _ANSWERS[command.decoder]
+        self.usual_answers = {  # by the bytes of a whole reply
+            data: self.answers[reply] for data, (reply,) in COMMON.items() if reply in self.answers
+        }
         self.native = command.native
         self.proofs = tuple(
             1 << (4 * command.index + variant) if variant < self.last else 0

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -111,12 +112,14 @@ def engine_code() -> Iterator[CodeType]:
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.skipif("coverage" in sys.modules, reason="there can be one trace function only")
-@pytest.mark.parametrize("connected", [True, False], ids=["connected", "connecting"])
+@pytest.mark.parametrize(
+    ("nodes", "connected"), [(2, True), (2, False), (1, True)], ids=["connected", "connecting", "calm"]
+)
 @pytest.mark.parametrize("verb", ["attempt", "release"])
 def test_an_interrupt_before_any_bytecode(
-    valkeys: Any, clients: list[Client], verb: str, connected: bool
+    valkeys: Any, clients: list[Client], verb: str, nodes: int, connected: bool
 ) -> None:
-    engine = engine_of(*(node.url for node in valkeys[:2]))
+    engine = engine_of(*(node.url for node in valkeys[:nodes]))
     step = 7  # out of some thousand bytecodes; a different prime in each run would cover all of them
     number, interrupted, returning = 1, True, 0
     while interrupted:
@@ -124,28 +127,28 @@ def test_an_interrupt_before_any_bytecode(
         took, dropped = engine.votes(), engine.votes()
         if verb == "release":
             with check_of_time():
-                assert engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
+                assert engine.attempt(took, key, None, Settings(10_000, nodes, 0, 10**9))
         if not connected:
             engine.close()
         try:
             with At(number):
                 if verb == "attempt":
-                    engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
+                    engine.attempt(took, key, None, Settings(10_000, nodes, 0, 10**9))
                 else:
-                    engine.round(dropped, RELEASE, key, (took.token,), 2, 10**9)
+                    engine.round(dropped, RELEASE, key, (took.token,), nodes, 10**9)
             interrupted = False
         except Interrupt:
             if verb == "attempt" and took.verdict == GRANTED:  # the interrupt came at the very last step
                 returning += 1
                 engine.undo(key, took.token)
         if verb == "attempt" and not interrupted:
-            engine.round(dropped, RELEASE, key, (took.token,), 2, 10**9)
+            engine.round(dropped, RELEASE, key, (took.token,), nodes, 10**9)
         elif verb == "release" and not dropped.token:  # the release had not begun
             engine.undo(key, took.token)
-        eventually(partial(nothing_left, clients[:2], key), 0.15)
+        eventually(partial(nothing_left, clients[:nodes], key), 0.15)
         after = attempt(engine, b"after", None)
         with check_of_time():
-            assert said(after) == [YES, YES]
+            assert said(after) == [YES] * nodes
         ask(engine, RELEASE, after.token, key=b"after")
         number += step
     assert number > 500
@@ -257,17 +260,17 @@ def test_an_interrupt_while_sending_does_not_garble_the_stream(valkey: Any) -> N
     engine = engine_of(valkey.url)
     ask(engine, EXISTS)
     (connection,) = engine._pool.connections
-    put = type(connection).put
+    real_send = connection.sock.send
 
-    def interrupted_put(self: Any, *args: Any) -> None:
-        put(self, *args)
+    def interrupted_send(*args: Any) -> int:
+        sent = real_send(*args)
         if threading.current_thread() is threading.main_thread():
             raise Interrupt
+        return sent
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(connection), "put", interrupted_put)
-        with pytest.raises(Interrupt):
-            attempt(engine)
+    connection.sock = Mock(wraps=connection.sock, send=interrupted_send)
+    with pytest.raises(Interrupt):
+        attempt(engine)
     eventually(lambda: not engine.pending(TOKEN))
     assert raw(valkey, "EXISTS", KEY) == 0
     assert connection not in engine._pool.connections
