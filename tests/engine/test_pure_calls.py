@@ -29,7 +29,7 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
         assert released.deleted == 1
         return calls
 
-    eventually(lambda: 0 < len(cycle()) <= 50)  # the first ones connect, and start the agent
+    eventually(lambda: 0 < len(cycle()) <= 42)  # the first ones connect, and start the agent
 
 
 def calls_of_a_renewal(valkey, started_ns):
@@ -64,7 +64,7 @@ def test_a_new_lease_wakes_an_agent_that_has_slept_through_a_suspend(valkey):
 def test_the_agent_looks_at_a_new_lease_before_it_is_due(valkeys, monkeypatch, maybe_written, validity_s):
     engine = engine_for(tuple(Node.from_url(node.url) for node in valkeys[:3]), "pure")
     looks = {}
-    monkeypatch.setattr(AGENT, "due", looks.setdefault)
+    monkeypatch.setattr(AGENT, "wake_by", looks.setdefault)
     started_ns = now_ns()
     grant = Grant(maybe_written, started_ns, started_ns + validity_s * 1_000_000_000)
     renewal = engine.renew(b"key", b"token", SETTINGS, grant, NEVER)

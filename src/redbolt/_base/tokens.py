@@ -85,13 +85,13 @@ def read_client_id(token: bytes) -> tuple[str, int] | tuple[()]:
 
 def new_token(label: bytes) -> bytes:
     """A token with a label. ``label`` is ``:CALLER:FILE:LINE``."""
-    return fresh_token() + _origin(time.time() // 1) + label
+    return fresh_token() + _origin(int(time.time())) + label
 
 
 @lru_cache(1)
-def _origin(second: float) -> bytes:
+def _origin(second: int) -> bytes:
     """The part of a label that all tokens of one second share: the time, host and process."""
-    return b":%08x%b" % (int(second) & 0xFFFFFFFF, address())
+    return b":%08x%b" % (second & 0xFFFFFFFF, address())
 
 
 process.on_fork(_origin.cache_clear)

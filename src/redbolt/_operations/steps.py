@@ -62,8 +62,12 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     """Acquire a lock and begin its `new_block`. It calls the lock's ``acquire`` if that is not the
     ``original`` method.
     """
-    is_original = getattr(lock.acquire, "__func__", None) is original
-    acquired = take(lock, lease) if is_original else lock.acquire()
+    if getattr(lock.acquire, "__func__", None) is not original:
+        acquired = lock.acquire()
+    elif events.observers:
+        acquired = take(lock, lease)
+    else:
+        acquired = try_first(lock, lease) or go_on_taking(lock, lease, None, None)
     if not acquired:
         return False
     begin_block(lock, block, lease)
@@ -79,7 +83,10 @@ def leave(lock: BlockingLock, original: object) -> bool:
     block = end_usual_block(lock)
     if block is None:
         return False
-    give(lock, block.lease)
+    if events.observers or block.lease is None:
+        give(lock, block.lease)
+    else:
+        delete(lock, block.lease)
     return True
 
 
@@ -107,7 +114,8 @@ def try_first(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None)
     arguments = first_attempt(lock, lease, lock._lock_engine, piggyback)
     if arguments is None:
         return False
-    lock._lock_engine.attempt(*arguments)
+    votes, key, token, settings, extra = arguments  # a call with a star takes longer
+    lock._lock_engine.attempt(votes, key, token, settings, extra)
     return after_attempt(lock, lease, piggyback)
 
 
@@ -142,8 +150,8 @@ def delete(lock: RedisLock, lease: Lease) -> None:
         if arguments is None:
             go_on_giving(lock, lease, None)
             return
-        votes = arguments[0]
-        engine.round(*arguments)
+        votes, command, key, words, quorum, node_timeout_ns, written = arguments  # as in `try_first`
+        engine.round(votes, command, key, words, quorum, node_timeout_ns, written)
         if not lock._lock_steps.after_release(lock, lease, engine, votes):
             go_on_giving(lock, lease, votes)
     except BaseException:

@@ -91,6 +91,10 @@ class Agent:
         """Have a job run at ``when_ns`` or earlier."""
         if when_ns < job.due_ns:
             job.due_ns = when_ns
+        self.wake_by(job, when_ns)
+
+    def wake_by(self, job: Job, when_ns: int) -> None:
+        """Have the thread look at a job at ``when_ns`` or earlier. The job itself says that it is due."""
         self._jobs[job] = None
         self._called = True
         if when_ns < self.wake_ns:

@@ -152,9 +152,11 @@ class RenewalScheduler:
         self._closing = False
         self._changed[renewal.ref] = None
         started_ns, length_ms, until_ns = renewal.validity
-        life_ns = until_ns - started_ns if until_ns - started_ns < length_ms * _MS else length_ms * _MS
+        life_ns = until_ns - started_ns
+        if life_ns > length_ms * _MS:
+            life_ns = length_ms * _MS
         # The first check comes before `Renewal.due_ns`, which most leases never need.
-        AGENT.due(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
+        AGENT.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
         if 0 < AGENT.wake_ns < started_ns:  # its poll does not count the time of a suspend
             AGENT.wake()
         if AGENT.missing:
