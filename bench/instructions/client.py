@@ -17,6 +17,8 @@ from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
 from bench.instructions.rivals import ROOT, contending
 from bench.instructions.rows import ROWS, Row, Shop
+from redbolt._base.clock import NEVER
+from redbolt._pure import engine as pure
 from redbolt.local import LocalNodes
 
 WARM_UP = 80
@@ -73,6 +75,7 @@ def main(library: str, url: str, *names: str) -> None:
     """Run the rows, with one dump for each batch."""
     switch = ctypes.PyDLL(library)
     shop = Shop(url)
+    pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often take a connection for idle
     gc.freeze()  # a full collection would cost as much as hundreds of calls
     switch.start()
 

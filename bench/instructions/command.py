@@ -2,7 +2,8 @@
 
 valgrind counts instructions, so a figure is the same on a busy machine as on a quiet one. It differs
 between builds of Python and of the server, so each is also given as a share of a peer's in the same run.
-The client has the native engine. In a "hot" row, three other processes contend for the lock.
+The client has the native engine, except in the row "Lock, pure". In a "hot" row, three other processes
+contend for the lock.
 """
 
 from __future__ import annotations

@@ -186,6 +186,7 @@ _SCRIPT = "redis-py script"
 _ROWS = [
     Row(CLIENT, _LOCK, _with(Shop.redis_py_lock)),
     Row(CLIENT, "Lock", _with(Shop.new), _LOCK),
+    Row(CLIENT, "Lock, pure", _with(lambda shop: shop.new(engine="pure")), _LOCK),
     Row(CLIENT, "Lock, fence", _with(lambda shop: shop.new(fence=True)), _LOCK),
     Row(CLIENT, "ReentrantLock", _with(lambda shop: shop.new(redbolt.ReentrantLock)), _LOCK),
     Row(CLIENT, "read lock", _with(lambda shop: shop.new(redbolt.ReadWriteLock).read), _LOCK),
