@@ -11,7 +11,9 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     cdef ConnectionSet* cs
     cdef int i
     connections.engine = engine
-    connections.make_future = adapter.future_factory(ReplyFuture) if hasattr(adapter, "future_factory") else adapter.future
+    connections.make_future = connections.make_first_future = adapter.future
+    if hasattr(adapter, "future_factory"):
+        connections.make_first_future = adapter.future_factory(ReplyFuture)
     connections.listen = adapter.listen
     connections.flush_soon = adapter.flush_soon
     connections.run_timers_by = adapter.run_timers_by
@@ -56,7 +58,7 @@ cdef class LoopConnections:
     cdef int64_t timers_ns      # when the adapter will call `run_timers`
     cdef int64_t wants_ns       # when it should
     cdef unsigned long thread   # the loop's thread
-    cdef object make_future, listen, flush_soon, run_timers_by, wake, notify
+    cdef object make_future, make_first_future, listen, flush_soon, run_timers_by, wake, notify
     cdef list inbox             # takes the events in place of `notify`, if the adapter has one
     cdef dict futures           # futures of the running requests, by number, where the garbage collector sees them
 
@@ -106,7 +108,7 @@ cdef class LoopConnections:
         self.begin()
         self.thread = PyThread_get_thread_ident()
         try:
-            future = self.make_future()
+            future = self.new_future()
             c = loop_request_new(self.e, self.cs)
             c.tries = 1
             c.request.asked = <uint64_t>nodes
@@ -136,7 +138,7 @@ cdef class LoopConnections:
         self.begin()
         self.thread = PyThread_get_thread_ident()
         try:
-            future = self.make_future()
+            future = self.new_future()
             c = loop_request_new(self.e, self.cs)
             try:
                 prepare_ask(&c.request, votes, command.index, key, args, quorum, node_timeout_ns, maybe_written)
@@ -148,6 +150,12 @@ cdef class LoopConnections:
         finally:
             self.finish()
         return future
+
+    cdef object new_future(self):
+        """The future of a new request. Requests that are sent together are answered together, and only the first of
+        them can wake its task directly. For the others, a future of asyncio is faster.
+        """
+        return self.make_future() if self.cs.gathered else self.make_first_future()
 
     cdef int start(self, LoopRequest* c, Votes votes, future) except -1:
         """Begin a request. Takes over the reference."""
