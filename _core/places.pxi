@@ -16,6 +16,7 @@ cdef enum:
     PLACES = 251
 
 cdef list places = [None] * PLACES  # a direct-mapped cache
+cdef object labels = None           # `redbolt._holders.labels`, once a place is known
 cdef object thread_name = threading.Thread.name
 
 
@@ -48,6 +49,7 @@ cdef inline object frame_above(frame):
 
 
 cdef SourceLine place_of(frame):
+    global labels
     code = frame_code(<PyFrameObject*>frame)
     cdef int instruction = PyFrame_GetLasti(<PyFrameObject*>frame)
     cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % PLACES
@@ -77,8 +79,6 @@ cdef bytes place_label(source, bint is_thread):
     else:
         caller = "" if source is None else source.name if is_thread else source.get_name()
     if place.caller is not caller:
-        from redbolt._holders.labels import label_for
-
-        label = label_for(caller, place.code.co_filename, place.line)
+        label = labels.label_for(caller, place.code.co_filename, place.line)
         place.caller, place.label = caller, label
     return place.label

@@ -41,7 +41,13 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
     """
     if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
         warn_if_in_transaction()
-    return b":%b:%b:%d" % (clean(caller, 24), clean(os.path.basename(file), 40), line or 0)
+    return b":%b:%b" % (clean(caller, 24), _file_and_line(file, line))
+
+
+@lru_cache(1024)
+def _file_and_line(file: str, line: int | None) -> bytes:
+    """Cached by itself, since a server has a task with a new name for each request."""
+    return b"%b:%d" % (clean(os.path.basename(file), 40), line or 0)
 
 
 @dataclass(frozen=True)
