@@ -278,6 +278,7 @@ def test_commands_that_do_not_start(node: LocalNode, tmp_path: Path) -> None:
     assert raw(node, "EXISTS", "job") == 0
 
 
+@pytest.mark.slow
 def test_servers_that_do_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNodes(1) as nodes:
         url = nodes[0].url

@@ -65,6 +65,7 @@ def shell(valkey: LocalNode) -> Iterator[Shell]:
     shell.close()
 
 
+@pytest.mark.slow
 def test_a_pager_behind_the_command_can_read(shell: Shell) -> None:
     """It was stopped, because the command had the terminal."""
     shell.type(f"{RUN} job -- yes | (read line; echo next''?; read key < /dev/tty; echo $key pressed)\n")

@@ -180,6 +180,7 @@ def test_every_error_has_a_class_of_valkey_py() -> None:
         assert issubclass(combined, THEIRS.LockError)
 
 
+@pytest.mark.slow
 def test_no_code_of_a_lock_on_redis_bypasses_its_error_classes() -> None:
     sources = Path(redbolt.__file__).parent
     direct = {

@@ -330,6 +330,7 @@ def test_an_interrupt_at_each_place_of_a_waiting_acquire(
     assert InBackground(lambda: waiting("another thread").acquire()).result()  # other threads can acquire it
 
 
+@pytest.mark.slow
 def test_an_interrupt_at_each_place_of_release(engine_kind: str, urls: list[str], most: int) -> None:
     def taken(name: str) -> redbolt.Lock:
         lock = lock_on(urls, engine_kind, name)

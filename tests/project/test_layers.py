@@ -60,10 +60,13 @@ def imports(node: ast.AST, package: str) -> Iterator[str]:
         yield from imports(child, package)
 
 
-GRAPH = {
-    name: sorted((MODULES.keys() - {name}) & set(imports(ast.parse(path.read_text()), name_of(path.parent))))
-    for name, path in MODULES.items()
-}
+@pytest.fixture(scope="module")
+def graph() -> dict[str, list[str]]:
+    """The other modules of the package that each module imports."""
+    found = {
+        name: imports(ast.parse(path.read_text()), name_of(path.parent)) for name, path in MODULES.items()
+    }
+    return {name: sorted(MODULES.keys() & set(others) - {name}) for name, others in found.items()}
 
 
 def layer_of(name: str) -> int | None:
@@ -71,20 +74,20 @@ def layer_of(name: str) -> int | None:
     return LAYERS.index(package) if package in LAYERS else None
 
 
-def test_imports_go_downward() -> None:
+def test_imports_go_downward(graph) -> None:
     upward = [
         f"{name} imports {other}"
-        for name, others in GRAPH.items()
+        for name, others in graph.items()
         for other in others
         if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
     ]
     assert not upward, "\n".join(upward)
-    assert {layer_of(name) for name in GRAPH} >= set(range(len(LAYERS)))
+    assert {layer_of(name) for name in graph} >= set(range(len(LAYERS)))
 
 
-def test_there_is_no_import_cycle() -> None:
+def test_there_is_no_import_cycle(graph) -> None:
     try:
-        graphlib.TopologicalSorter(GRAPH).prepare()
+        graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:
         pytest.fail(" imports ".join(reversed(error.args[1])), pytrace=False)
 

@@ -148,6 +148,7 @@ def test_every_name_can_be_imported(release, module):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.slow
 def test_an_import_brings_the_same_modules(release):
     """`import redbolt` is enough for `redbolt.errors.LockError`."""
     then = RELEASES[release]["imported with"]

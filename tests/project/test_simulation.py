@@ -40,6 +40,7 @@ def simulate(*arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("seed", FOUND)
+@pytest.mark.slow
 def test_what_was_found(seed: int) -> None:
     play(seed)
 
@@ -58,6 +59,7 @@ def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
     assert faults | {"told 'first'", "told 'again'"} <= set(seen)
 
 
+@pytest.mark.slow
 def test_each_waiter_gets_its_turns() -> None:
     assert play_turns(6).seen["turns counted"] >= 60
 

@@ -22,6 +22,7 @@ USES = {
 
 
 @pytest.mark.parametrize("extra", USES)
+@pytest.mark.slow
 def test_a_missing_extra_names_its_packages(extra: str) -> None:
     module, use = USES[extra]
     code = f"import os, sys; os.environ['PATH'] = ''; sys.modules[{module!r}] = None; {use}"

@@ -117,6 +117,7 @@ with redbolt.Lock(given[0], "name", engine="native", node_timeout=5) as lock:
 """
 
 
+@pytest.mark.slow
 def test_no_thread_of_python_renews(valkey: LocalNode) -> None:
     """In a process of its own: here, the pure engine's agent may start for what an earlier test has left."""
     with command(ONE_THREAD, valkey.url) as process:

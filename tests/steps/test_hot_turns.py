@@ -319,6 +319,7 @@ class PromptRival:
 @pytest.mark.parametrize(
     "block", [lambda lock: lock, lambda lock: lock.transaction("stock")], ids=["lock", "tx"]
 )
+@pytest.mark.slow
 def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
     scene.lock = partial(scene.lock, engine=engine_kind)
     rival = PromptRival(scene)

@@ -180,6 +180,7 @@ def test_a_call_is_one_request_that_declares_its_keys(new_stock, valkey):
 
 
 @each_way
+@pytest.mark.slow
 def test_calls_without_an_id_leave_nothing_that_piles_up(new_stock, valkey):
     new_stock().add({"chair": 300})
     for _ in range(300):
@@ -315,6 +316,7 @@ def test_from_connect(valkey):
         stock.take({"chair": 1})
 
 
+@pytest.mark.slow
 def test_it_is_pickled_and_isolated_as_a_lock_is(valkey):
     stock = pickle.loads(pickle.dumps(redbolt.Stock(valkey.url, lock="lock:{article}")))
     limiter = pickle.loads(pickle.dumps(redbolt.RateLimiter(valkey.url, "sms", "1/s")))

@@ -213,6 +213,7 @@ def test_a_late_confirmation_does_nothing(new_stock, proxy, valkey):
     assert stock.order("new").state == "reserved"
 
 
+@pytest.mark.slow
 def test_a_late_copy_of_a_change_that_was_made_does_nothing(new_stock, proxy, valkey):
     for name, (call, answer) in CHANGES.items():
         prefix = new_prefix()

@@ -80,6 +80,7 @@ COMMANDS = """
 """
 
 
+@pytest.mark.slow
 def test_no_key_becomes_permanent_unnoticed(valkey):
     rng, permitted = Random(1), 0
     with redis.Redis(valkey.host, valkey.port) as client:

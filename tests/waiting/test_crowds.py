@@ -108,6 +108,7 @@ def test_work_is_linear(lock_type, size, engine_kind, valkey):
     assert many[1] < 15 * few[1]
 
 
+@pytest.mark.slow
 def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
     async def commands(size):
         lock = redbolt.asyncio.ReadWriteLock(valkey.url, f"name:{size}", engine=engine_kind, node_timeout=5)
@@ -223,6 +224,7 @@ def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
     assert run(main) < 20
 
 
+@pytest.mark.slow
 def test_waiters_that_are_cancelled_together_cost_linear_work(engine_kind, valkey):
     async def calls(size):
         use, free = await taken("FairLock", valkey, f"name:{size}", engine_kind)

@@ -624,6 +624,7 @@ def is_asleep(thread):
     return sys._current_frames()[thread.ident].f_code.co_name in ("run", "wait", "_await")
 
 
+@pytest.mark.slow
 def test_a_child_waits_anew(deployment: Deployment) -> None:
     deployment.take()
     with program(

@@ -176,6 +176,7 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
 
 
 @pytest.mark.parametrize("form", ["lock", "transaction"])
+@pytest.mark.slow
 def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls, form) -> None:
     lock = lock_at(urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=2, renew=True)
     is_held = []

@@ -47,6 +47,7 @@ def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: s
     eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "it ends with its lease")
 
 
+@pytest.mark.slow
 def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:

@@ -79,6 +79,7 @@ EXITS = [ReentrantLock.release, lambda lock: lock.__exit__(None, None, None)]
 
 
 @pytest.mark.parametrize("verb", ENTRIES)
+@pytest.mark.slow
 def test_an_interrupt_at_each_place_of_acquire(spot: Spot, verb: Callable[[ReentrantLock], object]) -> None:
     for number, at in enumerate(some(lambda name: free(spot, name), verb)):
         lock = free(spot, f"name {number}")

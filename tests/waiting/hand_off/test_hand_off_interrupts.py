@@ -195,6 +195,7 @@ def some(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
 
 
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
+@pytest.mark.slow
 def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longest: str) -> None:
     """The waiter acquires the lock all the same, and no key is left."""
 
