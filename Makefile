@@ -150,9 +150,11 @@ UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT
 	LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
 	UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1
 
-# The pure engine, the simulation and the builds run none of the instrumented code.
-sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise --ignore-glob='*/test_simulation*' \
-	--ignore=tests/engine/pure --ignore=tests/project/test_build.py --ignore=tests/release
+# The pure engine, the simulation, the builds, and the locks on ZooKeeper and databases use none of the native engine.
+# The benchmarks only repeat its usual calls.
+UNSANITIZED := engine/pure project/test_simulation* project/test_build.py release zookeeper sql benchmark
+sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise $(UNSANITIZED:%=--ignore-glob='*/tests/%') \
+	-k "not (zookeeper or postgresql or mariadb)"
 sanitize: export REDBOLT_TEST_ENGINES = native
 sanitize: setup
 	rm -rf $(SANITIZED)/reports
