@@ -91,7 +91,7 @@ def main(cycles=2):
         commits = server.admin("SELECT count, fence FROM commits ORDER BY fence")
     for (_, until, fence), (began, _, next_fence) in pairwise(spans):
         assert until < began, f"two holders for {until - began:.3f} s"
-        assert fence < next_fence, "the fence did not rise"
+        assert fence < next_fence, f"the fence did not rise: {fence}, then {next_fence}"
     assert [count for count, _ in commits] == list(range(1, len(commits) + 1)), "a commit used old data"
     print(f"{len(spans)} holds, never two at once; {len(commits)} commits, none on old data")
 

@@ -95,6 +95,19 @@ def test_a_pin_of_somebody_else_lets_nobody_in(database, connection):
         assert not Lock(database.url, "chair").acquire(blocking_timeout=0.1)
 
 
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_closed_connection_pins_nothing(database, connection):
+    """A rival locks the row for a moment in each attempt. That must not look like the caller's own pin."""
+    with closing(database.connect()) as closed:
+        fence = sell(database, closed)
+        closed.commit()
+
+    connection.execute("SELECT 1 FROM redbolt_locks FOR KEY SHARE")
+    assert not Lock(database.url, "chair").acquire(blocking_timeout=0.1)
+    connection.commit()
+    assert sell(database, connection) > fence
+
+
 def test_the_next_request_of_a_pooled_thread_is_kept_out(database, connection):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(sell, database, connection).result()

@@ -6,7 +6,7 @@ method whose result is typed ``object`` may return an awaitable.
 
 from __future__ import annotations
 
-from typing import Protocol, TypeGuard
+from typing import Final, Protocol, TypeGuard
 
 from redbolt._sql.frameworks import AlchemyPooledConnection
 
@@ -59,6 +59,10 @@ def is_pool(given: object) -> bool:
     return hasattr(given, "acquire") and hasattr(given, "release")
 
 
+_IDLE: Final = 0  # two values of libpq's PQtransactionStatus
+_CLOSED: Final = 4
+
+
 def is_in_transaction(driver: object) -> bool | None:
     """Whether a driver's connection is in a transaction after a statement; None if it does not tell."""
     if hasattr(driver, "is_in_transaction"):  # asyncpg
@@ -68,7 +72,7 @@ def is_in_transaction(driver: object) -> bool | None:
 
     info: object = getattr(driver, "info", None)
     if hasattr(info, "transaction_status"):  # psycopg
-        return bool(info.transaction_status)
+        return info.transaction_status not in (_IDLE, _CLOSED)
 
     in_transaction: object = getattr(driver, "in_transaction", None)
     if isinstance(in_transaction, bool):
