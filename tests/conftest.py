@@ -288,7 +288,7 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
     that reports lost leases end sooner than usual.
     """
     pytest.MonkeyPatch().setattr(losses, "_LINGER_NS", 20_000_000)
-    for engine_kind in KINDS:
+    for engine_kind in sorted({*KINDS, "pure"}):  # some tests use the pure engine in any case
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
         lock.release()
