@@ -165,7 +165,7 @@ sanitize: setup
 	@status=0; \
 	$(UNDER_ASAN) ASAN_OPTIONS="detect_leaks=0:$(ASAN)" \
 		$(PYTEST) --capture=sys -o timeout=600 $(or $(ARGS),$(SHARED)) || status=$$?; \
-	if [ -z '$(ARGS)' ]; then \
+	if $(if $(ARGS),false,true); then \
 		$(UNDER_ASAN) ASAN_OPTIONS=detect_leaks=1 $(BIN)/python -m tests.leaks || status=$$?; \
 		$(UNDER_ASAN) ASAN_OPTIONS="detect_leaks=0:$(ASAN)" $(BIN)/python -m tests.fuzz --seconds 60 || status=$$?; \
 	fi; \
