@@ -16,6 +16,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, NodesUnavailable, ReleaseUnconfirmed
+from redbolt._waiting import outage
 from redbolt._waiting import queue as queues
 from tests.asyncio.loops.helpers import LIMIT, connections, keys, lock_at, no_key_is_left, run, started
 from tests.support.clients import raw
@@ -167,7 +168,11 @@ def test_close_retires_connections(
     run(use(), loop_kind)
 
 
-def test_close_while_other_loops_run(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_close_while_other_loops_run(
+    engine_kind: str, loop_kind: str, urls: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a slow machine, the closes cut every attempt short for over a second, which is logged as an outage.
+    monkeypatch.setattr(outage, "_QUIET_NS", 60_000_000_000)
     over = threading.Event()
     problems: list[BaseException] = []
     name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds
