@@ -40,7 +40,7 @@ def asleep(thread: int) -> bool:
     """Return whether a thread of any process sleeps; True where the system does not show it."""
     try:
         stat = Path(f"/proc/{thread}/stat").read_bytes()
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return not os.path.exists("/proc/self/stat")
     return stat[stat.rindex(b")") + 2 :][:1] == b"S"
 

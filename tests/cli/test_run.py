@@ -18,6 +18,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.processes import is_running
 from tests.support.time_checks import check_of_time
 
 LIMIT = 20 * SLACK
@@ -48,14 +49,6 @@ def started(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
             yield run
         finally:
             run.kill()
-
-
-def gone(pid: int) -> bool:
-    """Whether a process has ended; a zombie has, too."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except FileNotFoundError:
-        return True
 
 
 @pytest.mark.slow
@@ -128,7 +121,7 @@ def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
         raw(node, "SET", "job", "somebody else", "PX", 60_000)
         assert run.wait(LIMIT) == 70
         assert "is lost, and the command is ended" in run.stderr.read()  # type: ignore[union-attr]
-    eventually(lambda: gone(int((tmp_path / "pid").read_text())))
+    eventually(lambda: not is_running(int((tmp_path / "pid").read_text())))
     assert raw(node, "GET", "job") == b"somebody else"
 
 
@@ -196,7 +189,7 @@ def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_
         raw(node, "SET", "job", "somebody else", "PX", 60_000)
         assert run.wait(LIMIT) == 70
         os.close(reader)
-    assert gone(int((tmp_path / "pid").read_text()))
+    assert not is_running(int((tmp_path / "pid").read_text()))
 
 
 @pytest.mark.slow
@@ -260,7 +253,7 @@ def test_a_killed_run_takes_its_command_along(node: LocalNode, tmp_path: Path) -
     with started("job", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; echo begun; sleep 60") as run:
         run.kill()
         run.wait(LIMIT)
-        eventually(lambda: gone(int((tmp_path / "pid").read_text())))
+        eventually(lambda: not is_running(int((tmp_path / "pid").read_text())))
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ from redbolt._local import server_program as _server_program
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
 from tests.support.ports import free_port
+from tests.support.processes import is_running
 
 SRC = str(Path(local.__file__).parents[1])
 
@@ -48,18 +49,6 @@ def node() -> Iterator[LocalNode]:
         yield nodes[0]
 
 
-def exists(pid: int) -> bool:
-    """Whether the process exists and is not a zombie."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return not os.path.isdir("/proc/self")
-
-
 def answers(node: LocalNode) -> bool:
     try:
         with socket.create_connection((node.host, node.port), 0.1) as connection:
@@ -83,12 +72,12 @@ def read_report(process: subprocess.Popen[str]) -> tuple[str, list[int]]:
     assert process.stdout is not None
     folder, *pids = process.stdout.readline().split()
     assert os.path.isdir(folder)
-    assert all(exists(int(pid)) for pid in pids)
+    assert all(is_running(int(pid)) for pid in pids)
     return folder, [int(pid) for pid in pids]
 
 
 def assert_gone(folder: str, pids: list[int]) -> None:
-    eventually(lambda: not any(map(exists, pids)), what="the servers end")
+    eventually(lambda: not any(map(is_running, pids)), what="the servers end")
     eventually(lambda: not os.path.exists(folder), what="the folder is removed")
 
 
@@ -151,7 +140,7 @@ def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(engine
         node.kill()
         node.kill()
         assert not node.alive
-        assert not exists(before[2])
+        assert not is_running(before[2])
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", node.port))
         for use in (node.pause, node.resume, lambda: node.pid):
@@ -325,7 +314,7 @@ def test_leaving_the_block_cleans_up_paused_and_killed_nodes(engine_kind: str) -
         nodes[0].pause()
         nodes[1].kill()
         raise ZeroDivisionError
-    assert not any(map(exists, pids))
+    assert not any(map(is_running, pids))
     assert not os.path.exists(folder)
     assert fd_count() == fds
     eventually(lambda: thread_count() <= threads, what="the threads have ended")
@@ -366,7 +355,7 @@ def test_nodes_are_cleaned_up_if_the_parent_is_killed_but_its_children_live() ->
         children = [int(process.stdout.readline()) for _ in range(2)]
         try:
             assert_gone(folder, pids)
-            assert all(map(exists, children))
+            assert all(map(is_running, children))
         finally:
             for child in children:
                 os.kill(child, signal.SIGKILL)

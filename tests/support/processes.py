@@ -1,0 +1,18 @@
+"""The state of other processes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def is_running(pid: int) -> bool:
+    """Whether a process exists and is not a zombie."""
+    try:
+        os.kill(pid, 0)
+        stat = Path(f"/proc/{pid}/stat").read_text()
+    except ProcessLookupError:  # also from the file, if the process ends between opening and reading it
+        return False
+    except FileNotFoundError:
+        return not os.path.isdir("/proc/self")
+    return stat.rpartition(")")[2].split()[0] != "Z"
