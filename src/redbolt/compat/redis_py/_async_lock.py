@@ -95,9 +95,7 @@ class AsyncLock(Common[Redis]):
             blocking = self.blocking
         if blocking_timeout is None:
             blocking_timeout = self.blocking_timeout
-        stop_at = None
-        if blocking_timeout is not None:
-            stop_at = asyncio.get_running_loop().time() + blocking_timeout
+        stop_at = None if blocking_timeout is None else asyncio.get_running_loop().time() + blocking_timeout
         engine = loop_engine(self._lock_engine)  # now: a discarded coroutine may end outside its loop
         needs_undo = token is None
         if not needs_undo:
@@ -106,11 +104,13 @@ class AsyncLock(Common[Redis]):
 
         try:
             while not await self.do_acquire(value):
+                if token is None and engine.pending(value):  # an undo could delete it later
+                    value = random_token()
+                    if await self.do_acquire(value):
+                        break
                 needs_undo = False
-                if not blocking:
-                    return False
-                next_at = asyncio.get_running_loop().time() + sleep
-                if stop_at is not None and next_at > stop_at:
+                is_too_late = stop_at is not None and asyncio.get_running_loop().time() + sleep > stop_at
+                if not blocking or is_too_late:
                     return False
                 await asyncio.sleep(sleep)
                 needs_undo = token is None
@@ -135,6 +135,9 @@ class AsyncLock(Common[Redis]):
             Whether it was set.
         """
         engine = loop_engine(self._lock_engine)
+        if engine.pending(token):
+            return await self._acquire_with_pending_token(token, engine)
+
         arguments = self._attempt_arguments(token)
         votes = engine.votes()
         try:
@@ -251,6 +254,15 @@ class AsyncLock(Common[Redis]):
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
+
+    async def _acquire_with_pending_token(self, token: bytes, engine: LoopEngine) -> bool:
+        """`do_acquire` for a token that an earlier command may still write or delete."""
+        attempt = partial(self._attempt_again, token, engine)
+        try:
+            return await run_async(attempt(None), engine)
+        except self._fault_type as error:
+            first = error
+        return await self._retry_after(first, attempt, engine)
 
     async def _send_question(self, question: Question) -> Votes | None:
         """Send a question. Returns the votes with the reply, or None as `_ask_server` does."""

@@ -29,14 +29,13 @@ from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
     ADD_TIME,
-    EXISTS,
     IS_OWNER,
     RELEASE,
     SET_TIME,
     TYPE,
     Command,
 )
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
+from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._redis.server_errors import rejects
 from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
@@ -240,13 +239,22 @@ class Common(ABC, Generic[C]):
             extra = (b"%d" % int(self.timeout * 1000),)
         return self._server_key(), token, _settings(self._limit_ns, command), extra
 
-    def _attempt_again(self, token: bytes, engine: Sender, after: Exception) -> Operation[bool]:
-        """Try to set the key again ``after`` an error. An interrupted attempt is undone."""
+    def _attempt_again(self, token: bytes, engine: Sender, after: Exception | None) -> Operation[bool]:
+        """Try to set the key to a token that was sent before, perhaps ``after`` an error.
+
+        False, without an attempt, while an earlier command may still delete the token: the lock could be
+        taken from its holder. An interrupted attempt is undone.
+        """
         arguments = self._attempt_arguments(token)
-        if isinstance(after, self._client_library.exceptions.TimeoutError):
+        if after is None or isinstance(after, self._client_library.exceptions.TimeoutError):
             yield from self._settle_writes(token, engine)
         else:  # the connection is closed; the next one sends pending undos first
             yield from self._wait_while(engine.unavailable, _MOMENT_NS)
+
+        if engine.pending(token):
+            yield from self._ask_server((TYPE, ()), engine)  # raises unless the server answers
+            if not (yield from self._wait_while(partial(engine.pending, token), _MOMENT_NS)):
+                return False
 
         votes = engine.votes()
         try:
@@ -299,8 +307,8 @@ class Common(ABC, Generic[C]):
         _, (token, *_) = scripted
         yield from self._settle_writes(token, engine)
 
-        exists = yield from self._ask_server((EXISTS, ()), engine)
-        is_undisputed = exists is not None and exists.verdict == REFUSED
+        key_type = yield from self._ask_server((TYPE, ()), engine)
+        is_undisputed = key_type is not None and key_type.outcomes()[0][1] == "none"
         if not is_undisputed:
             key = self._server_key()
             is_undisputed = yield from hangs_up_again(engine, key, token, hung_up, self._limit_ns)

@@ -100,9 +100,12 @@ class Lock(Common[Redis]):
 
         try:
             while not self.do_acquire(value):
-                if not blocking:
-                    return False
-                if stop_at is not None and mod_time.monotonic() + sleep > stop_at:
+                if token is None and self._lock_engine.pending(value):  # an undo could delete it later
+                    value = random_token()
+                    if self.do_acquire(value):
+                        break
+                is_too_late = stop_at is not None and mod_time.monotonic() + sleep > stop_at
+                if not blocking or is_too_late:
                     return False
                 mod_time.sleep(sleep)
             self.local.token = value
@@ -125,6 +128,9 @@ class Lock(Common[Redis]):
             Whether it was set.
         """
         engine = self._lock_engine
+        if engine.pending(token):
+            return self._acquire_with_pending_token(token)
+
         arguments = self._attempt_arguments(token)
         votes = engine.votes()
         try:
@@ -235,6 +241,16 @@ class Lock(Common[Redis]):
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
+
+    def _acquire_with_pending_token(self, token: bytes) -> bool:
+        """`do_acquire` for a token that an earlier command may still write or delete."""
+        engine = self._lock_engine
+        attempt = partial(self._attempt_again, token, engine)
+        try:
+            return run(attempt(None), engine)
+        except self._fault_type as error:
+            first = error
+        return self._retry_after(first, attempt)
 
     def _send_question(self, question: Question) -> Votes | None:
         """Send a question. Returns what `_ask_server` does."""
