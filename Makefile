@@ -153,7 +153,7 @@ UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT
 # The pure engine, the simulation, the builds, and the locks on ZooKeeper and databases use none of the native engine.
 # The benchmarks only repeat its usual calls.
 UNSANITIZED := engine/pure project/test_simulation* project/test_build.py release zookeeper sql benchmark
-sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise $(UNSANITIZED:%=--ignore-glob='*/tests/%') \
+sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise $(UNSANITIZED:%=--ignore-glob='tests/%') \
 	-k "not (zookeeper or postgresql or mariadb)"
 sanitize: export REDBOLT_TEST_ENGINES = native
 sanitize: setup

@@ -23,6 +23,7 @@ from redbolt._pure.dial import Dialing
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import _QUIET, SLACK, eventually, fd_count, raw
+from tests.support.processes import no_asan
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error, push, reply
 from tests.support.scripted import ScriptedNode
@@ -514,6 +515,7 @@ def sockets() -> set[str]:
 
 @pytest.mark.timing
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
+@no_asan
 def test_a_child_can_dial(valkey: LocalNode, gate: Gate) -> None:
     """Also if four connects are under way in its parent, the most for one node."""
     client = own(valkey, Gated, gate=gate)

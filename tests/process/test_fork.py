@@ -14,13 +14,10 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.processes import no_asan
 
 no_proc = pytest.mark.skipif(
     not os.path.isdir("/proc/self/fd"), reason="only Linux shows the descriptors of a process"
-)
-no_asan = pytest.mark.skipif(
-    "asan" in os.environ.get("LD_PRELOAD", ""),
-    reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
 )
 
 

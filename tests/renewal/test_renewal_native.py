@@ -30,6 +30,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import DUE, LEASE, NEVER, Kept, keep, tokens
 from tests.support.monitor import Monitor
+from tests.support.processes import no_asan
 from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name
 from tests.support.resp import OK
 from tests.support.scripted import Received, ScriptedNode
@@ -240,10 +241,7 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
 
 @pytest.mark.slow
 @only_linux
-@pytest.mark.skipif(
-    "asan" in os.environ.get("LD_PRELOAD", ""),
-    reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
-)
+@no_asan
 def test_a_child_has_no_connections(valkey: LocalNode) -> None:
     with command(FORKS, valkey.url, LOOK) as process:
         parents, (childs, state), executed, failed = told(process)

@@ -1,9 +1,16 @@
-"""The state of other processes."""
+"""The state of other processes, and a mark for tests that fork beside busy threads."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
+
+import pytest
+
+no_asan = pytest.mark.skipif(
+    "asan" in os.environ.get("LD_PRELOAD", ""),
+    reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
+)
 
 
 def is_running(pid: int) -> bool:

@@ -161,6 +161,7 @@ async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_
 @on_loop
 async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine_of) -> None:
     """This holds until the node replies to anything."""
+    short = SHORT / SLACK  # both timeouts must pass before the engine replaces the connection
     go = threading.Event()
     first = [
         expect("SET"), expect("EVAL"), expect(), expect("EVAL"), wait(go), send(OK, b":1\r\n" * 3),
@@ -169,14 +170,14 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
     with ScriptedNode(first, answer=silent) as node:
         engine = engine_of(node.url)
         asker = Asker(engine)
-        assert (await asker.attempt(limit=SHORT)).verdict == UNDECIDED
+        assert (await asker.attempt(limit=short)).verdict == UNDECIDED
         async with Beat():
             for _ in range(10):
                 votes = await asker.attempt(token=None, limit=LONG)
                 assert causes(votes)[0].startswith(LEFT_OUT)
             assert causes(await asker.ask(EXISTS, limit=LONG))[0].startswith(LEFT_OUT)
             assert causes(await asker.ask(EXTEND, TOKEN, b"5000", limit=LONG))[0].startswith(LEFT_OUT)
-            assert said(await asker.ask(RELEASE, b"held", limit=SHORT)) == [FAULT]
+            assert said(await asker.ask(RELEASE, b"held", limit=short)) == [FAULT]
             asker.line.undo(KEY, b"discarded")
         go.set()
         with check_of_time():
