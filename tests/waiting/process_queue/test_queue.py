@@ -200,13 +200,16 @@ def test_a_moved_clock_wakes_those_whose_time_is_over(deployment: Deployment, li
 
 def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, line: Waiters, clock) -> None:
     """This includes waiters that become first only then, and have not asked the servers themselves."""
-    deployment.take(20_000_000)
     for _ in range(5):
-        line.join_all(range(6), blocking_timeout=100.0)
+        deployment.take(20_000_000)
+        for number in range(6):
+            # A request may be under way at the jump, and must not time out.
+            line.join(number, deployment.lock(timeout=10_000, node_timeout=2000), blocking_timeout=100.0)
         line.listens()
         clock(101)
         assert line.end() == [False] * 6
-    deployment.free()
+        deployment.free()
+        nothing_left(deployment.servers)  # before the next jump makes an unsent undo expire
 
 
 # ---- waiters with special arguments ----
