@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 
 import redbolt
+from redbolt._waiting import server_queue
 from redbolt._waiting.server_queue import keys_of_queue
 
 from .actors import Actor
@@ -77,7 +78,19 @@ class Rivals(ExitStack):
         before = self.ask("ZCARD", keys_of_queue(self.name.encode())[0])
         rival = self.new(**options).acquire()
         self.listed(before + 1)
+        if before:
+            eventually(self._last_has_confirmed, what="it has confirmed its place")
         return rival
+
+    def _last_has_confirmed(self):
+        """A waiter behind others confirms its place once it has subscribed. If that coincides with a release
+        outside the queue, it finds the lock free and overtakes the first waiter.
+        """
+        tickets, places = keys_of_queue(self.name.encode())
+        [ticket] = self.ask("ZRANGE", tickets, -1, -1)
+        arrival = int(float(self.ask("ZSCORE", tickets, ticket)))
+        deadline = int(self.ask("HGET", places, ticket).split()[1])
+        return deadline - arrival != server_queue.BEHIND_MS[1] * 1000
 
     def holder(self):
         """One that has got the lock through the queue."""
