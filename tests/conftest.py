@@ -21,6 +21,7 @@ from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for, loop_adapter
 from redbolt._holders import loss_notifier as losses
+from redbolt._waiting import outage, table
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
@@ -295,6 +296,17 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
         redbolt.close()  # hands its connections to the agent
     gc.collect()
     gc.freeze()  # so that later collections skip the objects that exist already
+
+
+@pytest.fixture(autouse=True)
+def _forgets_earlier_tests() -> None:
+    """Tests share servers and names of locks, and the library remembers some things by these. For example, the
+    turns of many tests would add up to a run, after which a lock yields and sends a further script.
+    """
+    for each in list(table._tables.values()):
+        each.runs.clear()
+        each.leases.clear()
+    outage._outages.clear()
 
 
 @pytest.fixture(autouse=True)
