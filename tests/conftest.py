@@ -300,8 +300,8 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
 
 @pytest.fixture(autouse=True)
 def _forgets_earlier_tests() -> None:
-    """Tests share servers and names of locks, and the library remembers some things by these. For example, the
-    turns of many tests would add up to a run, after which a lock yields and sends a further script.
+    """Tests share servers and names of locks, and the library remembers some things by these. For example,
+    the turns of many tests would add up to a run, after which a lock yields and sends a further script.
     """
     for each in list(table._tables.values()):
         each.runs.clear()

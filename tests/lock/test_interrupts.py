@@ -354,13 +354,13 @@ def test_an_interrupt_at_each_place_of_extend(engine_kind: str, urls: list[str])
     """The extend may have run or not. The lock never reports more time than a majority of servers has."""
 
     def taken(name: str) -> redbolt.Lock:
-        lock = lock_on(urls, engine_kind, name, timeout=10, node_timeout=1 * SLACK)
+        lock = lock_on(urls, engine_kind, name, timeout=300, node_timeout=1 * SLACK)
         lock.acquire()
         return lock
 
-    lock = taken("name")
-    for at in some(lambda: taken("first"), lambda lock: lock.extend(10, replace_ttl=True)):
-        interrupted(at, lambda: lock.extend(random.choice((10, 20)), replace_ttl=True))
+    lock = taken("name")  # its lease must outlast all the interrupts that come before an extend is sent
+    for at in some(lambda: taken("first"), lambda lock: lock.extend(300, replace_ttl=True)):
+        interrupted(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
         assert lock.held
         assert lock.owned()
         ttls = sorted(raw(url, "PTTL", "name") for url in urls)

@@ -72,7 +72,7 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
     play(4)
     assert [scene(3) for scene in scenes] == outcomes
     with simulate("--first", "3", "--seeds", "1", "--processes", "1") as process:
-        assert f" {sum(one.events for one in outcomes)} events" in finish(process)
+        assert f" {sum(one.events for one in outcomes)} events" in finish(process, 150)
 
 
 FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scene in which nothing else wakes a waiter
