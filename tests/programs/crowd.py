@@ -19,6 +19,8 @@ from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.time_checks import check_of_time
 
+PAUSE = 0.05  # seconds; a round does not wait for the test's proxy, which must keep up with all processes
+
 
 def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
     """Each process acquires its own lock repeatedly until a line arrives on standard input. Returns, for each
@@ -30,7 +32,7 @@ def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
         lock = lock_on(urls, engine_kind, f"name {number}", 10, node_timeout=5 * SLACK)
         cycles, longest = 0, 0.0
         os.close(end)
-        while not select.select([over], [], [], 0.02)[0]:
+        while not select.select([over], [], [], PAUSE)[0]:
             started = time.monotonic()
             with lock:
                 cycles += 1
@@ -38,7 +40,7 @@ def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
         redbolt.close()
         return [cycles, longest]
 
-    children = [fork(lambda number=number: work(number), os._exit, 60) for number in range(processes)]  # type: ignore[misc]
+    children = [fork(lambda number=number: work(number), os._exit, 200) for number in range(processes)]  # type: ignore[misc]
     print("running", flush=True)
     input()
     os.close(end)

@@ -182,10 +182,12 @@ def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: Loc
             away = len(proxy.accepted) - before
             assert away <= count * ((time.monotonic() - killed) / APART + 2)
             valkeys[0].start(empty=True)
-            eventually(lambda: proxy.open_connections >= count, 90)
-            assert len(proxy.accepted) - before - away <= 3 * count
-            tell(process)
-            results = json.loads(finish(process, 60))
+            try:
+                eventually(lambda: proxy.open_connections >= count, 90)
+                assert len(proxy.accepted) - before - away <= 3 * count
+            finally:  # a connection is also missing if its process has failed, and this tells why
+                tell(process)
+                results = json.loads(finish(process, 60))
     assert min(cycles for cycles, _ in results) > 3
     for server in valkeys:
         eventually(lambda server=server: raw(server, "DBSIZE") == 0, 11)  # type: ignore[misc]
