@@ -222,6 +222,7 @@ cdef struct NodeState:
     int turn                    # index of the address to try first
     void* discovery             # finds the host and the port, see redbolt._clients.discovery; or NULL
     int resolving
+    bint is_outdated            # a change of address was reported after the latest lookup began
     int64_t renames_ns          # until then, a connect waits for a running name lookup
     int numeric
     char resolve_error[CAUSE]

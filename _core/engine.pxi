@@ -321,7 +321,7 @@ cdef class Engine:
         if self.generation == rb_generation:
             for i in range(self.e.nodes):
                 if self.e.node[i].discovery != NULL:
-                    node_resolve(self.e.node[i])
+                    node_follow_change(self.e.node[i])
 
     def key_id(self, bytes key not None):
         """The id of a key in the events of a key tracker; never 0."""

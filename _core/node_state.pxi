@@ -236,8 +236,18 @@ cdef int resolve_into(NodeState* node, int flags) noexcept nogil:
 cdef void* resolver(void* argument) noexcept nogil:
     """Body of a detached thread, so that a name server that does not reply blocks no other thread."""
     cdef NodeState* node = <NodeState*>argument
+    cdef bint is_outdated
+    pthread_mutex_lock(&node.mutex)
+    node.is_outdated = False
+    pthread_mutex_unlock(&node.mutex)
     resolve_into(node, 0)
+
+    pthread_mutex_lock(&node.mutex)
     rb_store(&node.resolving, 0)
+    is_outdated = node.is_outdated
+    pthread_mutex_unlock(&node.mutex)
+    if is_outdated:
+        node_resolve(node)
     if rb_load(&agent_runs):
         agent_wake()
     node_free(node)
@@ -258,6 +268,14 @@ cdef void node_resolve(NodeState* node) noexcept nogil:
             resolve_into(node, 0)
         rb_store(&node.resolving, 0)
         rb_add(&node.refs, -1)
+
+
+cdef void node_follow_change(NodeState* node) noexcept nogil:
+    """Like `node_resolve`, but a lookup that is running is followed by another, since it may be too old."""
+    pthread_mutex_lock(&node.mutex)
+    node.is_outdated = True
+    pthread_mutex_unlock(&node.mutex)
+    node_resolve(node)
 
 
 cdef void node_find_again(NodeState* node) noexcept nogil:

@@ -17,7 +17,8 @@ import redbolt.asyncio
 from redbolt import Lock, LockLost, NodesUnavailable, SetupError
 from redbolt._clients.sentinel import SentinelPrimary
 from redbolt._clients.switches import end_watches, watch
-from redbolt.local import LocalNode, LocalSentinels
+from redbolt._engine import primaries
+from redbolt.local import LocalNode, LocalNodes, LocalSentinels
 from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
@@ -193,10 +194,42 @@ def test_sentinels_are_not_asked_for_each_connection(
 
     monkeypatch.setattr(SentinelPrimary, "find", counted)
     with Lock(client, "name"):
-        eventually(lambda: len(asked) == 2)  # for the lock, and when the listener has begun
+        eventually(lambda: len(asked) >= 2)  # for the lock, and when the listener has begun
     for used in [InBackground(lambda name=name: use(name)) for name in "abcde"]:
         used.result()
     assert len(asked) < 5
+
+
+def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
+    engine_kind: str, group: LocalSentinels, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That search has its answer already, which is the old primary."""
+    old, new = valkeys[0], valkeys[1]
+    primary, has_answer, may_end = old, threading.Event(), threading.Event()
+
+    def find(_: SentinelPrimary) -> tuple[str, int]:
+        found = primary.host, primary.port
+        has_answer.set()
+        may_end.wait(30)
+        return found
+
+    def is_on(server: LocalNode) -> bool:
+        try:
+            with lock:
+                return bool(raw(server, "EXISTS", "name"))
+        except LockLost:  # it was granted by the old one
+            return False
+
+    redbolt.close()
+    monkeypatch.setattr(SentinelPrimary, "find", find)
+    lock = Lock(group.url, "name", engine=engine_kind)
+    discovery = Node.from_url(group.url).discovery
+    primaries._look_up(discovery)
+    assert has_answer.wait(30)
+    primary = new
+    primaries._look_up(discovery)
+    may_end.set()
+    eventually(lambda: is_on(new))
 
 
 def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:

@@ -193,6 +193,8 @@ class Connection(Opening):
     def greet(self) -> None:
         """The socket is open: begin the handshake, or become ready at once if there is none."""
         self.state = HANDSHAKE
+        if self._end_if_wrong():
+            return
         with self.lock:
             if not handshake.greet(self):
                 self._be_ready()
@@ -233,6 +235,15 @@ class Connection(Opening):
         self.cause = cause
         if not self.unanswered:
             self.end(cause, BROKEN)
+
+    def _end_if_wrong(self) -> bool:
+        """End it before it becomes ready, if it was rejected or its server has moved while it was opening."""
+        if not self.wrong and self.node.resolver.has_moved_since(self._look_up):
+            self.wrong = self.degraded = True
+            self.cause = "the server has another address by now"
+        if self.wrong:
+            self.end(self.cause, BROKEN)
+        return self.wrong
 
     def _is_wrong(self, request: Request, error: bytes, current: Request | None) -> bool:
         """Handle an error which says that this is not the intended server. If the node may have moved to
@@ -460,8 +471,7 @@ class Connection(Opening):
     def _finish_handshake(self) -> bool:
         """Become ready after the handshake's last reply. Return False if it is the wrong server (BROKEN)."""
         self.node.is_there()
-        if self.wrong:
-            self.end(self.cause, BROKEN)
+        if self._end_if_wrong():
             return False
 
         with self.lock:

@@ -258,7 +258,7 @@ class Engine:
         """Find the servers again whose address is asked for."""
         for node in self._nodes:
             if node.config.discovery is not None:
-                node.resolver.refresh()
+                node.resolver.follow_change()
 
     def unavailable(self) -> int:
         """Return a bit for each node that would not be asked now, or cannot grant a lock yet."""

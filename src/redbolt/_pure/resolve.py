@@ -39,6 +39,7 @@ class Resolver:
         self._asking: LookUp | None = None
         self._last: LookUp | None = None
         self._former: LookUp | None = None  # used if the next lookup finds nothing
+        self._is_outdated = False  # a change was reported after the latest lookup began
         self._fixed = self._known_at_once(node)
 
     def addresses(self) -> LookUp:
@@ -49,10 +50,22 @@ class Resolver:
             return self._last
         return self._ask()
 
+    def has_moved_since(self, look_up: LookUp) -> bool:
+        """Whether a server whose address is asked for was found elsewhere after this lookup."""
+        latest = self._last or self._former
+        if self._discovery is None or latest is None:
+            return False
+        return set(latest.addresses).isdisjoint(look_up.addresses)
+
     def refresh(self) -> None:
         """Look the name up again in the background: none of the addresses led to a server."""
         if self._fixed is None:
             self._ask()
+
+    def follow_change(self) -> None:
+        """Like `refresh`, but a lookup that is under way is followed by another, since it may be too old."""
+        self._is_outdated = True
+        self.refresh()
 
     def renew(self) -> None:
         """Look the name up again: it may lead to another server by now. New connections wait for that."""
@@ -105,6 +118,7 @@ class Resolver:
         return asking
 
     def _look_up(self, asking: LookUp) -> None:
+        self._is_outdated = False
         try:
             if self._discovery is not None:
                 self._host, self._port = self._discovery.find()
@@ -126,6 +140,8 @@ class Resolver:
             self._last = asking
         asking.done = True
         self._on_done()
+        if self._is_outdated:
+            self._ask()
 
 
 def _ask_for(host: str, port: int, flags: int) -> list[Address]:
