@@ -21,7 +21,6 @@ from redbolt._pure.calm_node import receive_from_calm, send_if_calm
 from redbolt._pure.connection import (
     BROKEN,
     HANDSHAKE,
-    IDLE_NS,
     READY,
     RESOLVING,
     RETIRED,
@@ -387,7 +386,7 @@ class Engine:
                 request.maybe_written |= 1 << at
                 request.written[at] = conn
                 conn.busy = True
-                conn.fresh_until_ns = now + IDLE_NS
+                conn.keep_fresh(now)
                 conn.put(request, variant, data)
                 conn.busy = False
         finally:
@@ -472,7 +471,7 @@ class Engine:
                     node.cancel_repeat(request.pending_undo())
                 request.maybe_written |= 1 << node.index
                 request.written[node.index] = conn
-                conn.fresh_until_ns = now + IDLE_NS
+                conn.keep_fresh(now)
                 conn.put(request, variant, data)
             conn.busy = False
         request.waiting &= ~(1 << node.index)
@@ -611,7 +610,7 @@ class Engine:
             with conn_set.lock:
                 conn.busy = True
                 if conn.backlog <= conn.most_backlog:
-                    conn.fresh_until_ns = now + IDLE_NS
+                    conn.keep_fresh(now)
                     conn.ask_ttl(ttl_query, channel)
                 else:
                     conn_set.notify(TRACKING_LOST, node.index)

@@ -104,7 +104,7 @@ class Pool:
         """Have connections checked before their next use that may lead to another server."""
         for conn in list(self.connections):
             if conn.opened_ns < conn.node.moved_ns:
-                conn.fresh_until_ns = 0
+                conn.doubt()
 
     # ---- for requests ----
 
@@ -262,7 +262,7 @@ class Pool:
             if conn.wrong:
                 for other in self.connections:
                     if other.node is node:
-                        other.fresh_until_ns = 0  # it may lead to the wrong server, too
+                        other.doubt()
             if not conn.lost or conn.useless:
                 conn_set.notify(
                     contract.TRACKING_LOST, node.index, 0, node.loss_value() if conn.useless else 0

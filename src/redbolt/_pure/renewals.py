@@ -20,7 +20,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT
-from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
+from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, MOST_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.renewal import DROPPED, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
@@ -228,7 +228,7 @@ class RenewalScheduler:
             conn.send_pending_undos(now)
             if conn.has_unproven and request.command.tries:
                 conn.resend_unproven()
-            conn.fresh_until_ns = now + IDLE_NS
+            conn.keep_fresh(now)
             conn.hold(request, variant, data)
         self._unsent[conn] = None
         self._used_ns = now

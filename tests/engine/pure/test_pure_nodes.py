@@ -12,7 +12,9 @@ import pytest
 from redbolt._base.clock import NEVER
 from redbolt._pure import node_state, resolve
 from redbolt._pure.agent import AGENT
-from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
+from redbolt._pure.connection import READY
+from redbolt._pure.resp import PREPARED
+from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
@@ -180,6 +182,30 @@ def test_all_addresses_of_a_name_are_tried_in_one_round(valkey: Any, monkeypatch
     engine.close()
     assert said(ask(engine, EXISTS)) == [YES]
     assert len(asked) == 1, "the addresses are kept"
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, monkeypatch, count):
+    """The resolver's thread takes no lock, so it may run between the check of a connection and its use."""
+    engine = engine_of(*(node.url for node in valkeys[:count]))
+    attempt(engine, quorum=count)
+    ask(engine, RELEASE, TOKEN, quorum=count)
+    old = [conn for conn in engine._pool.connections if conn.state == READY]
+    acquire = PREPARED[ACQUIRE.index]
+    [pack] = acquire.packers
+
+    def move_and_pack(arguments):
+        acquire.packers = (pack,)
+        for conn in old:
+            conn.node._moved()
+        engine._pool._on_news()
+        return pack(arguments)
+
+    monkeypatch.setattr(acquire, "packers", (move_and_pack,))
+    attempt(engine, quorum=count)
+
+    assert ask(engine, RELEASE, TOKEN, quorum=count).deleted == count
+    assert [conn.wrong for conn in old] == [True] * count
 
 
 def test_the_backlog_of_a_unix_socket_may_be_full(tmp_path: Any) -> None:
