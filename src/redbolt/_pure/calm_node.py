@@ -6,7 +6,7 @@ They have the same order, so an interrupt leaves the same state. The row "Lock, 
 
 from __future__ import annotations
 
-from redbolt._pure.connection import NO_SIGNAL, READY, Connection
+from redbolt._pure.connection import IDLE_NS, NO_SIGNAL, READY, Connection
 from redbolt._pure.request import Request
 
 __all__ = ["receive_from_calm", "send_if_calm"]
@@ -38,7 +38,9 @@ def send_if_calm(conn: Connection, request: Request, now: int, life_ns: int) -> 
     request.written[0] = conn
 
     conn.busy = True
-    conn.keep_fresh(now)
+    conn.fresh_until_ns = now + IDLE_NS
+    if conn.is_doubted:
+        conn.fresh_until_ns = 0
     conn.unanswered.append((request, variant, size))
     conn.backlog += size
     try:

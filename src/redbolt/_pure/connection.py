@@ -131,7 +131,7 @@ class Connection(Opening):
         self.has_unproven = False  # an unanswered write may have a variant that the node does not know
         self.reader = Reader()
         self.fresh_until_ns = 0  # after this time, it must answer a PING before it is used
-        self._is_doubted = False  # it may lead to the wrong server: see `doubt`
+        self.is_doubted = False  # it may lead to the wrong server: see `doubt`
         self.answer_by_ns = 0  # if not 0: it was sent a PING, and is given up if it does not answer by then
         self.wrong = False  # it leads to a server that is not, or no longer, the intended one
         self.degraded = False  # the next connection will work better: the same request connects again
@@ -224,12 +224,12 @@ class Connection(Opening):
     def keep_fresh(self, now: int) -> None:
         """It is in use, so it needs no check for a while, unless it is in doubt."""
         self.fresh_until_ns = now + IDLE_NS
-        if self._is_doubted:  # read last, since `doubt` may run in another thread
+        if self.is_doubted:  # read last, since `doubt` may run in another thread
             self.fresh_until_ns = 0
 
     def doubt(self) -> None:
         """It may lead to the wrong server: have `make_sure` check it before its next use. Needs no lock."""
-        self._is_doubted = True
+        self.is_doubted = True
         self.fresh_until_ns = 0
 
     def make_sure(self, now: int, node_timeout_ns: int) -> None:
@@ -250,7 +250,7 @@ class Connection(Opening):
 
     def _end_if_wrong(self) -> bool:
         """End it before it becomes ready, if it was rejected or its server has moved while it was opening."""
-        self._is_doubted = False  # cleared first: a move that the next line misses raises a new doubt
+        self.is_doubted = False  # cleared first: a move that the next line misses raises a new doubt
         if not self.wrong and self.node.resolver.has_moved_since(self._look_up):
             self.wrong = self.degraded = True
             self.cause = "the server has another address by now"
