@@ -21,6 +21,8 @@ from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for, loop_adapter
 from redbolt._holders import loss_notifier as losses
+from redbolt._profile import options
+from redbolt._redis.timeouts import adaptive_ns
 from redbolt._waiting import outage, table
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
@@ -307,6 +309,17 @@ def _forgets_earlier_tests() -> None:
         each.runs.clear()
         each.leases.clear()
     outage._outages.clear()
+
+
+@pytest.fixture(autouse=True)
+def _default_timeouts_are_long(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep default node timeouts at their upper bound, as for distant servers. A busy machine can miss the
+    50 ms of a `RedLock`, so only `timing` tests get the lower bound.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("timing"):
+            patch.setattr(options, "adaptive_ns", lambda least, most: adaptive_ns(max(least, most), most))
+        yield
 
 
 @pytest.fixture(autouse=True)

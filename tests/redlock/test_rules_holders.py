@@ -11,7 +11,7 @@ import pytest
 
 from redbolt import LockLost, LockTimeout, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.faults import FAULTS, HARMLESS, E, Field, T, absent, values, within
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
@@ -176,7 +176,7 @@ def test_two_clients_never_hold_at_once_while_nodes_come_and_go(
         stop, ends = threading.Event(), time.monotonic() + 20 * SLACK
 
         def work(number: int) -> None:
-            lock = field.lock(NAME, timeout=5, blocking=True, blocking_timeout=5, sleep=0.002)
+            lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.002, node_timeout=PATIENT)
             while not stop.is_set():
                 if not lock.acquire():
                     continue

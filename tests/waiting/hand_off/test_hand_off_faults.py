@@ -14,7 +14,7 @@ from redbolt import LockLost, ReleaseUnconfirmed
 from redbolt._engine import Settings
 from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
 from redbolt.local import LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.faults import E, Field, T, within
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground, ask
@@ -126,7 +126,7 @@ def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalN
     with Field(valkeys, of, 0, "emptied", engine_kind) as field:
 
         def make(**options: Any) -> AnyLock:
-            return field.lock(NAME, blocking=True, sleep=60, **options)
+            return field.lock(NAME, blocking=True, sleep=60, node_timeout=PATIENT, **options)
 
         line, stay = Waiters(make), Stay()
         holder = Holder(make())
