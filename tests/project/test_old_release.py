@@ -119,6 +119,7 @@ def test_old_and_new_processes_exclude_one_another(release, engine_kind, valkey)
     assert old.returncode == 0
 
 
+@pytest.mark.timing  # older releases pickle a RedLock with a fixed node timeout of 50 ms
 def test_pickled_locks_keep_their_settings_and_exclude_new_ones(run, pairs):
     for old, new in pairs(pickles.LOCKS):
         assert settings(old) == settings(new)

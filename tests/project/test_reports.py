@@ -507,19 +507,20 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, 
     places = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
-        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind)
-        while time.monotonic() < end:
-            if not mine.acquire(blocking_timeout=1):
+        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind, node_timeout=PATIENT)
+        while time.monotonic() < end or len(spans) <= 5:
+            if not mine.acquire(blocking_timeout=5 * SLACK):
                 continue
             started = now_ns()
             lease = mine.lease
             assert lease is not None
             until = lease.valid_until_ns
-            assert 0 < until - started < 200_000_000
+            assert until - started < 200_000_000
             if random.random() < 0.3:
                 while lease.held:  # like a slow holder whose lease expires first
                     time.sleep(0.01)
-            spans.append((started, min(now_ns(), until)))
+            if started < until:  # or the thread has stalled for the whole lease
+                spans.append((started, min(now_ns(), until)))
             try:
                 let_go(mine)
             except LockLost:

@@ -10,7 +10,7 @@ import pytest
 
 from redbolt import Lock, LockError, LockLost, NodesUnavailable, ReentrantLock, ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.clients import BRIEF, PATIENT, SLACK, eventually, raw
 from tests.support.faults import FAULTS, BadLink, E, Field, T, absent, within
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
@@ -206,7 +206,8 @@ def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(
 
 
 def answers(field: Field) -> bool:
-    lock = field.lock("answers", quorum=field.of) if field.of > 1 else field.lock("answers")
+    options = {"quorum": field.of} if field.of > 1 else {}
+    lock = field.lock("answers", node_timeout=PATIENT, **options)
     try:
         found = lock.acquire()
     except NodesUnavailable:
