@@ -7,12 +7,15 @@ rise, each call must end within its limit, and each client must get a lock again
 import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import pairwise
 from time import monotonic
 
+from kazoo.client import KazooClient
+
 from redbolt import LockError, zookeeper
 from tests.support.clients import SLACK, eventually
+from tests.support.time_checks import Late
 from tests.support.zookeeper import ZooKeepers
 
 SESSION, WAIT = 2.0, 0.5
@@ -26,11 +29,14 @@ class Client:
             url, name, SESSION + number / 1000, blocking_timeout=WAIT
         )  # its own session
         self.stubborn, self.spans, self.late, self.held_at = stubborn, [], [], 0.0
+        self.last_outcome = None
 
     def timed(self, call, limit):
         began, result = monotonic(), None
-        with suppress(LockError):
-            result = call()
+        try:
+            result = self.last_outcome = call()
+        except LockError as error:
+            self.last_outcome = repr(error)
         if (took := monotonic() - began) > limit + SLACK:
             self.late.append((call.__name__, took))
         return result
@@ -68,10 +74,44 @@ def outage(servers, undo):
         undo(servers.start, at)
 
 
+def nodes_below(client, folder):
+    """The ephemeral nodes below a folder, each with its session."""
+    for child in client.get_children(folder or "/"):
+        path = f"{folder}/{child}"
+        stat = client.exists(path)
+        if stat and stat.ephemeralOwner:
+            yield f"{path} of session {stat.ephemeralOwner:x}"
+        elif stat:
+            yield from nodes_below(client, path)
+
+
+def report(servers, stuck):
+    """Print what tells a stuck client from a forgotten node, and both from servers that disagree."""
+    for client in stuck:
+        print(f"stuck: {client.lock.name}; its last call gave {client.last_outcome}")
+    for at, mode in enumerate(servers.modes()):
+        print(f"server {at}: {mode or 'does not serve'}")
+        if mode:
+            with ExitStack() as stack:
+                client = KazooClient(servers.url_of(at).removeprefix("zk://"))
+                stack.callback(client.close)
+                stack.callback(client.stop)
+                client.start()
+                print(*nodes_below(client, ""), sep="\n", flush=True)
+
+
 def wait_for_recovery(servers, clients):
     eventually(lambda: all(servers.modes()), 90, "all servers serve")
     since = monotonic()
-    eventually(lambda: all(client.held_at > since for client in clients), 60, "each client holds its lock")
+
+    def stuck():
+        return [client for client in clients if client.held_at <= since]
+
+    try:
+        eventually(lambda: not stuck(), 60, "each client holds its lock")
+    except Late:
+        report(servers, stuck())
+        raise
 
 
 def main():
