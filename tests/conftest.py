@@ -28,7 +28,7 @@ from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
 from tests.support.both_apis import WAYS, Make, making
-from tests.support.clients import Client, agents, eventually, fd_count, thread_count
+from tests.support.clients import Client, agents, describe_process, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
@@ -363,5 +363,9 @@ def _leaves_nothing(_agents_running: None, _used_servers: dict[LocalNode, int]) 
             redbolt.close()  # again, for connections that a background thread was using the first time
             gc.collect()
             move(2)
-            eventually(settled, 5, "descriptors and threads are back at the baseline")
+            try:
+                eventually(settled, 5, "descriptors and threads are back at the baseline")
+            except AssertionError as leak:
+                leak.add_note(describe_process())
+                raise
     gc.freeze()  # pytest keeps a report of each test, and a scan of thousands takes longer than a test

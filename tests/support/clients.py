@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -108,6 +109,18 @@ class Client:
 def fd_count() -> int:
     """The number of open file descriptors of this process."""
     return len(os.listdir("/proc/self/fd" if os.path.isdir("/proc/self/fd") else "/dev/fd"))
+
+
+def describe_process() -> str:
+    """The threads and descriptors of this process, for the message about a leak. Sockets show their peers."""
+    lines = [thread.name for thread in threading.enumerate()]
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):  # it was closed meanwhile, or it has no peer
+            lines.append(f"{link.name}: {link.readlink()}")
+            if "socket:" in lines[-1]:
+                with socket.fromfd(int(link.name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+                    lines[-1] += f" to {copy.getpeername()}"
+    return "\n".join(lines)
 
 
 def thread_count() -> int:
