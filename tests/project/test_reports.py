@@ -504,18 +504,20 @@ def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[
 def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, valkeys: LocalNodes) -> None:
     spans: list[tuple[int, int]] = []
     end = time.monotonic() + 1.2
+    latest_end = end + 5 * SLACK  # for a machine that has stalled
     places = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
         mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind, node_timeout=PATIENT)
-        while time.monotonic() < end or len(spans) <= 5:
+        while time.monotonic() < (end if len(spans) > 5 else latest_end):
+            asked = now_ns()
             if not mine.acquire(blocking_timeout=5 * SLACK):
                 continue
             started = now_ns()
             lease = mine.lease
             assert lease is not None
             until = lease.valid_until_ns
-            assert until - started < 200_000_000
+            assert asked < until < started + 200_000_000
             if random.random() < 0.3:
                 while lease.held:  # like a slow holder whose lease expires first
                     time.sleep(0.01)

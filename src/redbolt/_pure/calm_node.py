@@ -38,7 +38,7 @@ def send_if_calm(conn: Connection, request: Request, now: int, life_ns: int) -> 
     request.written[0] = conn
 
     conn.busy = True
-    conn.fresh_until_ns = now + IDLE_NS
+    conn.fresh_until_ns = now + IDLE_NS  # `Connection.keep_fresh`, without the call
     if conn.is_doubted:
         conn.fresh_until_ns = 0
     conn.unanswered.append((request, variant, size))
