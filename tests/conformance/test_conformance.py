@@ -19,9 +19,17 @@ def is_loss(scene, error):
 
 
 def as_another_client_holds_it(scene):
+    """A snapshot of the servers. Those of a quorum all have the key in it, though a grant may miss some.
+
+    `restore` goes from server to server. Meanwhile a waiter could win a quorum with a server that lacks the
+    key, and `restore` would then erase that waiter's key.
+    """
     with scene.rivals() as count:
         assert count == scene.rival.holders
-        return scene.servers.snapshot()
+        taken = scene.servers.snapshot()
+    if scene.type.needs == "quorum":
+        return [max(taken, key=len)] * len(taken)
+    return taken
 
 
 def let_through(scene, waiters):
