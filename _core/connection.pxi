@@ -209,6 +209,7 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.first = conn.slots = 0
     conn.backlog = conn.fed = conn.skips = 0
     memset(conn.proven, 0, sizeof(conn.proven))
+    memset(conn.unloaded, 0, sizeof(conn.unloaded))
     conn.shaking = conn.extended = 0
     conn.has_replied = conn.has_unproven = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0

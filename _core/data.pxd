@@ -194,6 +194,7 @@ cdef struct Connection:
     RetiredConnection* left     # or this connection is retired, if it is not NULL
     uint64_t channel            # hash of the channel that it subscribed to last; 0: none
     uint8_t[MOST_COMMANDS] proven  # a bit per variant: answered on this connection
+    uint8_t[MOST_COMMANDS] unloaded  # the node lacks the script, and said so too late for an EVAL to follow
     size_t fed                  # bytes since the last complete reply
     uint64_t skips              # bytes still to come of a value that is too long
     rb_tls* tls                 # its TLS session, or NULL

@@ -349,6 +349,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             elif reply_slot.lease != NULL:
                 renew_again(e, conn, &reply_slot)
             elif reply_slot.undo != NULL:
+                if not lacks and promises(reply_slot.command):
+                    conn.unloaded[reply_slot.command] = 1
                 # The request has ended. A delete can always be sent again, another write only if no later write of
                 # its token was sent.
                 if prepared[reply_slot.undo.command].deletes or not conn_writes(conn, reply_slot.tag):

@@ -170,11 +170,20 @@ cdef inline bint is_sendable(const Request* r, const Connection* conn) noexcept 
     return conn.state == READY and not conn.drains and r.vote[conn.node] == OPEN and not r.sent >> conn.node & 1
 
 
+cdef inline int take_variant(const Request* r, Connection* conn) noexcept nogil:
+    """The variant for a request that waits for the reply. After a late NOSCRIPT it is EVAL once, or a node that is
+    always slower than the quorum would never get the script. The mutex is held.
+    """
+    if conn.unloaded[r.command]:
+        conn.unloaded[r.command] = 0
+        return prepared[r.command].variants - 1
+    return r.engine.node[conn.node].variant[r.command]
+
+
 cdef inline void send_if_ready(Request* r, Connection* conn) noexcept nogil:
-    cdef int i = conn.node
     cdef int variant
     if is_sendable(r, conn) and (r.loop_request == NULL or conn.backlog <= FULL_BACKLOG):
-        variant = r.engine.node[i].variant[r.command] if r.waits else safe_variant(conn, r.command)
+        variant = take_variant(r, conn) if r.waits else safe_variant(conn, r.command)
         request_send(r, conn, variant)
 
 

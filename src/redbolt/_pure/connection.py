@@ -56,6 +56,7 @@ from redbolt._pure.resp import (
     STATUS,
     SUBSCRIBED,
     Answer,
+    PreparedCommand,
     Reader,
     Reply,
     decode,
@@ -129,6 +130,7 @@ class Connection(Opening):
         self.room_ns = 0  # when a reply last arrived while it was full
         self.proven = 0  # variants that were answered here, see `PreparedCommand.proofs`
         self.has_unproven = False  # an unanswered write may have a variant that the node does not know
+        self.unloaded: set[int] = set()  # commands whose NOSCRIPT came too late for an EVAL to follow
         self.reader = Reader()
         self.fresh_until_ns = 0  # after this time, it must answer a PING before it is used
         self.is_doubted = False  # it may lead to the wrong server: see `doubt`
@@ -379,6 +381,15 @@ class Connection(Opening):
         self.lost = False
         self.put(ttl_query, 0, ttl_query.data)
 
+    def take_variant(self, prepared: PreparedCommand) -> int:
+        """The variant for a request that waits for the reply. After a late NOSCRIPT it is EVAL once, or a
+        node that is always slower than the quorum would never get the script.
+        """
+        if prepared.index in self.unloaded:
+            self.unloaded.remove(prepared.index)
+            return prepared.last
+        return self.node.variants[prepared.index]
+
     def put_safely(self, request: Request) -> None:
         """Queue a command whose reply is not awaited, in a variant that was answered here, or the last."""
         variant = request.command.safe_variant(self.proven)
@@ -599,6 +610,8 @@ class Connection(Opening):
             if request is current or request.kept:
                 request.repeat(self, variant + 1)
             elif prepared.after:  # another token may have replaced it by now
+                if meaning == Meaning.VARIANT_NOW:
+                    self.unloaded.add(prepared.index)
                 self._void_votes(request.pending_undo(), current)
                 self.put_safely(request.delete(now_ns()))
             elif prepared.deletes or not self._is_outdated(request):

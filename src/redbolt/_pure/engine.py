@@ -371,6 +371,7 @@ class Engine:
                     or conn.fresh_until_ns < now
                     or (conn.backlog and conn.backlog > conn.full_backlog)
                     or conn.has_unproven
+                    or (conn.unloaded and prepared.index in conn.unloaded)
                     or (node := conn.node).unresponsive
                     or node.pending_undos
                     or node.failed_undos
@@ -460,7 +461,7 @@ class Engine:
             conn.send_pending_undos(now)
             if conn.has_unproven and prepared.tries:
                 conn.resend_unproven()
-            variant = node.variants[prepared.index]
+            variant = conn.take_variant(prepared)
             data = prepared.packers[variant](request.arguments)
             if conn.backlog > conn.most_backlog and not isinstance(request, LoopRequest):
                 request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))

@@ -1,0 +1,54 @@
+"""A node that always answers after the quorum still gets to know the scripts, and so gets the key."""
+
+from __future__ import annotations
+
+import pytest
+
+from redbolt._engine import Settings
+from redbolt._redis.commands import REENTRANT_ACQUIRE, REENTRANT_HAND_OFF
+from redbolt._redis.quorum import GRANTED
+from tests.support.all_nodes import ask_all_async
+from tests.support.clients import PATIENT, raw
+from tests.support.event_loops import Asker, run
+
+
+@pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
+@pytest.mark.parametrize("hands_off", [False, True], ids=["acquire", "hand-off"])
+def test_a_late_noscript_costs_the_node_only_one_write(engine_of, valkeys, hands_off, on_loop) -> None:
+    servers = list(valkeys)[:3]
+    slow = servers[-1]
+    engine = engine_of(*(server.url for server in servers))
+    command, extra = (REENTRANT_HAND_OFF, (b"channel", b"old")) if hands_off else (REENTRANT_ACQUIRE, (b"",))
+
+    async def write(sender, key: bytes, quorum: int) -> None:
+        votes = engine.votes()
+        settings = Settings(60_000, quorum, 0, int(PATIENT * 1e9), command)
+        result = sender.attempt(votes, key, b"owner of " + key, settings, extra)
+        if on_loop:
+            await result
+        assert votes.verdict == GRANTED
+
+    async def write_before_it_answers(sender, key: bytes) -> None:
+        slow.pause()
+        await write(sender, key, 2)
+        slow.resume()
+        await ask_all_async(servers, "PING")  # its late reply has been read
+
+    async def main() -> None:
+        sender = Asker(engine).line if on_loop else engine
+        await write(sender, b"first", 3)
+        raw(slow, "SCRIPT", "FLUSH")
+
+        await write_before_it_answers(sender, b"second")
+        await write_before_it_answers(sender, b"third")
+        assert raw(slow, "HKEYS", "third") == [b"owner of third"]
+
+        raw(slow, "CONFIG", "RESETSTAT")
+        await write(sender, b"fourth", 3)
+        assert b"cmdstat_eval:" not in raw(slow, "INFO", "commandstats")
+
+    if hands_off:
+        for server in servers:
+            for key in ("first", "second", "third", "fourth"):
+                raw(server, "HSET", key, "old", 1)
+    run(main)
