@@ -169,11 +169,11 @@ def test_the_restart_grace_counts_the_reported_uptime_less_one_second(
             with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
                 lock.acquire()
             lock.locked()  # so that the undo has been answered
-            clock(0.9 if uptime == b":10\r\n" else 10.9)
+            clock(0.1 if uptime == b":10\r\n" else 10.1)  # real time passes as well
             if uptime != b":10\r\n":  # otherwise a slow machine may have used up the rest
                 assert not granted(lock)
                 lock.locked()
-            clock(0.1)
+            clock(0.9)
         assert lock.acquire()
         lock.release()
         redbolt.close()
