@@ -11,6 +11,7 @@ import signal
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -41,6 +42,7 @@ pytest.register_assert_rewrite("tests.asyncio", "tests.compat", "tests.engine", 
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}
+LONG_TIMEOUTS = Path(__file__).parent / "support" / "long_timeouts"
 
 # In debug mode, asyncio records a traceback for each future and callback, which takes most of a test's time.
 asyncio.constants.DEBUG_STACK_DEPTH = 2
@@ -314,11 +316,13 @@ def _forgets_earlier_tests() -> None:
 @pytest.fixture(autouse=True)
 def _default_timeouts_are_long(request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep default node timeouts at their upper bound, as for distant servers. A busy machine can miss the
-    50 ms of a `RedLock`, so only `timing` tests get the lower bound.
+    50 ms of a `RedLock`, so only `timing` tests, and the programs that they start, get the lower bound.
     """
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("timing"):
             patch.setattr(options, "adaptive_ns", lambda least, most: adaptive_ns(max(least, most), most))
+            paths = [os.environ.get("PYTHONPATH"), str(LONG_TIMEOUTS)]
+            patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
         yield
 
 
