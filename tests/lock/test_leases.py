@@ -326,11 +326,9 @@ def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock)
         once_more(holder.lease, number)
     holder.let_go().result()
     lease = stay.inside()
-    clock(5)
-    once_more(lease, 1)
-    assert lease.left() > 11  # this is at 20 s; the first holder's max_hold would end at 24 s
-    clock(5)
-    once_more(lease, 2)
+    for _ in range(2):  # at 20 and 25 s; the first holder's max_hold would end at 24 s
+        clock(5)
+        eventually(lambda: lease.left() > 8 and not lease.renewal.busy, what="it is renewed in full")
     assert lease.held
     stay.leave()
     line.end()
