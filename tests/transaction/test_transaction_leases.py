@@ -161,7 +161,7 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
 def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], None]) -> None:
     """The third block begins when the loss of the second one is known, and acquires the lock anew."""
     threads = Data("threads", data.engine_kind, data.server, data.lock_type)
-    locks = [threads.lock(timeout=None) for _ in range(3)]
+    locks = [threads.lock(timeout=None, node_timeout=2 * DUE) for _ in range(3)]  # outlasts the clock's jumps
     inside, go = threading.Event(), threading.Event()
 
     leases = []
