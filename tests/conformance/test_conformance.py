@@ -10,6 +10,7 @@ from tests.conformance.cases import rule
 from tests.conformance.scene import Visit, inside
 from tests.conformance.ways import EXIT_STACK
 from tests.support.clients import eventually
+from tests.support.leases import settled
 
 MOMENT = 0.05  # seconds for a waiter to join the queue, or to enter by mistake; a stall fails no test
 
@@ -24,12 +25,16 @@ def as_another_client_holds_it(scene):
     `restore` goes from server to server. Meanwhile a waiter could win a quorum with a server that lacks the
     key, and `restore` would then erase that waiter's key.
     """
-    with scene.rivals() as count:
-        assert count == scene.rival.holders
+    if scene.type.needs != "quorum":
+        with scene.rivals() as count:
+            assert count == scene.rival.holders
+            return scene.servers.snapshot()
+
+    with scene.rival.new(scene.servers.threads, scene.servers, scene.name) as rival:
+        token = rival.lease.value
         taken = scene.servers.snapshot()
-    if scene.type.needs == "quorum":
-        return [max(taken, key=len)] * len(taken)
-    return taken
+    settled(rival._lock_engine, token)  # a late delete would remove the restored key
+    return [max(taken, key=len)] * len(taken)
 
 
 def let_through(scene, waiters):

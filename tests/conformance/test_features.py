@@ -165,6 +165,10 @@ def ask_holders(visits, call):
     return [visit.do(call) for visit in visits if visit.lock is not None]
 
 
+def is_found_lost(lock):
+    return all(member.lease.found_lost for member in members(lock))
+
+
 def assert_lost_and_freed(scene, visits):
     def are_free():
         with suppress(NodesUnavailable):  # a jump of the clock times out a request that is under way
@@ -186,6 +190,9 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scene, clock):
     scene.servers.wait_for_writes()
     clock(27)
     assert not any(ask_holders(visits, lambda lock: lock.held))
+    # A `release` that comes before the agent finds its token, since the servers' clock has not moved.
+    if "redis" in scene.offers:
+        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the agent has ended it")
     assert_lost_and_freed(scene, visits)
 
 

@@ -28,6 +28,7 @@ from redbolt.monitoring import observe
 from tests.programs import finish, program
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.leases import settled
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
@@ -360,6 +361,7 @@ def test_an_interrupt_at_each_place_of_extend(engine_kind: str, urls: list[str])
 
     lock = taken("name")  # its lease must outlast all the interrupts that come before an extend is sent
     for at in some(lambda: taken("first"), lambda lock: lock.extend(300, replace_ttl=True)):
+        settled(lock._lock_engine, lock.lease.value)  # an extend fails behind an unanswered write
         interrupted(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
         assert lock.held
         assert lock.owned()

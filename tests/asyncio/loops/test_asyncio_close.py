@@ -19,7 +19,7 @@ from redbolt import LockError, LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._waiting import outage
 from redbolt._waiting import queue as queues
 from tests.asyncio.loops.helpers import LIMIT, connections, keys, lock_at, no_key_is_left, run, started
-from tests.support.clients import raw
+from tests.support.clients import eventually, raw
 from tests.support.event_loops import soon
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
@@ -176,29 +176,31 @@ def test_close_while_other_loops_run(
     over = threading.Event()
     problems: list[BaseException] = []
     name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds
+    counts = [0, 0, 0]
 
-    async def work(number: int) -> int:
-        count = 0
+    async def work(number: int) -> None:
         while not over.is_set():
             try:
                 async with lock_at(
                     urls, engine_kind, f"{name} {number % 2}", sleep=0.01, raise_on_release_error=True
                 ):
                     await asyncio.sleep(0)
-                count += 1
+                counts[number] += 1
             except (NodesUnavailable, ReleaseUnconfirmed):
                 pass
             except LockError as error:
                 problems.append(error)
-        return count
 
     threads = [InBackground(lambda number=number: run(work(number), loop_kind)) for number in range(3)]  # type: ignore[misc]
     for _ in range(15):
         time.sleep(0.02)
         redbolt.close()
-    over.set()
-    counts = [thread.result(20) for thread in threads]
-    assert min(counts) > 0
+    try:
+        eventually(lambda: min(counts) > 0, 20, "each loop has had the lock")
+    finally:
+        over.set()
+    for thread in threads:
+        thread.result(20)
     assert not problems
     no_key_is_left(urls)
 

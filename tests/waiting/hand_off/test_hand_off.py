@@ -290,14 +290,16 @@ def test_so_many_in_a_row_and_then_a_real_release(deployment: Deployment, most: 
 
 
 def test_the_limit_is_sixteen(deployment: Deployment) -> None:
-    line = Waiters(deployment.lock)
+    line, in_a_row = Waiters(deployment.lock), []
     with Monitor(deployment.in_order()[0]) as monitor:
         with deployment.lock():
-            line.join_all(range(20))
+            line.join_all(range(20), inside=lambda _: in_a_row.append(line.queue.handoffs))
         line.end()
         told = [what for what in count_writes(monitor.seen()) if what in ("hand off", "release")]
+    assert in_a_row[:17] == [*range(1, 17), 0]
+    if len(deployment.servers) == 1:  # one of several may be slow, and get a delete in place of a hand-off
         told = told[told.index("hand off") :]  # before that, a refused attempt may have been undone
-    assert told[:17] == ["hand off"] * 16 + ["release"]
+        assert told[:17] == ["hand off"] * 16 + ["release"]
     nothing_left(deployment.servers)
 
 
