@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import sys
 import threading
 from collections.abc import Coroutine
@@ -73,6 +74,8 @@ async def _finish(how: str) -> None:
 
 def _run_forever(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) -> None:
     """Run the loop until it is interrupted, then cancel its tasks and close it."""
+    # The interrupt comes between two callbacks. Inside asyncio's own code, it could leave a task unwakeable.
+    loop.add_signal_handler(signal.SIGINT, signal.default_int_handler, signal.SIGINT, None)
     task = loop.create_task(work)
     try:
         loop.run_forever()
