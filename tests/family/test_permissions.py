@@ -19,6 +19,7 @@ import redis
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.requests import InBackground
 
 PAGE = Path(__file__).parents[2] / "docs" / "permissions.md"
 ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PAGE.read_text(), re.M)
@@ -148,9 +149,13 @@ def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
         lock.acquire()
         raw(node, "RPUSH", "redisson_lock_queue:{name}", "a client of Redisson")
         raw(node, "ZADD", "redisson_lock_timeout:{name}", 1e13, "a client of Redisson")
-        thread = threading.Thread(target=lambda: other.acquire(blocking_timeout=0.1))
-        thread.start()
-        thread.join(5 * SLACK)
+
+        def gives_up() -> bool:
+            """A fair waiter leaves the queue in the background, and a stalled one never joins it."""
+            InBackground(lambda: other.acquire(blocking_timeout=0.1)).result()
+            return lock_type != "FairLock" or "cmdstat_lrem" in raw(node, "INFO", "commandstats")
+
+        eventually(gives_up)
         assert lock.force_unlock()
 
 
