@@ -231,6 +231,7 @@ def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) ->
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.slow
 @pytest.mark.usefixtures("theirs")
+@pytest.mark.timing
 def test_the_pause_between_two_tries_was_ignored(
     engine_kind: str, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,8 +247,9 @@ def test_the_pause_between_two_tries_was_ignored(
         tries[made, given] = sets(node)
     assert tries[0.15, None] <= 4
     assert tries[0.01, 0.15] <= 4
-    assert tries[0.01, None] >= 6
-    assert tries[0.15, 0.01] >= 6
+    with check_of_time():
+        assert tries[0.01, None] >= 6
+        assert tries[0.15, 0.01] >= 6
 
 
 # redis/redis-py 498, jazzband/django-redis 596
