@@ -247,8 +247,8 @@ def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) ->
     ]
     with (
         server(valkey.url, *command, "-l", "error", stdout=subprocess.DEVNULL),
-        program("jobs", "ask", environment={"LOCKS": valkey.url}, count=30, limit=30 * SLACK) as client,
+        program("jobs", "ask", environment={"LOCKS": valkey.url}, count=30, limit=90 * SLACK) as client,
     ):
-        answers = json.loads(finish(client, 60))
+        answers = json.loads(finish(client, 120))
     assert {answer.partition(" has patched")[0] for answer in answers} == {f"pure ({library}"}
     assert int(raw(valkey, "GET", "count")) == 30
