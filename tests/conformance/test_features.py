@@ -190,7 +190,7 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scene, clock):
     scene.servers.wait_for_writes()
     clock(27)
     assert not any(ask_holders(visits, lambda lock: lock.held))
-    # A `release` that comes before the agent finds its token, since the servers' clock has not moved.
+    # The servers' clock has not moved, so a `release` would succeed until the agent has ended the lease.
     if "redis" in scene.offers:
         eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the agent has ended it")
     assert_lost_and_freed(scene, visits)

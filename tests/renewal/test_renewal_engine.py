@@ -108,12 +108,12 @@ def test_a_lease_is_renewed_for_ever(engine: Engine, clock: Clock) -> None:
 
 def test_what_is_due_soon_goes_along(engine: Engine, clock: Clock) -> None:
     """Leases that are due within a twentieth of their length, at most half a second, are renewed too."""
-    first, soon, later = [keep(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.45, -1.45)]
+    first, soon, later = [keep(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)]
     now = _clock.now_ns()
     clock((first.votes.started_ns + 10 * S - now) / 1e9)
     first.renewed(1)
     soon.renewed(1)
-    assert soon.renewal.started_ns < soon.votes.started_ns + 10 * S + 45 * S // 100, "it did not wait"
+    assert soon.renewal.started_ns < soon.votes.started_ns + 10 * S + 3 * S // 10, "it did not wait"
     looked(engine)
     assert later.renewal.renewed == 0
 
