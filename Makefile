@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The tests that depend on redis-py or on an extra. Those that compare our locks with redis-py's own need the newest.
 OLDEST := 5.0.0
-OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoption client_errors client_keys) \
+OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients/test_,node adoption client_errors client_keys) \
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
 	tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
 	tests/sql/test_sql.py::test_any_two_names_are_two_locks tests/sql/test_sql.py::test_a_lock_outlives_its_connections_and_a_fork \
@@ -104,22 +104,22 @@ test-types: setup build/pyright/node_modules
 	build/pyright/node_modules/.bin/pyright --project tests/type_checks --pythonpath $(BIN)/python
 
 test-windows: setup
-	$(BIN)/python -m tests.windows $(ARGS)
+	$(BIN)/python -m tests.long.windows $(ARGS)
 
 mutants: setup
-	$(BIN)/python -m tests.mutants $(ARGS)
+	$(BIN)/python -m tests.long.mutants $(ARGS)
 
 peer-suites: setup
-	$(BIN)/python -m tests.peer_suites $(ARGS)
+	$(BIN)/python -m tests.long.peer_suites $(ARGS)
 
 soak: setup
-	$(BIN)/python -m tests.soak $(ARGS)
+	$(BIN)/python -m tests.long.soak $(ARGS)
 
 simulate: setup
 	$(BIN)/python -m tests.simulation $(ARGS)
 
 history: setup
-	$(BIN)/python -m tests.history $(ARGS)
+	$(BIN)/python -m tests.long.history $(ARGS)
 
 lint: setup
 	$(BIN)/ruff check
@@ -181,7 +181,7 @@ wheel: setup
 # Installs nothing outside this folder. Takes the interpreters that it finds: ARGS="--pythons 3.13 3.14" names them.
 release-check: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --group release
-	$(BIN)/python -m tests.release $(ARGS)
+	$(BIN)/python -m tests.long.release $(ARGS)
 
 clean:
 	rm -rf build dist src/*.egg-info src/redbolt/_core.*.so _core/hiredis .venv*/.core $(VENV)/.core

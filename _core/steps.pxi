@@ -6,7 +6,7 @@
 # each attribute by name, and a `with` touches about a hundred. So `load_steps` asks the classes for the offsets of their
 # slots, and `get` and `put` use those; see slots.pxi. A slot that is renamed in Python fails there, at the first lock.
 #
-# tests/steps/test_twins.py holds the two together: the same methods, and the same fields in a lease after each of them.
+# tests/operations/steps/test_twins.py holds the two together: the same methods, and the same fields in a lease after each of them.
 
 from cpython.contextvars cimport PyContextVar_Set, get_value
 from cpython.pystate cimport PyThreadState, PyThreadState_Get

@@ -33,12 +33,15 @@ from tests.support.clients import Client, agents, describe_process, eventually, 
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
+from tests.support.server_clock import ServerClock
 from tests.support.tasks import Tasks
 from tests.support.waiting import LOCK_TYPES
 
 pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
 # Failed assertions in the helper modules of these folders show their values too.
-pytest.register_assert_rewrite("tests.asyncio", "tests.compat", "tests.engine", "tests.lock", "tests.waiting")
+pytest.register_assert_rewrite(
+    *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))
+)
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}
@@ -156,6 +159,17 @@ def valkeys(_five_valkeys: LocalNodes, _used_servers: dict[LocalNode, int]) -> L
 def valkey(valkeys: LocalNodes) -> LocalNode:
     """The first of the `valkeys`."""
     return valkeys[0]
+
+
+@pytest.fixture
+def server_clock(node, monkeypatch):
+    """A `ServerClock` in front of each kind of server. During the test, ``node.url`` leads through it."""
+    direct_url = LocalNode.url.fget
+    with ServerClock(node) as clock:
+        monkeypatch.setattr(
+            LocalNode, "url", property(lambda one: clock.url if one is node else direct_url(one))
+        )
+        yield clock
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ ENGINES = ("native", "pure")
 TESTS = [
     "tests/lock/plain",
     "tests/lock/reentrant",
-    "tests/redlock/test_manager.py",
+    "tests/lock/redlock/test_manager.py",
     "tests/asyncio/locks",
     "tests/transaction/test_transaction_data.py",
 ]

@@ -21,7 +21,7 @@ def of_the_core(report: str) -> list[str]:
 
 
 def main() -> int:
-    argv = [sys.executable, "-m", "tests.programs.leaks", '["everything", {}]']
+    argv = [sys.executable, "-m", "tests.support.programs.leaks", '["everything", {}]']
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     found = of_the_core(done.stderr)
     if re.search(

@@ -80,7 +80,7 @@ jobs:
           server=${IMAGE%%[:/]*}-server
           docker cp --follow-link "$(docker create "$IMAGE"):/usr/local/bin/$server" redis-server
           sudo install redis-server /usr/local/bin
-      - run: make test-all ARGS="--numprocesses=3 --dist=loadfile -k redis- --ignore=tests/interop --ignore=tests/project"
+      - run: make test-all ARGS="--numprocesses=3 --dist=loadfile -k redis- --ignore=tests/long/interop --ignore=tests/project"
 
   sanitize:
     runs-on: ubuntu-latest

@@ -26,7 +26,7 @@ OF_REDISSON = {
     "PlainSemaphore": "semaphore",
     "CountDownLatch": "latch",
 }
-"""The types of redbolt, and what `tests/redisson/src/Cycles.java` calls them."""
+"""The types of redbolt, and what `tests/long/interop/redisson/src/Cycles.java` calls them."""
 
 WARM_UP = 3.0  # seconds for each type; the cycles are compiled by then
 

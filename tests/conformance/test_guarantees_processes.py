@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import pytest
 
 import redbolt
-from tests.programs import finish
 from tests.support.clients import agents, eventually, raw
+from tests.support.programs import finish
 from tests.support.requests import by_name
 from tests.support.resp import OK, PONG
 from tests.support.scripted import ScriptedNode

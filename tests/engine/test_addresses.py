@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.programs import finish, program
 from tests.support.both_apis import WAYS
 from tests.support.clients import SLACK, raw
+from tests.support.programs import finish, program
 from tests.support.time_checks import check_of_time
 
 RESOLVER = r"""
@@ -72,7 +72,7 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(resolver: Path, tmp_path: Path, engine_kind: str) -> Run:
-    """Run a scenario of `tests.programs.names`."""
+    """Run a scenario of `tests.support.programs.names`."""
     path = str(tmp_path / "ports")
     environment = {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}", "SEVERAL_PORTS": path}
 

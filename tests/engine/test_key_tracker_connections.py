@@ -18,7 +18,7 @@ from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.renewal.test_agent_ends import only_linux
+from tests.engine.renewal.test_agent_ends import only_linux
 from tests.support.clients import SLACK, agents, eventually, fd_count, raw
 from tests.support.faults import paused
 from tests.support.key_trackers import (

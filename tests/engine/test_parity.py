@@ -13,8 +13,8 @@ from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, IS_OWNER, RELEASE, 
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._redis.server_errors import Meaning, meaning_of
 from tests.engine.test_commands import Case, check, name_of
-from tests.programs import finish
 from tests.support.clients import SLACK, eventually
+from tests.support.programs import finish
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import ScriptedNode

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.programs import program
-from tests.programs.island import NO_ISLAND
 from tests.support.both_apis import WAYS
 from tests.support.clients import SLACK
+from tests.support.programs import program
+from tests.support.programs.island import NO_ISLAND
 
 
 @pytest.mark.slow

@@ -29,9 +29,9 @@ from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt._engine import engine_for
 from redbolt._pure.tls import TlsSocket
 from redbolt.local import LocalNode, LocalNodes
-from tests.programs import finish, program
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
+from tests.support.programs import finish, program
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 from tests.support.tls import Certificate, TlsFront

@@ -25,10 +25,10 @@ import redbolt
 from redbolt import LockNotOwned
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import observe
-from tests.programs import finish, program
-from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import settled
+from tests.support.programs import finish, program
+from tests.support.programs.places import lock_on
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time

@@ -6,14 +6,23 @@ from dataclasses import replace
 
 import pytest
 
-from tests.history import stock_log
-from tests.history.claims import Claim, Event, Removal, Visit, claims, falling_fences, overlaps, unexplained
-from tests.history.ledger import Entry, Told, disagreements
-from tests.history.mistakes import STOCK_MISTAKES
-from tests.history.stock_calls import DONE, HOT, LONG_TTL, TICKETS, Call
-from tests.history.stock_log import Change, Replay, misreadings
-from tests.history.stock_orders import impossible_orders
-from tests.history.stock_sums import missing_goods
+from tests.long.history import stock_log
+from tests.long.history.claims import (
+    Claim,
+    Event,
+    Removal,
+    Visit,
+    claims,
+    falling_fences,
+    overlaps,
+    unexplained,
+)
+from tests.long.history.ledger import Entry, Told, disagreements
+from tests.long.history.mistakes import STOCK_MISTAKES
+from tests.long.history.stock_calls import DONE, HOT, LONG_TTL, TICKETS, Call
+from tests.long.history.stock_log import Change, Replay, misreadings
+from tests.long.history.stock_orders import impossible_orders
+from tests.long.history.stock_sums import missing_goods
 
 
 def test_claims_that_follow_each_other() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from tests.surface.describe import URL
+from tests.upgrade.surface.describe import URL
 
 both_apis = pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.catalogue import MUTANTS, Mutant
-from tests.mutants.outcome import run_pytest
+from tests.long.mutants.catalogue import MUTANTS, Mutant
+from tests.long.mutants.outcome import run_pytest
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,7 +10,6 @@ from collections import Counter
 
 import pytest
 
-from tests.programs import finish
 from tests.simulation import (
     MUTANTS,
     play,
@@ -20,6 +19,7 @@ from tests.simulation import (
     play_transactions,
     play_turns,
 )
+from tests.support.programs import finish
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",

@@ -1,9 +1,6 @@
-"""Fixtures for `Stock` and `RateLimiter`."""
+"""Fixtures for `Stock`."""
 
 import pytest
-
-from redbolt.local import LocalNode
-from tests.support.server_clock import ServerClock
 
 
 @pytest.fixture
@@ -19,14 +16,3 @@ def new_stock(actors, valkey, request):
         return actors.classes.Stock(url, **{"engine": actors.engine_kind, "node_timeout": 5} | options)
 
     return make
-
-
-@pytest.fixture
-def server_clock(node, monkeypatch):
-    """A `ServerClock` in front of each kind of server. During the test, ``node.url`` leads through it."""
-    direct_url = LocalNode.url.fget
-    with ServerClock(node) as clock:
-        monkeypatch.setattr(
-            LocalNode, "url", property(lambda one: clock.url if one is node else direct_url(one))
-        )
-        yield clock

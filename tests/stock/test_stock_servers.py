@@ -8,7 +8,7 @@ from redbolt._engine.slot_engine import SlotEngine
 from redbolt._lock import script_calls
 from redbolt.local import LocalCluster
 from redbolt.stock import Count
-from tests.servers.test_cluster import Move
+from tests.clients.test_cluster import Move
 from tests.stock.every_call import (
     CHANGES,
     MANY,

@@ -5,8 +5,9 @@ from tests.support.peers import INSTALL_LIMIT
 
 
 def command(limit=INSTALL_LIMIT):
-    """The command that runs ``tests/curator/src/Mutex.java``, which is built if necessary."""
+    """The command that runs ``tests/long/interop/curator/src/Mutex.java``, which is built if necessary."""
     target = (
-        redisson.built(redisson.ROOT / "build/curator", limit, redisson.ROOT / "tests/curator") / "target"
+        redisson.built(redisson.ROOT / "build/curator", limit, redisson.ROOT / "tests/long/interop/curator")
+        / "target"
     )
     return ["java", *redisson.SHORT_LIVED, "-Xmx64m", "-cp", f"{target}/classes:{target}/lib/*", "Mutex"]

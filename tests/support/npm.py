@@ -11,7 +11,7 @@ from .peers import INSTALL_LIMIT, PeerProcess, environment, made
 __all__ = ["Peer", "installed", "missing"]
 
 ROOT = Path(__file__).parents[2]
-PEERS = ROOT / "tests" / "peers"
+PEERS = ROOT / "tests/long/interop/peers"
 PINNED = ("package.json", "package-lock.json")
 OLDEST_NODE = 16
 
@@ -37,7 +37,7 @@ def installed(store: Path = ROOT / "build" / "npm", limit: float = INSTALL_LIMIT
 
 
 class Peer(PeerProcess):
-    """A Node process that runs ``tests/peers/<driver>.mjs``.
+    """A Node process that runs ``tests/long/interop/peers/<driver>.mjs``.
 
     Args:
         driver: the name of a driver, or the path of one.

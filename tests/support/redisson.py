@@ -16,7 +16,7 @@ from .peers import INSTALL_LIMIT, Call, PeerProcess, environment, made
 __all__ = ["JavaLock", "JavaPeer", "JavaRedisson", "built", "missing"]
 
 ROOT = Path(__file__).parents[2]
-SOURCES = ROOT / "tests" / "redisson"
+SOURCES = ROOT / "tests/long/interop/redisson"
 OLDEST_JAVA = 17
 SHORT_LIVED = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # half the time for a program that runs seconds
 
@@ -47,7 +47,7 @@ def built(
 
 
 class JavaPeer(PeerProcess):
-    """A Java process that runs the driver in ``tests/redisson``. Its ``version`` is that of Redisson.
+    """A Java process that runs ``tests/long/interop/redisson``. Its ``version`` is that of Redisson.
 
     Args:
         tuning: options for Java; by default they suit a program that runs seconds.
@@ -79,7 +79,7 @@ class JavaRedisson:
         self.id: str = peer.call("open", url=url, watchdog_ms=watchdog_ms, timeout=20)
 
     def start(self, op: str, *, thread: str | None = None, **args: Any) -> Call:
-        """Start an operation of ``tests/redisson/src/Driver.java``.
+        """Start an operation of ``tests/long/interop/redisson/src/Driver.java``.
 
         Args:
             op: its name, such as "semaphore.acquire".

@@ -46,7 +46,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("optional")
     if not PEER_FIXTURES.isdisjoint(item.fixturenames):
         item.add_marker("peers")
-    if item.nodeid.startswith("tests/benchmark/"):
+    if item.nodeid.startswith("tests/long/benchmark/"):
         item.add_marker("slow")
 
 

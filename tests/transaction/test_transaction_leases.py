@@ -12,9 +12,9 @@ import pytest
 
 from redbolt import LockLost, LockTimeout
 from redbolt.local import LocalNode
-from tests.programs import finish, program
 from tests.support.clients import eventually, raw
 from tests.support.leases import DUE, life
+from tests.support.programs import finish, program
 from tests.support.requests import InBackground
 from tests.support.transactions import NAME, Data, Queued, free, in_both
 

@@ -16,9 +16,9 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable
 from redbolt.local import LocalNodes
-from tests.programs import expect, finish, program, tell
 from tests.support.async_in_thread import LoopThread, LoopThreadLock
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.programs import expect, finish, program, tell
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls

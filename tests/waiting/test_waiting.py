@@ -20,10 +20,10 @@ import pytest
 import redbolt
 from redbolt import Lock, RedLock, ReentrantLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.programs import expect, finish, program, tell
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
+from tests.support.programs import expect, finish, program, tell
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters

@@ -22,9 +22,9 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 from tests.asyncio.loops.helpers import keys, lock_at, no_key_is_left, run, started
-from tests.programs import expect, finish, program
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import new_loop, soon
+from tests.support.programs import expect, finish, program
 from tests.support.requests import InBackground
 
 # ---- a loop that is closed in the middle ----
@@ -260,7 +260,9 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
     assert process.returncode == code, told
     assert errors.endswith(last), told
     assert errors.count("Traceback") <= (0 if not last else 2 if "SIGINT" in how else 1), told
-    assert "redbolt" not in errors.replace(os.getcwd(), "").replace("tests/programs", "") or last, told
+    assert "redbolt" not in errors.replace(os.getcwd(), "").replace("tests/support/programs", "") or last, (
+        told
+    )
     if not last:
         assert errors == "", told
     assert took < 2 * SLACK

@@ -18,9 +18,9 @@ import redbolt
 import redbolt.retry
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import Deployment, E
-from tests.programs import finish, program
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import eventually, raw
+from tests.support.programs import finish, program
 from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake

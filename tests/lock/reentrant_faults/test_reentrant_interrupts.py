@@ -22,10 +22,10 @@ from redbolt._lock.sync import SyncLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import Spot, owner_of
 from tests.lock.test_interrupts import Instruction, Interrupt, interrupted
-from tests.programs import main
-from tests.programs.forks import fork, result
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.monitor import Monitor
+from tests.support.programs import main
+from tests.support.programs.forks import fork, result
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
 

@@ -15,10 +15,10 @@ from redbolt._base.clock import now_ns
 from redbolt._waiting import turn as acquire
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
-from tests.programs import expect, finish, program, tell
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually
 from tests.support.monitor import Monitor
+from tests.support.programs import expect, finish, program, tell
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on

@@ -1,0 +1,308 @@
+"""Time that a holder does not notice: it is stopped, the machine is suspended, or the wall clock is set."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from redbolt import LockLost
+from redbolt.local import LocalNodes
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.programs import expect, finish, program, tell
+from tests.support.programs.failures import failure
+from tests.support.programs.places import lock_on
+from tests.support.time_checks import check_of_time
+
+LEASE = 0.3 * SLACK
+RIVAL = 10_000
+"""The TTL of the rival's key, in ms."""
+
+
+def line(process: subprocess.Popen[str]) -> str:
+    """The next line that the program writes."""
+    assert process.stdout is not None
+    text = process.stdout.readline()
+    if not text:
+        output, errors = process.communicate()
+        raise failure(f"it has ended:\n{output}{errors}", process.returncode, errors)
+    return text.strip()
+
+
+def stop(process: subprocess.Popen[str]) -> None:
+    """Stop all threads of a process."""
+    os.kill(process.pid, signal.SIGSTOP)
+    assert os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT) is not None
+
+
+class Rival:
+    """A client that acquires the lock on all nodes as soon as it is free, and checks the old holder."""
+
+    def __init__(self, urls: list[str], monitors: list[Monitor]) -> None:
+        self._urls = urls
+        self._monitors = monitors
+
+    def take(self) -> None:
+        """Wait until the lock is free, and acquire it."""
+        eventually(lambda: all(raw(url, "PTTL", "name") == -2 for url in self._urls), 5 * LEASE + 2)
+        for monitor in self._monitors:
+            monitor.seen()
+        self._since = time.monotonic()
+        for url in self._urls:
+            with check_of_time():
+                assert raw(url, "SET", "name", "the rival's", "NX", "PX", RIVAL)
+
+    def check(self, token: str) -> None:
+        """Check that the old holder has not changed the key, nor tried to restore its own; then delete it."""
+        for url in self._urls:
+            assert raw(url, "GET", "name") == b"the rival's"
+            life = raw(url, "PTTL", "name")
+            lived = (time.monotonic() - self._since) * 1000
+            assert RIVAL - lived - 5 <= life <= RIVAL
+        for monitor in self._monitors:
+            for command, *words in monitor.seen():
+                if token in words:
+                    # A renewal may have been under way when the holder was stopped. It finds another token.
+                    assert command != "SET" or "NX" not in words, words
+        for url in self._urls:
+            assert raw(url, "DEL", "name") == 1
+
+    def stays_free(self) -> None:
+        """Check that no key was restored."""
+        assert [raw(url, "EXISTS", "name") for url in self._urls] == [0] * len(self._urls)
+
+
+def check_first_look(report: dict[str, Any]) -> None:
+    """Check that a holder that was stopped for longer than its lease notices the loss at once."""
+    assert not report["held"]
+    assert report["left"] == 0
+    assert report["lost"]
+    assert report["reason"] in ("it ran out", "no quorum of nodes answered a renewal in time")
+    with check_of_time():
+        assert set(report["late"]) == {"wait", "on_lost"}
+        for name, late in report["late"].items():
+            assert late < 0.05 + 0.1 * SLACK, (name, late)
+
+
+def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
+    """Stall a holder until a rival has acquired the lock, several times."""
+    urls = [node.url for node in nodes][:size]
+    with ExitStack() as stack:
+        monitors = [stack.enter_context(Monitor(node)) for node in list(nodes)[:size]]
+        rival = Rival(urls, monitors)
+        process = stack.enter_context(
+            program(
+                "stops",
+                "stand_still",
+                urls=urls,
+                engine_kind=engine_kind,
+                lease=LEASE,
+                rounds=rounds,
+                hog=hog,
+            )
+        )
+        for _ in range(rounds):
+            token = line(process)
+            if hog:
+                tell(process)
+                rival.take()
+            else:
+                time.sleep(random.uniform(0, LEASE))  # any moment of a renewal
+                stop(process)
+                stopped = time.monotonic()
+                rival.take()
+                time.sleep(max(0, stopped + 1.2 * LEASE - time.monotonic()))
+                os.kill(process.pid, signal.SIGCONT)
+            check_first_look(json.loads(line(process)))
+            rival.check(token)
+            tell(process)
+        finish(process)
+        rival.stays_free()
+
+
+@pytest.mark.timing
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
+def test_a_holder_that_was_stopped_for_longer_than_its_lease(
+    engine_kind: str, valkeys: LocalNodes, size: int
+) -> None:
+    stand_still(engine_kind, valkeys, size, 5, hog=False)
+
+
+@pytest.mark.timing
+@pytest.mark.slow
+def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
+    """The pure engine cannot renew then. It reports the loss, and leaves the rival's lock alone."""
+    stand_still("pure", valkeys, 3, 3, hog=True)
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+@pytest.mark.parametrize("size", [1, 5], ids=["Lock", "RedLock"])
+def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: int) -> None:
+    """Its lock is not renewed any more. A waiter acquires it when the lease ends."""
+    urls = [node.url for node in valkeys][:size]
+    ttl = 2 * SLACK  # so long that a stall does not end the lease of a holder that is alive
+    with program("stops", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl) as process:
+        expect(process, "held")
+        lock = lock_on(urls, engine_kind, timeout=5, node_timeout=2 * SLACK)
+        assert not lock.acquire(blocking=False)
+        got: list[float] = []
+
+        def wait() -> None:
+            with lock:
+                got.append(time.monotonic())
+
+        waiting = threading.Thread(target=wait)
+        waiting.start()
+        eventually(lambda: lock._wait_queue.waiters)
+        process.kill()
+        killed = time.monotonic()
+        waiting.join(10 * SLACK)
+        with check_of_time():
+            assert got
+            assert got[0] - killed <= ttl + 0.3 * SLACK
+
+
+# ---- a suspended machine: the clock of the library is moved ----
+
+
+@pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
+def test_a_suspend_for_longer_than_the_lease(
+    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
+) -> None:
+    urls = [node.url for node in valkeys][:size]
+    lost_ones: list[str] = []
+    lock = lock_on(
+        urls,
+        engine_kind,
+        timeout=30,
+        renew=True,
+        node_timeout=2 * SLACK,
+        on_lost=lambda lease, reason: lost_ones.append(reason),
+    )
+    assert lock.acquire()
+    lost, heard = lock.lost, threading.Event()
+    assert lock.lease is not None
+    token, renewal = lock.lease.token.decode(), lock.lease.renewal
+    assert renewal is not None
+
+    def wait() -> None:
+        if lost.wait():
+            heard.set()
+
+    waiting = threading.Thread(target=wait)
+    waiting.start()
+    with Monitor(valkeys[0]) as monitor:
+        clock(31)
+        assert not lock.held
+        assert lost.is_set()
+        assert lock.left() == 0
+        assert heard.wait(5 * SLACK)
+        waiting.join()
+        eventually(lambda: lost_ones == [lost.reason])
+        assert lost.reason == "it ran out"
+        eventually(lambda: renewal.lost)
+        clock(-31)  # a lost lease stays lost, even if the clock goes back
+        assert not lock.held
+        assert lost.is_set()
+        with pytest.raises(LockLost):
+            lock.release()
+        seen = [words for words in monitor.seen() if token in words]
+        assert not [words for words in seen if words[0] == "SET"], seen  # neither renewed nor restored
+    eventually(lambda: raw(urls[0], "EXISTS", "name") == 0)  # the release has deleted it
+
+
+# ---- the wall clock ----
+
+
+SHIM = r"""
+#include <fcntl.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <sys/time.h>
+#include <time.h>
+#include <unistd.h>
+
+static volatile int64_t none, *shift = &none;
+
+__attribute__((constructor)) static void begin(void) {
+    const char *path = getenv("WALL_CLOCK_SHIFT");
+    int fd = path ? open(path, O_RDWR | O_CLOEXEC) : -1;
+    if (fd < 0) return;
+    void *found = mmap(0, 8, PROT_READ, MAP_SHARED, fd, 0);
+    if (found != MAP_FAILED) shift = found;
+    close(fd);
+}
+
+int clock_gettime(clockid_t id, struct timespec *now) {
+    int result = syscall(SYS_clock_gettime, id, now);
+    if (!result && (id == CLOCK_REALTIME || id == CLOCK_REALTIME_COARSE)) now->tv_sec += *shift;
+    return result;
+}
+
+int gettimeofday(struct timeval *restrict now, void *restrict zone) {
+    struct timespec exact;
+    clock_gettime(CLOCK_REALTIME, &exact);
+    now->tv_sec = exact.tv_sec;
+    now->tv_usec = exact.tv_nsec / 1000;
+    return 0;
+}
+
+time_t time(time_t *now) {
+    struct timespec exact;
+    clock_gettime(CLOCK_REALTIME, &exact);
+    if (now) *now = exact.tv_sec;
+    return exact.tv_sec;
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """A library for LD_PRELOAD that moves the wall clock of a program by the number of seconds in a file."""
+    compiler = shutil.which("cc")
+    if compiler is None or not sys.platform.startswith("linux"):
+        pytest.skip("needs Linux and a C compiler")
+    folder = tmp_path_factory.mktemp("shim")
+    source = folder / "shim.c"
+    source.write_text(SHIM)
+    library = str(folder / "shim.so")
+    subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, str(source)], check=True)
+    return library
+
+
+@pytest.mark.slow
+def test_the_wall_clock_is_set(engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path) -> None:
+    """One hour forward, then two hours back: no lease, wait or renewal is affected."""
+    shift = tmp_path / "shift"
+    shift.write_bytes(bytes(8))
+    environment = {
+        "LD_PRELOAD": " ".join(filter(None, [os.environ.get("LD_PRELOAD"), shim])),
+        "WALL_CLOCK_SHIFT": str(shift),
+    }
+    urls = [node.url for node in valkeys][:3]
+    with program(
+        "stops",
+        "at_another_hour",
+        environment=environment,
+        urls=urls,
+        engine_kind=engine_kind,
+        path=str(shift),
+    ) as process:
+        finish(process)

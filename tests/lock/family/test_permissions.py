@@ -1,0 +1,206 @@
+"""A user with the commands, keys and channels that docs/permissions.md names can do all that each type does,
+and needs all of the commands.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+import redbolt
+from redbolt.local import LocalNode, LocalNodes
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.requests import InBackground
+
+PAGE = Path(__file__).parents[3] / "docs" / "permissions.md"
+ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PAGE.read_text(), re.M)
+COMMANDS = {
+    lock_type: [command.replace("\\", "").lower() for command in re.findall("`(.*?)`", commands)]
+    for faces, commands, _, _ in ROWS
+    for lock_type in re.findall("`(.*?)`", faces)
+}
+PLACES = {
+    lock_type: re.findall("`(.*?)`", f"{keys} {channels}")
+    for faces, _, keys, channels in ROWS
+    for lock_type in re.findall("`(.*?)`", faces)
+}
+ALONE = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
+LOCK_ACL_LINES = re.findall("^ACL SETUSER (?:shop|payments) .*", PAGE.read_text(), re.M)
+LOGIN = ["+hello", "+ping", "+client|setname"]
+WAYS = {"usual way": None, "by channel": "channel"}
+
+
+def knows(node: LocalNode, command: str) -> bool:
+    """Whether the server has a command."""
+    try:
+        return bool(raw(node, "ACL", "SETUSER", "clerk", f"+{command}"))
+    except redis.ResponseError:
+        return False
+
+
+def refused(node: LocalNode) -> set[str]:
+    return {entry[entry.index(b"object") + 1].decode() for entry in raw(node, "ACL", "LOG")}
+
+
+@contextmanager
+def as_clerk(lock_type: str, node: LocalNode) -> Iterator[str]:
+    """The URL of the server, with the user that may use just this type of lock."""
+    known = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
+    rights = ["-@all", *LOGIN, *known, *PLACES[lock_type]]
+    raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
+    raw(node, "ACL", "LOG", "RESET")
+    raw(node, "CONFIG", "RESETSTAT")
+    try:
+        yield node.url.replace("//", "//clerk:secret@")
+    finally:
+        raw(node, "ACL", "DELUSER", "clerk")
+
+
+def test_the_table_has_all_types() -> None:
+    assert set(COMMANDS) == {
+        "Lock", "RedLock", "MultiLock", "ReentrantLock", "FencedLock", "FairLock", "ReadWriteLock",
+        "Semaphore", "PlainSemaphore", "CountDownLatch",
+    }  # fmt: skip
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("waiting", WAYS.values(), ids=WAYS)
+@pytest.mark.parametrize("lock_type", ALONE)
+def test_these_rights_are_enough(
+    lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
+) -> None:
+    with as_clerk(lock_type, node) as url:
+        use(url, lock_type, engine_kind, waiting, node)
+
+
+def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode) -> None:
+    """Do all that this type does, and check that the server refuses nothing."""
+    options: dict[str, Any] = {"engine": engine_kind, "node_timeout": 2, "sleep": 60}
+    if lock_type != "Lock":
+        options["waiting"] = waiting
+    by_channel = options.get("waiting") == "channel" or lock_type == "FairLock"
+    signs = {"cmdstat_pttl", "cmdstat_type", "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking"}
+
+    def it_waits() -> None:
+        eventually(lambda: signs <= set(raw(node, "INFO", "commandstats")), what=f"the server has {signs}")
+
+    if lock_type == "CountDownLatch":
+        latch = redbolt.CountDownLatch(url, "name", **options)
+        assert latch.set_count(1)
+        thread = threading.Thread(target=latch.wait)
+        thread.start()
+        it_waits()
+        latch.count_down()
+    elif lock_type == "PlainSemaphore":
+        seats = redbolt.PlainSemaphore(url, "name", **options)
+        assert seats.set_permits(1)
+        assert seats.available() == 1
+        with seats:
+            thread = threading.Thread(target=seats.acquire)
+            thread.start()
+            it_waits()
+    else:
+        if lock_type == "Semaphore":
+            options["permits"] = 1
+        lock = getattr(redbolt, lock_type)(url, "name", **options)
+        sides = [lock.write, lock.read] if lock_type == "ReadWriteLock" else [lock]
+        with sides[0]:
+            assert sides[0].lease.renewed
+            assert sides[0].extend(10)
+            assert sides[0].owned()
+            assert sides[0].locked()
+            assert lock_type == "Semaphore" or sides[0].holder() is not None
+            alone = {"local_queue": False} if lock_type in ("Lock", "ReentrantLock", "FencedLock") else {}
+            waiter = getattr(redbolt, lock_type)(url, "name", **options, **alone)  # asks the server
+            other = waiter.read if lock_type == "ReadWriteLock" else waiter
+            thread = threading.Thread(target=lambda: other.acquire() and other.release())
+            thread.start()
+            it_waits()
+        thread.join(5 * SLACK)
+        use_further(lock_type, lock, other, node)
+    thread.join(5 * SLACK)
+    assert not thread.is_alive()
+    assert refused(node) <= {"redbolt_queue:{name}"}  # the rights of the queue are optional
+
+
+def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
+    """What needs commands of its own: somebody gives up, is gone, leaves others behind, or is thrown out."""
+    if lock_type == "ReadWriteLock":
+        with lock.read:
+            thread = threading.Thread(target=lambda: other.acquire() and other.release())
+            thread.start()
+            thread.join(5 * SLACK)
+        lock = lock.write
+    elif lock_type == "Semaphore":
+        raw(node, "ZADD", "{name}:timeout", 1, "a permit that ended")
+        raw(node, "PEXPIRE", "name", 60_000)
+        with lock:
+            assert lock.set_permits(3) == 2
+    if lock_type not in ("Lock", "Semaphore"):
+        lock.acquire()
+        raw(node, "RPUSH", "redisson_lock_queue:{name}", "a client of Redisson")
+        raw(node, "ZADD", "redisson_lock_timeout:{name}", 1e13, "a client of Redisson")
+
+        def gives_up() -> bool:
+            """A fair waiter leaves the queue in the background, and a stalled one never joins it."""
+            InBackground(lambda: other.acquire(blocking_timeout=0.1)).result()
+            return lock_type != "FairLock" or "cmdstat_lrem" in raw(node, "INFO", "commandstats")
+
+        eventually(gives_up)
+        assert lock.force_unlock()
+
+
+def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]:
+    """The commands that the server runs for this type, with either way of waiting."""
+    used = set()
+    for waiting in WAYS.values():
+        raw(node, "FLUSHALL")
+        with as_clerk(lock_type, node) as url:
+            use(url, lock_type, engine_kind, waiting, node)
+            used |= {name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats")}
+        redbolt.close()
+    return used
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("lock_type", [lock_type for lock_type in ALONE if lock_type != "Lock"])
+def test_none_of_the_commands_is_superfluous(lock_type: str, engine_kind: str, valkey: LocalNode) -> None:
+    assert set(COMMANDS[lock_type]) - commands_used(lock_type, engine_kind, valkey) == set()
+
+
+@pytest.mark.optional
+@pytest.mark.skipif(
+    shutil.which("redis-server") is None,
+    reason="redis-server is not installed (Debian: apt-get install redis-server)",
+)
+def test_a_lock_needs_each_command_on_valkey_or_on_redis(engine_kind: str, valkey: LocalNode) -> None:
+    """It uses scripts only on a server that lacks ``DELIFEQ`` and ``SET IFEQ``."""
+    with LocalNodes(server="redis-server") as others:
+        used = commands_used("Lock", engine_kind, valkey) | commands_used("Lock", engine_kind, others[0])
+    assert set(COMMANDS["Lock"]) - used == set()
+
+
+@pytest.mark.parametrize("line", LOCK_ACL_LINES, ids=["lock", "pay"])
+def test_an_acl_line_works_as_printed(line: str, engine_kind: str, node: LocalNode) -> None:
+    raw(node, *line.split())
+    raw(node, "ACL", "LOG", "RESET")
+    user, name = line.split()[2], "pay:17" if "~pay:" in line else "lock:17"
+    url = node.url.replace("//", f"//{user}:secret@")
+    decorator = redbolt.idempotent if "~pay:" in line else redbolt.locked
+    call = decorator(url, name, engine=engine_kind, blocking_timeout=60, node_timeout=5)(lambda: 1)
+    with ThreadPoolExecutor(1) as pool, redbolt.Lock(node.url, name, local_queue=False):
+        waiter = pool.submit(call)
+        eventually(lambda: raw(node, "EXISTS", f"redbolt_queue:{{{name}}}"), what="the waiter has a ticket")
+    assert (waiter.result(), call()) == (1, 1)
+    assert decorator is redbolt.locked or redbolt.forget_result(url, name)
+    assert refused(node) <= {"delifeq", "delex"}
+    raw(node, "ACL", "DELUSER", user)

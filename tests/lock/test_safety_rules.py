@@ -1,0 +1,380 @@
+"""Quick tests for mutants that otherwise only tests of real time, or a few cases of a table, would kill.
+
+They wait for events and move the clock, so the speed of the machine does not decide whether a mutant dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+import uuid
+from contextlib import ExitStack, suppress
+from functools import partial
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._base.clock import now_ns
+from redbolt._engine.listener import Listener
+from redbolt._redis.commands import QUEUE_JOIN
+from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._waiting.table import RUN_TURNS
+from tests.support import steps
+from tests.support.clients import SLACK, Client, eventually, raw
+from tests.support.event_loops import on_loop, soon
+from tests.support.monitor import Monitor
+from tests.support.programs import expect, program, tell
+from tests.support.proxy import FaultProxy
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, causes
+from tests.support.resp import OK, PONG
+from tests.support.scripted import ScriptedNode
+from tests.support.waiters import Holder, Stay, Waiters, nothing_left, token_on
+from tests.support.waiting import FOREIGN, NAME, Deployment, calls, take_and_release
+
+PATIENT = 5 * SLACK  # a node timeout that a busy machine does not reach
+LONG = 600  # seconds: a time limit or lease that only a moved clock reaches
+SECOND = 10**9
+
+
+@pytest.fixture
+def one(engine_kind, valkeys):
+    with Deployment("Lock", engine_kind, list(valkeys)) as deployment:
+        yield deployment
+
+
+def test_a_release_does_not_delete_the_token_of_another_client(one):
+    lock = one.lock()
+    assert lock.acquire()
+    one.take()
+    with pytest.raises(redbolt.LockLost):
+        lock.release()
+    assert token_on(one.servers[0]) == FOREIGN.encode()
+
+
+def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
+    servers = list(valkeys)[:4]
+    for server in servers[:2]:
+        raw(server, "SET", NAME, FOREIGN)
+    lock = redbolt.RedLock(
+        [server.url for server in servers], NAME, 30, node_timeout=PATIENT, engine=engine_kind
+    )
+    assert not lock.acquire(blocking=False)
+
+
+def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys):
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
+        lock, waiters = five.lock(node_timeout=PATIENT), Waiters(five.lock)
+        assert lock.acquire()
+        lock.release()  # all connections are open now
+        assert lock.acquire()
+        assert lock.lease.token  # a token that was read is replaced at the hand-off
+        waiters.join(0)
+        for server in five.in_order()[:3]:
+            raw(server, "SET", NAME, FOREIGN)
+        with suppress(redbolt.LockLost):  # depends on which nodes answer first
+            lock.release()
+        nothing_left(five.in_order()[3:])
+        assert waiters.served == []
+        for server in five.in_order()[:3]:  # on the others, the key may be the waiter's by now
+            raw(server, "DEL", NAME)
+        waiters.end()
+
+
+def test_a_hand_off_does_not_overwrite_the_token_of_another_client(one):
+    lock, waiters = one.lock(), Waiters(one.lock)
+    assert lock.acquire()
+    assert lock.lease.token  # a token that was read is replaced at the hand-off
+    waiters.join(0)
+    one.take()
+    with pytest.raises(redbolt.LockLost):
+        lock.release()
+    assert token_on(one.servers[0]) == FOREIGN.encode()
+    one.free()
+    waiters.end()
+
+
+def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_kind, valkeys):
+    forgetful, *others = servers = list(valkeys)[:3]
+    with ExitStack() as stack:
+        proxies = [stack.enter_context(FaultProxy(server)) for server in others]
+        urls = [node.url for node in (forgetful, *proxies)]
+        lock = redbolt.RedLock(urls, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
+
+        def succeed():
+            with lock:
+                eventually(lambda: token_on(forgetful) == lock.lease.token, what="the key is restored")
+
+        holder = Holder(lock)
+        token = holder.lease.token  # a token that was read is replaced at the hand-off
+        eventually(lambda: all(token_on(server) == token for server in servers))
+        raw(forgetful, "DEL", NAME)
+        successor = InBackground(succeed)
+        eventually(lambda: lock._wait_queue.waiters)
+        for proxy in proxies:
+            proxy.hold("down")  # the forgetful node answers before the quorum does
+        with Monitor(forgetful) as monitor:
+            releasing = holder.let_go()
+            eventually(
+                lambda: any("IFEQ" in words for words in monitor.seen()), what="the exchange is refused"
+            )
+        for proxy in proxies:
+            proxy.heal()
+        releasing.result()
+        successor.result()
+        nothing_left(servers)
+
+
+def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(one, clock):
+    one.take(LONG * 1000)
+    lock = one.lock(timeout=LONG, waiting="tracking", node_timeout=100 * LONG)
+    waiter = InBackground(lambda: lock.acquire(blocking_timeout=10 * LONG))
+    eventually(one.looks, what="it listens")
+    tries = calls(one.servers[0], "SET")
+
+    def has_tried_again():
+        one.renew(LONG * 1000)
+        clock(10)
+        return calls(one.servers[0], "SET") > tries
+
+    eventually(has_tried_again)
+    clock(11 * LONG)
+    assert waiter.result() is False
+
+
+def test_a_waiter_whose_listener_never_answers_tries_all_the_same(one, monkeypatch, clock):
+    monkeypatch.setattr(Listener, "track", lambda *arguments: None)
+    one.take()
+    lock = one.lock(waiting="tracking")
+    waiter = InBackground(lambda: take_and_release(lock))
+    eventually(lambda: lock.waiting.reason == "it was asked for")
+    one.free()
+    clock(1)
+    assert waiter.result(5).granted
+
+
+def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(one, clock):
+    def acquire(name):
+        lock = redbolt.Lock(one.urls[0], name, engine=one.engine_kind)
+        assert lock.acquire()
+        one.renew(10_000, name)
+        return lock, lock.lease
+
+    _still_referenced = InBackground(lambda: acquire(NAME)).result()
+    clock(2)
+    witness, _ = acquire("witness")
+    clock(11)
+    eventually(lambda: raw(one.servers[0], "PTTL", "witness") > 10_000, what="a later lease is renewed")
+    assert raw(one.servers[0], "PTTL", NAME) <= 10_000
+    witness.release()
+
+
+def test_a_release_reports_a_loss_even_if_the_token_is_back(one, clock):
+    lock = redbolt.Lock(one.urls[0], NAME, engine=one.engine_kind)
+    assert lock.acquire()
+    token = token_on(one.servers[0])
+    one.free()
+    clock(11)
+    assert lock.lost.wait(PATIENT)
+    one.take(token=token.decode())
+    with pytest.raises(redbolt.LockLost, match=lock.lost.reason):
+        lock.release()
+
+
+def test_a_failed_connect_delays_the_connects_of_other_locks(engine_of, valkey, clock):
+    with FaultProxy(valkey) as proxy:
+        first, second = (engine_of(f"{proxy.url}/{db}") for db in (0, 1))
+        proxy.refuse()
+        clock(100 * LONG)
+        eventually(lambda: "refused" in causes(attempt(first, limit=0.05))[0].lower())
+        clock(-100 * LONG)  # the back-off now outlasts the test
+        proxy.accept()
+        for _ in range(5):  # a stall may end an attempt before it would connect
+            assert attempt(second, limit=0.05).verdict == UNDECIDED
+        raw(proxy, "PING")  # the proxy accepts any earlier connection before this one
+        assert proxy.connections == 1
+
+
+def test_an_exiting_process_waits_for_a_server_to_which_it_owes_an_undo(engine_kind, valkey):
+    """It waits for 0.1 s. A stall can only lengthen an exit, so each of several must last that long."""
+    with FaultProxy(valkey) as proxy:
+        proxy.hold("down")
+        command = [sys.executable, "-m", "tests.long.mutants.exiting", f"{proxy.url}/1", engine_kind]
+        for _ in range(3):
+            assert int(subprocess.check_output(command)) > 0.09 * SECOND
+
+
+@pytest.mark.timing
+@pytest.mark.every_case
+def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(engine_kind, valkey):
+    how = "with a delete that nobody waits for on new connections"
+    with FaultProxy(valkey) as proxy:
+        with program("ends", "end", urls=[f"{proxy.url}/1"], engine_kind=engine_kind, how=how) as process:
+            expect(process, "held")
+            assert raw(valkey, "INFO", "keyspace")
+            proxy.delay(down=0.01)  # the exit waits for 0.1 s at most
+            tell(process)
+            assert process.communicate(timeout=PATIENT) == ("", "")
+        eventually(lambda: not raw(valkey, "INFO", "keyspace"), 1, "the key is deleted")
+
+
+def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
+    with FaultProxy(valkey) as proxy:
+        lock = redbolt.Lock(proxy.url, NAME, LONG, node_timeout=LONG, engine=engine_kind)
+        with lock:
+            pass  # opens the connection
+        proxy.hold("down")
+        acquiring = InBackground(lambda: lock.acquire(blocking=False) and lock.lease)
+        eventually(lambda: token_on(valkey))
+        sent_ns = now_ns()
+        clock(100)
+        proxy.heal()
+        assert acquiring.result().valid_until_ns <= sent_ns + LONG * SECOND
+
+
+def test_a_lease_ends_when_it_is_handed_off(one):
+    new = partial(one.lock, timeout=LONG, node_timeout=LONG)
+    holder, waiters, stay = Holder(new()), Waiters(new), Stay()
+    assert holder.lease.token  # a token that was read is replaced at the hand-off
+    waiters.join(0, inside=stay)
+    holder.let_go().result()
+    successor = stay.inside()
+    held = successor.held, holder.lease.held
+    has_ended = holder.lease.ended
+    stay.leave()
+    waiters.end()
+    assert held == (True, False)
+    assert has_ended
+
+
+def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
+    with FaultProxy(valkey) as proxy:
+        new = partial(redbolt.Lock, proxy.url, NAME, LONG, sleep=LONG, node_timeout=LONG, engine=engine_kind)
+        holder, waiters, stay = Holder(new()), Waiters(new), Stay()
+        token = holder.lease.token  # a token that was read is replaced at the hand-off
+        waiters.join(0, inside=stay)
+        proxy.hold("down")
+        releasing = holder.let_go()
+        eventually(lambda: token_on(valkey) not in (token, None))
+        sent_ns = now_ns()
+        clock(100)
+        proxy.heal()
+        valid_until_ns = stay.inside().valid_until_ns
+        releasing.result()
+        stay.leave()
+        waiters.end()
+    assert valid_until_ns <= sent_ns + LONG * SECOND
+
+
+def time_out_an_attempt(engine, node, clock):
+    """Move the clock past the time limit of an attempt, once the node has received it."""
+    attempting = InBackground(lambda: attempt(engine, lease=100 * LONG * SLACK, limit=LONG))
+    eventually(lambda: node.received("SET"))
+    clock(LONG * SLACK)
+    assert attempting.result().verdict == UNDECIDED
+
+
+def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
+    with ScriptedNode([steps.ignore_rest()], answer=by_name(PING=PONG)) as node:
+        engine = engine_of(node.url)
+        time_out_an_attempt(engine, node, clock)
+        undos = eventually(lambda: node.received("EVAL"))
+        engine.close()
+        assert (undos[0].connection, undos[0].argv[-2:]) == (0, (KEY, TOKEN))
+
+
+def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock):
+    """The attempt may have been executed, and only its reply lost."""
+    abandoned, may_end = threading.Event(), threading.Event()
+    unanswered = [steps.expect("SET"), steps.expect("EVAL"), steps.expect_end()]
+    script = [*unanswered, steps.tell(abandoned), steps.wait(may_end), steps.hang_up()]
+    with ScriptedNode(script, answer=by_name(PING=PONG, SET=OK)) as node:
+        engine = engine_of(node.url)
+        time_out_an_attempt(engine, node, clock)
+        clock(20 * LONG * SLACK)
+        eventually(abandoned.is_set)
+        eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)
+        undone_on = [one.connection for one in node.received("EVAL") if TOKEN in one.argv]
+        may_end.set()
+    assert undone_on[0] == 0
+    assert undone_on[-1] > 0
+
+
+def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
+    """Then a waiter outside the queue can take it. The test plays the waiters that are in the queue."""
+    _eval, script, *_ = QUEUE_JOIN.variants[-1]
+    run_script = partial(raw, valkey, "EVAL", script, 3, NAME, "tickets", "places")
+    tickets = [b"%02d" % number for number in range(20)]
+    mailbox = "redbolt_mailbox:1"
+    long_ms = LONG * 1000
+
+    with Client(valkey) as listener:
+        listener.ask("SUBSCRIBE", mailbox)
+        raw(valkey, "SET", NAME, FOREIGN, "PX", long_ms)
+        for arrival, ticket in enumerate(tickets):
+            run_script("join", ticket, arrival, f"{mailbox} %d {long_ms} ", long_ms)
+
+        reserved_for = []
+        for ticket in tickets[:-1]:
+            raw(valkey, "DEL", NAME)
+            run_script("leave", ticket)
+            reserved_for.append(token_on(valkey))
+
+    assert reserved_for == [*tickets[1:16], None, *tickets[17:]]
+
+
+def test_a_holder_that_loops_leaves_the_lock_free_after_a_run(engine_kind, valkey, clock):
+    name = uuid.uuid4().hex  # the turns of an earlier test would count towards the run
+    new = partial(redbolt.Lock, valkey.url, name, 10 * LONG, node_timeout=LONG, engine=engine_kind)
+    lock, waiters = new(), Waiters(new)
+    clock(LONG)
+    for _ in range(RUN_TURNS):
+        with lock:
+            clock(0.1)
+    clock(-LONG)  # the pause now outlasts the test
+    tries = calls(valkey, "SET")
+
+    waiters.join(0, lock)
+    has_tried = calls(valkey, "SET") > tries
+    is_won = raw(valkey, "SET", name, FOREIGN, "NX")
+    served = list(waiters.served)
+
+    raw(valkey, "DEL", name)
+    clock(LONG + 1)
+    assert waiters.end() == [True]
+    assert (has_tried, served) == (False, [])
+    assert is_won
+
+
+@on_loop
+async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(engine_kind, valkey):
+    with FaultProxy(valkey) as proxy:
+        lock = redbolt.asyncio.Lock(proxy.url, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
+        async with lock:
+            pass  # opens the connection
+        proxy.hold("down")
+        acquiring = asyncio.ensure_future(lock.acquire())
+        await soon(lambda: token_on(valkey))
+        acquiring.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await acquiring
+        proxy.heal()
+        await soon(lambda: token_on(valkey) is None, 2, "the attempt is undone")
+        await redbolt.asyncio.close()
+
+
+@on_loop
+async def test_a_task_does_not_hold_the_lock_of_another_task(engine_kind, valkey):
+    lock = redbolt.asyncio.Lock(valkey.url, NAME, 30, engine=engine_kind)
+
+    async def intrude():
+        with pytest.raises(redbolt.LockNotOwned):
+            await lock.release()
+        assert not await lock.acquire(blocking=False)
+
+    assert await lock.acquire()
+    await asyncio.create_task(intrude())
+    await lock.release()
+    await redbolt.asyncio.close()

@@ -1,0 +1,41 @@
+"""Deliberate mistakes of a rate limiter, one for each check of `tests.long.history.limiter`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from unittest import mock
+
+from redbolt._limiter import waiting
+from redbolt._redis.commands import RATE_BOOK
+from tests.long.history.mistakes import _changed
+
+__all__ = ["LIMITER_MISTAKES"]
+
+
+def _wasted_bookings() -> Iterator[AbstractContextManager[object]]:
+    """The booking of a waiter that gives up is neither passed on nor withdrawn."""
+    yield mock.patch.object(waiting.Line, "give_up", waiting.Line.leave)
+
+
+def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
+    """A thread only gets what is free at the moment, so those who book ahead leave it nothing."""
+    book = waiting.Call._book
+
+    def poll(call, waiter, line):
+        if call._is_task:
+            return (yield from book(call, waiter, line))
+        yield waiting.Sleep(waiting.now_ns() + 500_000_000)
+        yield from call._request(line, [waiter], call._requests.arguments(call._demand))
+        return None
+
+    yield mock.patch.object(waiting.Call, "_book", poll)
+
+
+LIMITER_MISTAKES = {
+    "short-window": partial(_changed, RATE_BOOK, b"leaving) + period)", b"leaving) + 0.6 * period)"),
+    "unchecked-quota": partial(_changed, RATE_BOOK, b"excess > 0 and", b"index == 1 and excess > 0 and"),
+    "wasted-bookings": _wasted_bookings,
+    "threads-never-book": _threads_never_book,
+}

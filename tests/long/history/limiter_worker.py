@@ -1,0 +1,151 @@
+"""A process of `tests.long.history.limiter`. Its callers want more than the limits permit. It logs calls.
+
+It also runs on the release 691c65a, so it imports only the public API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple
+
+import redbolt
+import redbolt.asyncio
+
+__all__ = ["CALLS", "LIMITS", "TOKENS", "Call"]
+
+CALLS, TOKENS = "calls", "tokens"
+LIMITS = {
+    "messages": {CALLS: [(50, 1.0), (8, 0.1)]},
+    "prompts": {CALLS: [(15, 0.1)], TOKENS: [(250, 1.0)]},
+}
+"""For each limiter, the limits of its calls and of its quota, as counts and seconds."""
+IMPATIENT_TASKS = 8
+
+
+class Call(NamedTuple):
+    """A line of the log. The times are those of `time.monotonic`, which all processes share."""
+
+    process: str
+    limiter: str
+    amounts: dict[str, int]
+    start: float
+    end: float
+    outcome: str
+
+
+def short_time() -> float:
+    return random.uniform(0.02, 0.4)
+
+
+class Caller:
+    """Calls one limiter again and again, in one of several manners."""
+
+    def __init__(self, settings: dict[str, Any], name: str) -> None:
+        self.process = settings["process"]
+        self.name = name
+        self.log = os.open(settings["log"], os.O_WRONLY | os.O_APPEND)
+        self.has_quota = TOKENS in LIMITS[name] and settings["api"] != "old"
+
+        options = {"engine": settings["engine_kind"], "node_timeout": 60}
+        if self.has_quota:
+            options["quotas"] = {TOKENS: LIMITS[name][TOKENS]}
+        module = redbolt.asyncio if settings["api"] == "tasks" else redbolt
+        self.limiter = module.RateLimiter(settings["url"], name, *LIMITS[name][CALLS], **options)
+
+    @contextmanager
+    def logged(self) -> Iterator[tuple[dict[str, Any], list[Any]]]:
+        """Yield random arguments for `acquire`, and a list for its result."""
+        amounts = {CALLS: 1 if self.has_quota else random.choice([1, 1, 2])}
+        arguments: dict[str, Any] = {"weight": amounts[CALLS]}
+        if self.has_quota:
+            amounts[TOKENS] = random.randint(3, 7)
+            arguments["uses"] = {TOKENS: amounts[TOKENS]}
+
+        results: list[Any] = []
+        start = time.monotonic()
+        yield arguments, results
+        end = time.monotonic()
+
+        outcome = "cancelled" if not results else "granted" if results[0] else "refused"
+        call = Call(self.process, self.name, amounts, start, end, outcome)
+        os.write(self.log, json.dumps(call).encode() + b"\n")
+
+    def wait(self) -> None:
+        while True:
+            with self.logged() as (arguments, results):
+                results.append(self.limiter.acquire(**arguments))
+
+    def wait_briefly(self) -> None:
+        while True:
+            with self.logged() as (arguments, results):
+                patience = random.choice([0, short_time()])
+                results.append(self.limiter.acquire(**arguments, blocking_timeout=patience))
+            time.sleep(0.05)
+
+    def wait_until_interrupted(self) -> None:
+        """One call of the main thread, which a signal ends as Ctrl-C does."""
+        with self.logged() as (arguments, results), suppress(KeyboardInterrupt):
+            signal.setitimer(signal.ITIMER_REAL, short_time())
+            results.append(self.limiter.acquire(**arguments))
+            signal.setitimer(signal.ITIMER_REAL, 0)
+
+    async def wait_in_task(self, is_patient: bool) -> None:
+        while True:
+            with self.logged() as (arguments, results), suppress(TimeoutError):
+                async with asyncio.timeout(None if is_patient else short_time()):
+                    results.append(await self.limiter.acquire(**arguments))
+
+
+def run_threads(callers: list[Caller], is_old: bool) -> None:
+    """The old release never gives a booking back, so its waiters are not interrupted."""
+    for caller in callers:
+        for job in (caller.wait, caller.wait_briefly):
+            threading.Thread(target=job, daemon=True).start()
+    if is_old:
+        threading.Event().wait()
+
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    while True:
+        random.choice(callers).wait_until_interrupted()
+
+
+async def run_tasks(callers: list[Caller]) -> None:
+    patience = [True] + [False] * IMPATIENT_TASKS
+    await asyncio.gather(*(caller.wait_in_task(is_patient) for caller in callers for is_patient in patience))
+
+
+def end_with_parent() -> None:
+    sys.stdin.read()
+    os._exit(0)
+
+
+def main(settings: dict[str, Any]) -> None:
+    with ExitStack() as stack:
+        if settings["mistake"]:
+            from tests.long.history.limiter_mistakes import LIMITER_MISTAKES
+            from tests.simulation.mutants import mutated
+
+            stack.enter_context(mutated(settings["mistake"], LIMITER_MISTAKES))
+
+        callers = [Caller(settings, name) for name in LIMITS]
+        print("ready", flush=True)
+        sys.stdin.readline()
+        threading.Thread(target=end_with_parent, daemon=True).start()
+
+        if settings["api"] == "tasks":
+            asyncio.run(run_tasks(callers))
+        else:
+            run_threads(callers, is_old=settings["api"] == "old")
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

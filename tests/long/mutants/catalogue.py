@@ -1,0 +1,516 @@
+"""The mutants: what is changed, and which tests have to notice."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+__all__ = ["MUTANTS", "Change", "Mutant"]
+
+BLOCKS = "tests/lock/test_blocks.py"
+CLOCK = "tests/lock/test_clock.py"
+FREE_LOCKS = "tests/operations/steps/test_free_locks.py"
+GRACE = "tests/lock/redlock/test_restart_grace.py"
+HAND_ON = "tests/operations/hand_off/test_hand_off.py"
+LEASES = "tests/lock/test_leases.py"
+RENEWALS = "tests/engine/renewal/test_renewal_engine.py"
+RENEWAL_FAULTS = "tests/engine/renewal/test_renewal_faults.py"
+ORDER = "tests/engine/test_order_and_undo.py"
+QUEUE = "tests/waiting/process_queue/test_queue.py"
+QUEUE_STEPS = "tests/waiting/process_queue/test_queue_steps.py"
+RULES = "tests/lock/test_safety_rules.py"
+UPDATES = "tests/transaction/test_update.py"
+
+COMMANDS = "src/redbolt/_redis/commands.py"
+ARGUMENTS = "src/redbolt/_base/arguments.py"
+AGENT = "_core/agent.pxi"
+IN_TASK = "src/redbolt/_operations/in_task.py"
+CALLERS = "src/redbolt/_holders/callers.py"
+LEASE_RECORDS = "src/redbolt/_operations/leases.py"
+RELEASING = "src/redbolt/_operations/release.py"
+RENEWAL = "_core/renewal.pxi"
+RENEWAL_REQUESTS = "_core/renewal_requests.pxi"
+LEASE = "src/redbolt/lease.py"
+QUEUE_SOURCE = "src/redbolt/_waiting/queue.py"
+TURN = "src/redbolt/_waiting/turn.py"
+HAND_OFF_SOURCE = "src/redbolt/_operations/hand_off.py"
+WATCH = "src/redbolt/_waiting/watch.py"
+QUEUE_SCRIPT = "src/redbolt/_redis/lua/queue.lua"
+PROCESS = "src/redbolt/_base/process.py"
+PURE = "src/redbolt/_pure/engine.py"
+PURE_POOL = "src/redbolt/_pure/pool.py"
+PURE_RENEWAL = "src/redbolt/_pure/renewal.py"
+PURE_RENEWALS = "src/redbolt/_pure/renewals.py"
+PURE_CONNECTION = "src/redbolt/_pure/connection.py"
+PURE_NODE = "src/redbolt/_pure/node_state.py"
+TASK_STATES = "src/redbolt/_holders/tasks.py"
+DRIVERS = "src/redbolt/_engine/drivers.py"
+CONNECTION = "_core/connection.pxi"
+ENGINE = "_core/engine.pxi"
+STEPS = "_core/steps.pxi"
+NODE = "_core/node_state.pxi"
+REPLY = "_core/replies.pxi"
+ROUND = "_core/request.pxi"
+
+
+class Change(NamedTuple):
+    """One replacement of text, which must occur exactly once in the file.
+
+    All changes to ``_core/`` are compiled into one extension. Their new text must behave like the old text
+    unless ``MUTATED`` is true.
+    """
+
+    file: str
+    old: str
+    new: str
+
+    @property
+    def compiled(self) -> bool:
+        return self.file.startswith("_core/")
+
+
+class Mutant(NamedTuple):
+    """One rule broken, for each engine."""
+
+    name: str
+    native: tuple[Change, ...]
+    pure: tuple[Change, ...]
+    tests: tuple[str, ...]  # test functions; a case that `make test` runs must fail; none is marked `timing`
+
+
+def _both(name: str, *changes: Change, tests: tuple[str, ...]) -> Mutant:
+    return Mutant(name, changes, changes, tests)
+
+
+MUTANTS = (
+    Mutant(
+        "a release overlooks that its token was gone",
+        native=(Change(STEPS, "not (<Votes>votes).deleted", "not (MUTATED or (<Votes>votes).deleted)"),),
+        pure=(Change(LEASE_RECORDS, " or not votes.deleted", ""),),
+        tests=(f"{FREE_LOCKS}::test_a_replaced_key_is_reported_and_stays",),
+    ),
+    Mutant(
+        "a block overlooks that its lease has expired",
+        native=(
+            Change(
+                STEPS, "OWNER) or not self.is_held(lease):", "OWNER) or not (MUTATED or self.is_held(lease)):"
+            ),
+        ),
+        pure=(Change(LEASE_RECORDS, " or now_ns() >= lease.valid_until_ns:", ":"),),
+        tests=(f"{FREE_LOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
+    ),
+    Mutant(
+        "a lease is not renewed",
+        native=(Change(STEPS, "if self.is_renewed or has", "if (self.is_renewed and not MUTATED) or has"),),
+        pure=(Change(LEASE_RECORDS, "if terms.renewed or lock._on_lost", "if lock._on_lost"),),
+        tests=(f"{FREE_LOCKS}::test_the_lease_is_renewed",),
+    ),
+    _both(
+        "all threads are one owner",
+        Change(CALLERS, "self.owner = process.number()", "self.owner = 1 << 40"),
+        tests=(f"{FREE_LOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
+    ),
+    Mutant(
+        "a reentrant lock is hidden from other lock objects",
+        native=(
+            Change(
+                "_core/profiles.pxi",
+                "= self.servers, key, self.side",
+                "= self.servers, key, (str(id(lock)).encode() if MUTATED else self.side)",
+            ),
+        ),
+        pure=(
+            Change(
+                "src/redbolt/_lock/base.py",
+                "= profile.servers, key, kind.side",
+                '= profile.servers, key, b"%d" % id(self)',
+            ),
+        ),
+        tests=(f"{FREE_LOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
+    ),
+    _both(
+        "the end of a block gives back whatever its caller holds now",
+        Change(
+            "src/redbolt/_holders/blocks.py",
+            "    first = block.lease\n    owner = block.caller.owner\n",
+            "    first = current or block.lease\n    owner = first.owner\n",
+        ),
+        tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
+    ),
+    _both(
+        "the next waiter gets the lock although the servers refuse the hand-off",
+        Change(HAND_OFF_SOURCE, "        if votes.verdict != GRANTED:\n", "        if False:\n"),
+        tests=(f"{LEASES}::test_a_lease_that_others_have_replaced_is_not_handed_off",),
+    ),
+    _both(
+        "a thread is inside of every block that it has begun",
+        Change(
+            "src/redbolt/_holders/blocks.py",
+            "    return lease in map(_lease_of_block, reversed(enclosing.get()))\n",
+            "    return True\n",
+        ),
+        tests=(f"{BLOCKS}::test_a_pool_thread_does_not_hold_the_lock_of_another_request",),
+    ),
+    _both(
+        "a transaction writes over a change that it has not seen",
+        Change("src/redbolt/_transaction/transaction.py", "checked.append((item, value))", "pass"),
+        tests=(f"{UPDATES}::test_a_restock_during_a_batch_counts",),
+    ),
+    _both(
+        "an update does not see the changes of its batch",
+        Change("src/redbolt/_transaction/batch.py", "if use is None else", "if True else"),
+        tests=(f"{UPDATES}::test_waiting_functions_run_in_order_and_commit_once",),
+    ),
+    _both(
+        "any error of a commit counts as a refusal",
+        Change(
+            "src/redbolt/_transaction/commit.py",
+            "is_refused = len(copies) > 1 and",
+            "is_refused = len(copies) == 1 or",
+        ),
+        tests=("tests/transaction/test_outcomes.py::test_an_error_of_a_proxy_writes_a_batch_once",),
+    ),
+    _both(
+        "a reservation is exchanged for a short lease",
+        Change(
+            "src/redbolt/_waiting/server_queue.py",
+            "exchanging = Settings(spec.lease_ms,",
+            "exchanging = Settings(spec.lease_ms // 3,",
+        ),
+        tests=("tests/waiting/server_queue/test_turns.py::test_a_transaction_begins_with_a_full_lease",),
+    ),
+    _both(
+        "an update returns although its commit was refused",
+        Change(
+            "src/redbolt/_transaction/commit.py", "            raise copy(self.error)", "            pass"
+        ),
+        Change(
+            "src/redbolt/_transaction/update.py",
+            "None)\n                    return True",
+            "None)\n                    break",
+        ),
+        tests=(f"{UPDATES}::test_no_outcome_comes_from_data_that_the_server_refuses",),
+    ),
+    _both(
+        "blind delete: a release deletes whatever is there",
+        Change(
+            COMMANDS,
+            '((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1))',
+            '((b"DEL", KEY), (b"DEL", KEY), *script("release", 1))',
+        ),
+        tests=(f"{RULES}::test_a_release_does_not_delete_the_token_of_another_client",),
+    ),
+    _both(
+        "quorum N/2: half of the nodes are enough",
+        Change(ARGUMENTS, "majority = nodes // 2 + 1", "majority = max(1, nodes // 2)"),
+        tests=(f"{RULES}::test_two_of_four_nodes_do_not_grant_a_lock",),
+    ),
+    Mutant(
+        "validity counted from the end of the try",
+        native=(
+            Change(
+                ENGINE,
+                "votes.valid_until_ns = r.started_ns + r.valid_ns",
+                "votes.valid_until_ns = (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
+            ),
+            Change(
+                ROUND,
+                "r.ended_ns >= r.started_ns + r.valid_ns",
+                "r.ended_ns >= (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE,
+                "validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if",
+                "validity_end_ns(votes.ended_ns, lease_ms, settings.drift_ns) if",
+            ),
+        ),
+        tests=(f"{RULES}::test_validity_counts_from_before_the_attempt",),
+    ),
+    Mutant(
+        "no undo: a try that was not granted is left behind",
+        native=(
+            Change(
+                ROUND,
+                "        if r.undo != NULL and not conn_put_undo(",
+                "        if not MUTATED and r.undo != NULL and not conn_put_undo(",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE,
+                (
+                    "enumerate(request.written):\n"
+                    "            answer = request.answers[index]\n"
+                    "            vote = OPEN"
+                ),
+                ("enumerate(request.written[:0]):\n            answer = None\n            vote = OPEN"),
+            ),
+        ),
+        tests=(f"{ORDER}::test_a_try_that_is_not_granted_is_undone_where_it_may_have_been_done",),
+    ),
+    Mutant(
+        "undo on another connection: it may overtake the try",
+        native=(
+            Change(
+                ROUND,
+                "    if conn.state == READY:\n        if r.asking:",
+                (
+                    '    if MUTATED:\n        conn_fail(r.engine, r.conn_set, conn, b"given up", True)\n'
+                    "    if conn.state == READY:\n        if r.asking:"
+                ),
+            ),
+        ),
+        pure=(
+            Change(
+                PURE,
+                (
+                    "            if conn.state == READY:\n"
+                    "                with conn_set.lock:\n"
+                    "                    conn.busy = True\n"
+                    "                    conn.put_safely(delete)\n"
+                    "                    conn.busy = False\n"
+                ),
+                (
+                    "            if conn.state == READY:\n"
+                    "                conn.node.add_undo(request.pending_undo(), request.expires_ns)\n"
+                    "                conn.unanswered.clear()\n"
+                    "                conn.close()\n"
+                    "                conn_set.conns[index] = None\n"
+                    "                self._pool.wake()\n"
+                ),
+            ),
+        ),
+        tests=(f"{RULES}::test_an_undo_is_sent_on_the_connection_of_its_attempt",),
+    ),
+    _both(
+        "a lease that was handed on does not end",
+        Change(HAND_OFF_SOURCE, "    lease.end(handed_off=True)\n    return Lease(", "    return Lease("),
+        tests=(f"{RULES}::test_a_lease_ends_when_it_is_handed_off",),
+    ),
+    _both(
+        "validity of a lease that was handed on counted from the end of the exchange",
+        Change(
+            HAND_OFF_SOURCE,
+            "    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes)\n",
+            "    heir = Lease(waiter.spec.key, waiter.spec.lease_ms, votes)\n"
+            "    heir.renew(now_ns(), heir.length_ms, now_ns() + votes.valid_until_ns - votes.started_ns)\n"
+            "    return heir\n",
+        ),
+        tests=(f"{RULES}::test_validity_counts_from_before_the_hand_off",),
+    ),
+    _both(
+        "an exchange without a quorum counts as done",
+        Change(RELEASING, "outcome is HandOff.DONE:", "outcome is not HandOff.DECLINED:"),
+        tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
+    ),
+    _both(
+        "an exchange without a quorum is not taken back",
+        Change(COMMANDS, "undo=UNDO_HAND_OFF,", "undo=EXISTS,"),
+        tests=(f"{RULES}::test_a_hand_off_that_only_a_minority_accepts_is_undone",),
+    ),
+    _both(
+        "an exchange does not look at the old token",
+        Change(
+            COMMANDS,
+            '((b"SET", KEY, 1, b"IFEQ", 2, b"PX", 3), *script("hand_off", 1, 2, 3))',
+            '((b"SET", KEY, 1, b"PX", 3),)',
+        ),
+        tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
+    ),
+    _both(
+        "what was put back on a node is not released there",
+        Change(HAND_OFF_SOURCE, "        successor.touch(lost)  # before the token is written there\n", ""),
+        tests=(f"{RULES}::test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release",),
+    ),
+    _both(
+        "what was given to a waiter that then goes stays on the servers",
+        Change(
+            QUEUE_SOURCE,
+            ("        if waiter.handed and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
+            "",
+        ),
+        tests=(f"{QUEUE_STEPS}::test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it",),
+    ),
+    _both(
+        "what is given to a waiter that has gone stays on the servers",
+        Change(
+            QUEUE_SOURCE,
+            ("        if waiter.gone and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
+            "        if waiter.gone and not waiter.accepted:\n",
+        ),
+        tests=(f"{QUEUE_STEPS}::test_a_lease_for_a_reserved_waiter_that_has_left_is_undone",),
+    ),
+    _both(
+        "last come, first served",
+        Change(
+            TURN,
+            "is None:\n            self._queue.waiters.append(self._waiter)\n",
+            "is None:\n            self._queue.waiters.extendleft([self._waiter])\n",
+        ),
+        tests=(f"{QUEUE}::test_first_come_first_served",),
+    ),
+    _both(
+        "handed on without an end, while others starve",
+        Change(RELEASING, "queue.handoffs < options.max_handoffs", "queue.handoffs >= 0"),
+        tests=(f"{HAND_ON}::test_so_many_in_a_row_and_then_a_real_release",),
+    ),
+    _both(
+        "a hint is taken for a grant",
+        Change(
+            TURN,
+            "if (yield Attempt(votes, arguments)):",
+            "if (yield Attempt(votes, arguments)) or self._tries > 1:",
+        ),
+        tests=(f"{RULES}::test_a_change_of_the_key_does_not_give_a_waiter_the_lock",),
+    ),
+    _both(
+        "the end of a life is not waited for",
+        Change(WATCH, "NEVER if has_no_end else now + (value + 1) * _MS", "now if value == -2 else NEVER"),
+        tests=(f"{CLOCK}::test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock",),
+    ),
+    _both(
+        "the queue never leaves the lock free",
+        Change(
+            QUEUE_SCRIPT, "local TURNS, SHARE, LONGEST_FREE = 16,", "local TURNS, SHARE, LONGEST_FREE = 1600,"
+        ),
+        tests=(f"{RULES}::test_the_queue_leaves_the_lock_free_after_sixteen_turns",),
+    ),
+    _both(
+        "a holder that loops never yields",
+        Change(LEASE_RECORDS, "lock._wait_queue.yield_turn(held_ns // turns)", "pass"),
+        tests=(f"{RULES}::test_a_holder_that_loops_leaves_the_lock_free_after_a_run",),
+    ),
+    Mutant(
+        "who has lost the token votes for its renewal",
+        native=(
+            Change(
+                RENEWAL_REQUESTS, "    if vote == YES:\n", "    if vote == YES or (MUTATED and vote == NO):\n"
+            ),
+        ),
+        pure=(
+            Change(
+                PURE_RENEWALS,
+                "verdict(request.yes, request.no, request.open,",
+                "verdict(request.yes + request.no, 0, request.open,",
+            ),
+        ),
+        tests=(f"{RENEWAL_FAULTS}::test_a_missing_token_is_not_restored_without_a_quorum",),
+    ),
+    Mutant(
+        "nothing is put back on a node that has lost the token",
+        native=(
+            Change(
+                RENEWAL_REQUESTS, "and k.no & ~k.restored:\n", "and k.no & ~k.restored and not MUTATED:\n"
+            ),
+        ),
+        pure=(
+            Change(
+                PURE_RENEWALS,
+                "                    self._restore(renewal, renewal.restore, request, node.index)\n",
+                "                    pass\n",
+            ),
+        ),
+        tests=(f"{RENEWAL_FAULTS}::test_a_renewal_restores_the_token_on_a_node_that_lost_it",),
+    ),
+    Mutant(
+        "what was stopped is renewed",
+        native=(Change(RENEWAL, "change_now(self.k, STOP)", "if not MUTATED: change_now(self.k, STOP)"),),
+        pure=(Change(PURE_RENEWAL, "        if self.stopped and not self.in_hand:\n", "        if True:\n"),),
+        tests=(f"{RENEWALS}::test_a_stopped_lease_is_not_renewed_and_not_lost",),
+    ),
+    _both(
+        "a lock that everybody has forgotten is renewed for ever",
+        Change(
+            LEASE_RECORDS,
+            "    if lease is None or lease.blocks or",
+            "    if True or lease.blocks or",
+        ),
+        tests=(f"{RULES}::test_the_lease_of_a_thread_that_has_ended_is_not_renewed",),
+    ),
+    _both(
+        "a release says nothing of the loss",
+        Change(RELEASING, 'known_loss = "" if begun else lease.found_lost', 'known_loss = ""'),
+        Change(LEASE, "renewal.awaits_quorum or renewal.lost", "renewal.awaits_quorum"),
+        tests=(f"{RULES}::test_a_release_reports_a_loss_even_if_the_token_is_back",),
+    ),
+    _both(
+        "what a cancelled task has tried is left where it was sent",
+        Change(IN_TASK, "                engine.cancel(attempt[0])\n", ""),
+        Change(DRIVERS, "                    engine.cancel(step.votes)\n", "                    pass\n"),
+        tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
+    ),
+    _both(
+        "all tasks are one owner",
+        Change(
+            TASK_STATES,
+            "        task.add_done_callback(_end)\n",
+            "        life.caller.owner = 1 << 40\n",
+        ),
+        tests=(f"{RULES}::test_a_task_does_not_hold_the_lock_of_another_task",),
+    ),
+    _both(
+        "who cannot listen to any node waits for ever",
+        Change(WATCH, "min(node.free_ns, node.ask_ns)", "node.free_ns"),
+        tests=(f"{RULES}::test_a_waiter_whose_listener_never_answers_tries_all_the_same",),
+    ),
+    Mutant(
+        "the end of a process waits for nothing that is owed",
+        native=(Change(AGENT, "or not has_more_to_send():\n", "or MUTATED or not has_more_to_send():\n"),),
+        pure=(Change(PURE_POOL, "atexit.register(_at_exit)\n", ""),),
+        tests=(f"{RULES}::test_an_exiting_process_waits_for_a_server_to_which_it_owes_an_undo",),
+    ),
+    Mutant(
+        "a server that has just restarted grants what it has forgotten",
+        native=(
+            Change(
+                REPLY,
+                "< conn.grants_ns and ",
+                "< conn.grants_ns and not MUTATED and ",
+            ),
+        ),
+        pure=(Change(PURE_CONNECTION, "= request.begun_ns < self.grants_ns and ", "= False and "),),
+        tests=(f"{GRACE}::test_what_a_young_server_refuses_counts",),
+    ),
+    Mutant(
+        "whoever wants a node that is away connects to it",
+        native=(
+            Change(
+                NODE,
+                "lets = now >= node.next_ns and now >= shared_ns and ",
+                "lets = (MUTATED or (now >= node.next_ns and now >= shared_ns)) and ",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE_NODE,
+                "            if now < self._next_ns or now < self._apart[0]:\n                return False\n",
+                "",
+            ),
+        ),
+        tests=(f"{RULES}::test_a_failed_connect_delays_the_connects_of_other_locks",),
+    ),
+    _both(
+        "each engine connects to a node that is away at a pace of its own",
+        Change(PROCESS, "    key = (_getpid(), server)\n", "    key = object()\n"),
+        tests=(f"{RULES}::test_a_failed_connect_delays_the_connects_of_other_locks",),
+    ),
+    Mutant(
+        "a write whose answer got lost is taken back when its connection has ended",
+        native=(
+            Change(
+                CONNECTION,
+                "if not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
+                "if not MUTATED and not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE_POOL,
+                "                    if request.command.undone and not request.command.deletes:\n",
+                "                    if False:\n",
+            ),
+        ),
+        tests=(f"{RULES}::test_an_undo_is_repeated_before_the_server_ends_the_old_connection",),
+    ),
+)

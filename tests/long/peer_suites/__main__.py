@@ -1,0 +1,154 @@
+"""Run the lock tests and main jobs of other libraries with redbolt's classes instead of those of redis-py.
+
+    python -m tests.long.peer_suites [--only LIBRARY] [arguments for pytest]
+
+A library with its own test suite comes from its sdist, pinned by its hash. Its other dependencies are
+installed into an environment below ``build/peer_suites``. Each suite runs on a throwaway server, once for
+each engine and class. The run fails if a test fails that is not a known difference, if the number of tests
+differs from that of the suite, or if a lock was not one of redbolt's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from pathlib import Path
+
+import redbolt
+from redbolt.local import LocalNode, LocalNodes
+from tests.long.peer_suites.fetch import BUILD, HERE, fetch, interpreter
+from tests.long.peer_suites.suites import DROP_IN, STRICT, SUITES, Suite
+
+ENGINES = ("native", "pure")
+AT_ONCE = 3
+"""Suites that run at the same time. They wait most of the time."""
+LIMIT = 150
+"""Seconds that one run may take."""
+
+
+def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequence[str]) -> list[str]:
+    """Run a suite with the locks of one module on one engine. Returns the problems."""
+    with tempfile.TemporaryDirectory(dir=BUILD) as folder, LocalNodes(1) as (node,):
+        report_file, counts_file = Path(folder) / "report.json", Path(folder) / "counts"
+        counts_file.touch()
+        environment = {
+            **os.environ,
+            **{name: _filled(value, node) for name, value in suite.environment.items()},
+            "PYTHONPATH": os.pathsep.join(
+                [
+                    *([str(suite.sdist.folder)] if suite.sdist else []),
+                    str(HERE / "inside"),
+                    str(Path(redbolt.__file__).parents[1]),
+                ]
+            ),
+            "REDBOLT_ENGINE": engine,
+            "REDBOLT_PEER_CLASS": class_,
+            "REDBOLT_PEER_COUNTS": str(counts_file),
+            "REDBOLT_PEER_LIBRARY": suite.library,
+            "REDBOLT_PEER_REPORT": str(report_file),
+            "REDBOLT_PEER_URL": node.url,
+            "REDBOLT_PEER_UNIX_URL": node.unix_url,
+        }
+        where = suite.sdist.folder if suite.sdist else Path(folder)
+        command = [
+            *(str(python), "-m", "pytest", "--rootdir", str(where), "-c", str(HERE / "pytest.ini")),
+            *("-p", "redbolt_peers", "-p", "no:cacheprovider", "-q", "--tb=short", "-k", suite.select),
+            *(_filled(option, node) for option in suite.options),
+            *arguments,
+            suite.tests,
+        ]
+        try:
+            done = subprocess.run(
+                command,
+                cwd=where,
+                env=environment,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                timeout=LIMIT,
+                check=False,
+            )
+            code, said = done.returncode, done.stdout
+        except subprocess.TimeoutExpired as late:
+            code, said = None, late.stdout or b""
+        counts = Counter(counts_file.read_text().split())
+        report = json.loads(report_file.read_text()) if report_file.exists() else None
+    wrong = _judge(suite, class_, engine, code, report, counts)
+    if wrong:
+        print(said.decode(errors="replace"), flush=True)
+    return wrong
+
+
+def _filled(text: str, node: LocalNode) -> str:
+    return text.replace("{url}", node.url).replace("{port}", str(node.port))
+
+
+def _judge(
+    suite: Suite, class_: str, engine: str, code: int | None, report: dict | None, counts: Counter[str]
+) -> list[str]:
+    """Print the result of a run. Returns the problems."""
+    ended = f"pytest ended with {code}" if code is not None else f"it did not end in {LIMIT} s"
+    if report is None:
+        return [f"{ended} before any test"]
+    differs = suite.differs if class_ == STRICT else {}
+    expected = Counter(passed=suite.cases - len(differs), failed=len(differs))
+    outcomes: Counter[str] = Counter(report["outcomes"])
+    known = ", as docs/compat.md says" if differs and outcomes == expected else ""
+    told = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())) or "nothing"
+    print(
+        f"{suite.library}, {Path(suite.tests).name}, {class_}.Lock, {report['engine']} engine: {told} of"
+        f" {suite.cases}{known}; {counts['ours']} locks of ours, {counts['theirs']} of theirs",
+        flush=True,
+    )
+    wrong = []
+    if code != (1 if differs else 0):
+        wrong.append(ended)
+    if outcomes != expected:
+        wrong.append(f"{told}, where {expected['passed']} of {suite.cases} cases have to pass")
+    for test, error in report["errors"].items():
+        if test not in differs or differs[test] not in error:
+            wrong.append(f"{test}: {error}")
+    if suite.sdist and not Path(report["path"]).is_relative_to(suite.sdist.folder):
+        wrong.append(f"the library was {report['path']}")
+    if report["engine"] != engine:
+        wrong.append(f"the engine was {report['engine']}")
+    if not counts["ours"] or counts["theirs"] != (
+        counts["ours"] if suite.pipelined and class_ == DROP_IN else 0
+    ):
+        wrong.append(f"{counts['ours']} locks were ours, {counts['theirs']} theirs")
+    return wrong
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run all suites. Returns 0 if there are no problems."""
+    parser = argparse.ArgumentParser(prog="python -m tests.long.peer_suites", description=__doc__)
+    parser.add_argument(
+        "--only", choices=sorted({suite.library for suite in SUITES}), help="just this library"
+    )
+    options, rest = parser.parse_known_args(arguments)
+    suites = [suite for suite in SUITES if options.only in (None, suite.library)]
+    python = interpreter()
+    fetch({suite.sdist for suite in suites if suite.sdist}, python)
+    runs = [(suite, class_, engine) for suite in suites for class_, engine in product(suite.classes, ENGINES)]
+    with ThreadPoolExecutor(AT_ONCE) as threads:
+        results = list(threads.map(lambda one: run(python, one[0], one[1], one[2], rest), runs))
+    failed = False
+    for (suite, class_, engine), wrong in zip(runs, results, strict=True):
+        for what in wrong:
+            failed = True
+            print(
+                f"FAILED {suite.library}, {Path(suite.tests).name}, {class_}.Lock, {engine}: {what}",
+                file=sys.stderr,
+            )
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

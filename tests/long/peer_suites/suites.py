@@ -1,0 +1,125 @@
+"""The tests of other libraries that run with redbolt's locks, and their number."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.long.peer_suites.fetch import Sdist
+
+__all__ = ["DROP_IN", "STRICT", "SUITES", "Suite"]
+
+JOBS = Path(__file__).resolve().parent / "jobs"
+
+DROP_IN = "redbolt.compat.redis_py"
+STRICT = "redbolt"
+
+
+@dataclass(frozen=True)
+class Suite:
+    """Tests of one library that use its lock.
+
+    Attributes:
+        library: the module that is tested.
+        tests: the test file, in the sdist or among the jobs.
+        cases: how many tests must run.
+        sdist: the source of the library and its tests; None for a job, whose library is installed.
+        select: pytest's ``-k``.
+        options: more arguments for pytest. ``{url}`` is the server.
+        environment: variables that the tests read; ``{url}`` and ``{port}`` are those of the server.
+        pipelined: whether pipelines create the locks. There the drop-in class uses redis-py's lock.
+        classes: the modules of redbolt whose locks replace the library's.
+        differs: tests that fail with ``redbolt.Lock`` by design, and the text of their errors.
+            The table of libraries in docs/compat.md gives the reasons.
+    """
+
+    library: str
+    tests: str
+    cases: int
+    sdist: Sdist | None = None
+    select: str = ""
+    options: tuple[str, ...] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+    pipelined: bool = False
+    classes: tuple[str, ...] = (DROP_IN, STRICT)
+    differs: Mapping[str, str] = field(default_factory=dict)
+
+
+REDIS_PY = Sdist("redis", "8.2.1", "5006c60d5f9d2e907cd8e6c6c86353cac4e98373a3325f12bbfca8d160c5f9c7")
+DJANGO_REDIS = Sdist(
+    "django_redis", "7.0.0", "e48491c862f4350b0747ceb1016700686fb93c4f4e0fb9c490fe6c6658ffd933"
+)
+DOGPILE_CACHE = Sdist(
+    "dogpile_cache", "1.5.0", "849c5573c9a38f155cd4173103c702b637ede0361c12e864876877d0cd125eec"
+)
+TOOZ = Sdist("tooz", "9.2.0", "ab8f28c637400b6394fdaf4eb0861ced28368182a0a0c2bd5e811ab70583a047")
+
+SUITES = (
+    Suite(
+        "redis",
+        "tests/test_lock.py",
+        42,
+        REDIS_PY,
+        options=("--redis-url", "{url}/0"),
+        classes=(DROP_IN,),
+    ),
+    Suite(
+        "redis",
+        "tests/test_asyncio/test_lock.py",
+        86,
+        REDIS_PY,
+        options=("--redis-url", "{url}/0"),
+        classes=(DROP_IN,),
+    ),
+    # Three tests with each of ten settings; the two that are excluded need running sentinels.
+    Suite("django_redis", "tests/test_backend.py", 30, DJANGO_REDIS, select="test_lock and not sentinel"),
+    Suite(
+        "dogpile.cache",
+        "tests/cache/test_redis_backend.py",
+        11,
+        DOGPILE_CACHE,
+        select="Mutex or AsyncCreation",
+        options=("-o", "python_classes=*Test"),
+        environment={"DOGPILE_REDIS_PORT": "{port}"},
+    ),
+    Suite(
+        "dogpile.cache",
+        "tests/cache/test_valkey_backend.py",
+        11,
+        DOGPILE_CACHE,
+        select="Mutex or AsyncCreation",
+        options=("-o", "python_classes=*Test"),
+        environment={"DOGPILE_VALKEY_PORT": "{port}"},
+    ),
+    # The Redis driver of tooz has no shared locks.
+    Suite(
+        "tooz",
+        "tooz/tests/test_coordination.py",
+        22,
+        TOOZ,
+        select="lock and not shared",
+        environment={"TOOZ_TEST_URL": "{url}"},
+    ),
+    Suite("kombu", str(JOBS / "kombu_job.py"), 3),
+    Suite(
+        "redbeat",
+        str(JOBS / "redbeat_job.py"),
+        2,
+        differs=dict.fromkeys(
+            (
+                "test_due_tasks_are_sent_while_the_lock_is_extended",
+                "test_the_second_scheduler_takes_over_when_the_first_ends",
+            ),
+            "object has no attribute 'extend'",
+        ),
+    ),
+    Suite(
+        "taskiq_redis",
+        str(JOBS / "taskiq_job.py"),
+        1,
+        pipelined=True,
+        differs={"test_a_worker_claims_what_another_one_left_pending": "a Pipeline is not a node"},
+    ),
+    Suite("aiogram", str(JOBS / "aiogram_job.py"), 2),
+)

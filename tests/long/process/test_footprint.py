@@ -1,0 +1,47 @@
+"""After each fault, a process uses no more system resources than before."""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+
+import pytest
+
+from redbolt.local import LocalNodes
+from tests.support.faults import FAULTS, Field
+from tests.support.programs import expect, finish, program, tell
+
+MOST_ROUNDS = 16
+NOISE = {"objects": 5_000, "heap": 15_000}
+"""Bytes that each round may add: error texts stay in memory, and Python keeps some freed memory.
+
+The sanitizer finds smaller leaks of the core; see `make sanitize`.
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valkeys: LocalNodes) -> None:
+    """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
+    measured, growing = [], NOISE
+    with (
+        Field(valkeys, 5, 3, fault, engine_kind) as field,
+        program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind) as process,
+    ):
+        assert process.stdout is not None
+        while growing and len(measured) < MOST_ROUNDS:  # caches fill during the first rounds; a leak goes on
+            field.strike()
+            tell(process)
+            expect(process, "used")
+            field.heal()
+            tell(process)
+            if not (line := process.stdout.readline()):
+                break
+            measured.append(json.loads(line))
+            growing = {
+                what: noise
+                for what, noise in NOISE.items()
+                if all(later[what] - before[what] >= noise for before, later in pairwise(measured[1:]))
+            }
+        finish(process)
+    assert not growing, measured

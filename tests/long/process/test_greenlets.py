@@ -1,0 +1,254 @@
+"""Programs whose threads are greenlets because gevent or eventlet has patched them."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+
+from redbolt._base import process as _process
+from redbolt.local import LocalCluster, LocalNode, LocalNodes
+from tests.support.clients import SLACK, raw
+from tests.support.programs import finish, program
+from tests.support.programs.greenlets import FIRST, IMPORTED, MADE, before_all
+from tests.support.time_checks import check_of_time
+from tests.support.waiting import LOCK_TYPES
+
+LIBRARIES = ("gevent", "eventlet")
+MOMENTS = (FIRST, IMPORTED, MADE)
+
+libraries = pytest.mark.parametrize("library", LIBRARIES)
+moments = pytest.mark.parametrize("when", MOMENTS)
+
+
+def require(*packages: str) -> None:
+    """Skip the test if one of these packages is missing; in CI, fail it."""
+    missing = [package for package in packages if importlib.util.find_spec(package) is None]
+    if missing and os.environ.get("CI"):
+        pytest.fail(f"not installed: {', '.join(missing)}")
+    if missing:
+        pytest.skip(f"not installed: {', '.join(missing)} (see the group `test` in pyproject.toml)")
+
+
+@pytest.fixture(autouse=True)
+def _no_guard_zones_on_the_stack(monkeypatch):
+    """greenlet copies the C stack. This option moves AddressSanitizer's guard zones to the heap."""
+    monkeypatch.setenv("ASAN_OPTIONS", "detect_stack_use_after_return=1", prepend=":")
+
+
+def told(scenario: str, library: str, when: str, **arguments: Any) -> Any:
+    """The result of a scenario of `tests.support.programs.greenlets`."""
+    require(library)
+    flags = before_all(library) if when == FIRST else ()
+    with program("greenlets", scenario, flags, library=library, when=when, **arguments) as process:
+        return json.loads(finish(process))
+
+
+def urls(nodes: LocalNodes) -> list[str]:
+    return [node.url for node in nodes][:3]
+
+
+@pytest.mark.slow
+@libraries
+@moments
+def test_a_greenlet_has_its_own_value_whenever_threads_were_patched(library: str, when: str) -> None:
+    facts = told("values", library, when)
+    assert facts == dict.fromkeys(facts, True)
+
+
+def test_a_thread_has_its_own_value_until_it_ends() -> None:
+    class Value:
+        def __del__(self) -> None:
+            ended.append(id(self))
+
+    ended: list[int] = []
+    seen: list[int] = []
+    local = _process.ThreadLocal(Value)
+    mine = local.get()
+
+    def look() -> None:
+        seen.extend([id(local.get()), id(local.get())])
+
+    for _ in range(2):
+        thread = threading.Thread(target=look)
+        thread.start()
+        thread.join()
+    assert seen[0] == seen[1] != id(mine)
+    assert ended == [seen[0], seen[2]]
+    assert local.get() is mine
+    assert _process.patched_by() == ""
+
+
+@pytest.mark.slow
+@libraries
+@moments
+def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(library: str, when: str) -> None:
+    said = told("choice", library, when)
+    reason = (
+        f"{library} has patched threads, and a greenlet that waits in the native engine blocks all others"
+    )
+    assert said.pop("before") == ("native" if when == MADE else "pure")
+    for choice in ("default", "older lock", "new lock"):
+        assert said.pop(choice) == f"pure ({reason})"
+    assert set(said) == {"engine()", "engine=", "REDBOLT_ENGINE"}
+    for way, text in said.items():
+        source = "REDBOLT_ENGINE" if way == "REDBOLT_ENGINE" else "engine="
+        assert text.startswith(f"the native engine is forced by {source}, but {reason}")
+        assert "remove that setting, or force the engine 'pure'" in text
+
+
+@pytest.mark.slow
+@libraries
+@moments
+def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str, valkeys: LocalNodes) -> None:
+    seen = told("waits", library, when, urls=urls(valkeys), forced=None)
+    assert len(seen) == 4 * len(LOCK_TYPES)
+    assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
+
+
+@pytest.mark.timing
+@pytest.mark.slow
+@libraries
+@moments
+def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
+    library: str, when: str, valkeys: LocalNodes
+) -> None:
+    tried, heard, held, calls = False, True, False, 1
+    seen = told("losses", library, when, urls=urls(valkeys))
+    assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
+
+
+@pytest.mark.timing
+@pytest.mark.slow
+@libraries
+def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
+    require(library)
+    with program("greenlets", "releases", library=library, urls=urls(valkeys)) as process:
+        others_ran = json.loads(finish(process))
+        with check_of_time():
+            assert others_ran == dict.fromkeys(LOCK_TYPES, True)
+
+
+@pytest.mark.slow
+@libraries
+@moments
+def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
+    waiters, free, again = 0, True, True
+    seen = told("leaves", library, when, urls=urls(valkeys))
+    assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
+
+
+@pytest.mark.slow
+@libraries
+def test_local_servers_start_without_a_complaint(library: str) -> None:
+    assert told("servers", library, FIRST) is True
+
+
+@pytest.mark.slow
+@moments
+def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
+    assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
+
+
+@pytest.mark.slow
+def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: LocalNode) -> None:
+    require("gevent")
+    with (
+        LocalCluster() as cluster,
+        program("greenlets", "older", library="gevent", url=valkey.url, cluster_url=cluster.url) as process,
+    ):
+        assert json.loads(finish(process)) == [True] * 6
+
+
+@pytest.mark.slow
+def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
+    said = told("refused", "eventlet", FIRST, urls=urls(valkeys), forced=None)
+    text = (
+        "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use the lock"
+        " in a green thread"
+    )
+    assert said == dict.fromkeys(LOCK_TYPES, f"RuntimeError: {text}")
+
+
+@pytest.mark.slow
+@libraries
+def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkeys: LocalNodes) -> None:
+    said = told("refused", library, MADE, urls=urls(valkeys), forced="pure")
+    assert said["Lock"].startswith(
+        f"SetupError: {library} has patched threads after locks of the pure engine"
+    )
+    assert said["Lock"].endswith("it has to patch first")
+
+
+@contextmanager
+def server(url: str, *command: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a server with `tests.support.programs.jobs`. At the end it is terminated, and must exit."""
+    environment = {**os.environ, "LOCKS": url}
+    with subprocess.Popen([sys.executable, "-m", *command], env=environment, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+            try:
+                process.wait(20 * SLACK)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                raise
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("preload", [False, True], ids=["loaded by the workers", "preloaded"])
+def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, valkey: LocalNode) -> None:
+    """With ``--preload`` the lock is created in the master process, before gevent patches the workers."""
+    require("gevent", "gunicorn")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, fd = listener.getsockname()[1], listener.fileno()
+        command = ["gunicorn", "-k", "gevent", "-w", "2", "-b", f"fd://{fd}", "--log-level", "error"]
+        command += ["--preload"] * preload
+        with server(valkey.url, *command, "tests.support.programs.jobs:application", pass_fds=[fd]):
+
+            def ask(_: int) -> str:
+                with urlopen(f"http://127.0.0.1:{port}/", timeout=30 * SLACK) as answer:
+                    text: str = answer.read().decode()
+                    return text
+
+            with ThreadPoolExecutor(10) as pool:
+                answers = list(pool.map(ask, range(30)))
+    assert {answer.partition(" (gevent has patched")[0] for answer in answers} == {"pure"}
+    assert int(raw(valkey, "GET", "count")) == 30
+
+
+@pytest.mark.slow
+@libraries
+def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) -> None:
+    require(library, "celery")
+    command = [
+        "celery",
+        "-A",
+        "tests.support.programs.jobs:celery",
+        "worker",
+        "-P",
+        library,
+        "-c",
+        "10",
+        "-l",
+        "error",
+    ]
+    with (
+        server(valkey.url, *command, "-l", "error", stdout=subprocess.DEVNULL),
+        program("jobs", "ask", environment={"LOCKS": valkey.url}, count=30, limit=90 * SLACK) as client,
+    ):
+        answers = json.loads(finish(client, 120))
+    assert {answer.partition(" has patched")[0] for answer in answers} == {f"pure ({library}"}
+    assert int(raw(valkey, "GET", "count")) == 30

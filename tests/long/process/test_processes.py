@@ -1,0 +1,95 @@
+"""Threads and interpreters in parallel: none gets another one's reply or lock, and none hangs."""
+
+from __future__ import annotations
+
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redbolt.local import LocalNodes
+from tests.support.clients import eventually, raw
+from tests.support.programs import finish, program
+from tests.support.programs.places import lock_on
+
+
+def gone(urls: list[str]) -> None:
+    """Check that no key is left on the servers after a second (x SLACK) at most."""
+    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * len(urls), 1, "nothing is left")
+
+
+@pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
+def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
+    """The servers of the lock: one or five."""
+    return [node.url for node in valkeys][: request.param]
+
+
+# ---- threads at work ----
+
+
+def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
+    """The threads do not delay each other, and no thread gets the reply to another one's command."""
+
+    def work(number: int) -> int:
+        lock = lock_on(urls, engine_kind, f"name {number}")
+        for _ in range(30):
+            assert lock.acquire(blocking=False) is True
+            assert lock.owned()
+            assert lock.extend(1)
+            assert lock.locked()
+            lock.release()
+            assert not lock.held
+        return number
+
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(work, range(8))) == list(range(8))
+    gone(urls)
+
+
+@pytest.mark.parametrize("objects", ["one each", "one for all", "one for all, with one lease"])
+def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: str) -> None:
+    """A counter that only the lock protects loses no update."""
+    number = 0
+    shared = lock_on(urls, engine_kind, timeout=3, sleep=0.001, thread_local="one lease" not in objects)
+
+    def work(_: int) -> None:
+        nonlocal number
+        lock = lock_on(urls, engine_kind, timeout=3, sleep=0.001) if objects == "one each" else shared
+        for _ in range(15):
+            with lock:
+                before = number
+                time.sleep(0)  # let the other threads run
+                number = before + 1
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(work, range(8)))
+    assert number == 8 * 15
+
+
+# ---- several interpreters in one process ----
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolated", [True, False], ids=["isolated", "not isolated"])
+@pytest.mark.parametrize("first", ["main", "another"])
+def test_a_sub_interpreter(valkeys: LocalNodes, first: str, isolated: bool) -> None:
+    """A sub-interpreter has the pure engine without an agent. The main interpreter has the native engine,
+    whether it imports redbolt first or last.
+    """
+    urls = [node.url for node in valkeys]
+    with program("interpreters", "several", urls=urls, first=first, isolated=isolated) as process:
+        *_, last = finish(process).splitlines()
+    found = json.loads(last)
+    assert found.pop(0 if first == "main" else -1) == {"main": "native"}
+    assert len(found) == 2
+    for one in found:
+        name, reason = one.pop("engine")
+        assert name == "pure"
+        assert "main interpreter" in reason
+        assert "main interpreter" in one.pop("native")
+        assert one.pop("lost") == "it ran out"
+        for what in ("no timeout", "renew", "on_lost"):
+            assert "cannot be renewed or watched in a sub-interpreter" in one.pop(what)
+        assert set(one) == {"Lock", "by name", "RedLock", "ReentrantLock"}
+    eventually(lambda: [raw(url, "EXISTS", "name", "hash") for url in urls] == [0] * 5, 1)

@@ -1,0 +1,58 @@
+"""What the steps of `tests.long.release` share: commands, settings, and the interpreters of this machine."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+TOOLS = Path(sys.executable).parent  # where the dependency group `release` is installed
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+
+
+class Failure(Exception):
+    """Something is not as a release needs it."""
+
+
+def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> str:
+    """Run a command and return what it printed."""
+    env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+    done = subprocess.run(
+        [*map(str, command)], cwd=cwd, env=env | environment, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+    )  # fmt: skip
+    if done.returncode:
+        raise Failure(f"{' '.join(map(str, command))}\n{done.stdout[-6000:]}")
+    return done.stdout
+
+
+def uv(*arguments: str | Path, **environment: str) -> str:
+    return run(TOOLS / "uv", "--no-progress", *arguments, **environment)
+
+
+def pythons(wanted: list[str]) -> dict[str, str]:
+    """The interpreters of this machine, by version: those of the classifiers that are installed."""
+    shims = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
+    every = ":".join(
+        path.name for path in shims.glob("3.*")
+    )  # pyenv's commands only work for chosen versions
+    found = {}
+    for version in wanted or supported():
+        try:
+            path = uv("python", "find", "--no-python-downloads", f"cpython@{version}", PYENV_VERSION=every)
+            probe = "import sys; print(sys.executable)"
+            found[version] = run(path.splitlines()[-1], "-c", probe, PYENV_VERSION=every).strip()
+        except Failure as failure:
+            if wanted:
+                raise
+            print(f"  CPython {version} is not installed here: {str(failure).splitlines()[-1]}")
+    return found
+
+
+def supported() -> list[str]:
+    """The versions of Python that the metadata names."""
+    names = [line.rpartition(":: ")[2] for line in SETTINGS["project"]["classifiers"]]
+    return [name for name in names if name.startswith("3.")]

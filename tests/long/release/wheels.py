@@ -1,0 +1,109 @@
+"""Build the sdist and the wheels of a release, and install them as users do."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+
+from redbolt.local import LocalNodes
+from tests.long.release.tools import ROOT, SETTINGS, TOOLS, Failure, run, uv
+
+DIST = ROOT / "dist"
+NOT_SHIPPED = (".ci/", ".git")  # the beginnings of paths that only the repository needs
+GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/")
+
+
+def build_sdist() -> Path:
+    """An sdist of what is committed. It contains all that is committed, and nothing else."""
+    shutil.rmtree(DIST, ignore_errors=True)
+    with tempfile.TemporaryDirectory() as folder:
+        run("git", "clone", "--quiet", ROOT, folder)
+        run(sys.executable, "-m", "build", "--sdist", "--outdir", DIST, folder)
+    [sdist] = DIST.glob("*.tar.gz")
+    with tarfile.open(sdist) as archive:
+        shipped = {member.name.partition("/")[2] for member in archive if member.isfile()}
+    committed = set(run("git", "ls-files").splitlines())
+    if missing := {name for name in committed - shipped if not name.startswith(NOT_SHIPPED)}:
+        raise Failure(f"not in the sdist: {sorted(missing)}")
+    if extra := {name for name in shipped - committed if not name.startswith(GENERATED)}:
+        raise Failure(f"in the sdist, but not committed: {sorted(extra)}")
+    run(TOOLS / "twine", "check", "--strict", sdist)
+    return sdist
+
+
+def build_wheel(python: str, sdist: Path, folder: Path, **environment: str) -> Path:
+    """Build a wheel from the sdist without network, into ``dist``. A native one is repaired."""
+    tools = folder / "tools"
+    uv("venv", "--quiet", "--python", python, tools)
+    uv("pip", "install", "--quiet", "--python", tools, *SETTINGS["build-system"]["requires"])
+    options = ("--no-index", "--no-deps", "--no-build-isolation", "--wheel-dir", folder)
+    run(
+        tools / "bin" / "python", "-m", "pip", "wheel", *options, sdist,
+        PIP_NO_INDEX="1", PIP_FIND_LINKS="", **environment,
+    )  # fmt: skip
+    [wheel] = folder.glob("*.whl")
+    if not wheel.name.endswith("-none-any.whl"):
+        wheel = _repaired(wheel, folder / "repaired")
+        _check_module(wheel, folder)
+    run(TOOLS / "twine", "check", "--strict", wheel)
+    return Path(shutil.copy(wheel, DIST))
+
+
+def _repaired(wheel: Path, folder: Path) -> Path:
+    """The wheel with the tag of the oldest systems that it fits."""
+    if sys.platform != "linux":
+        return wheel
+    command = SETTINGS["tool"]["cibuildwheel"]["linux"]["repair-wheel-command"]
+    program, *options = (word.format(dest_dir=folder, wheel=wheel) for word in command.split())
+    run(TOOLS / program, *options, PATH=f"{TOOLS}{os.pathsep}{os.environ['PATH']}")
+    [repaired] = folder.glob("*.whl")
+    return repaired
+
+
+def _check_module(wheel: Path, folder: Path) -> None:
+    """The module exports its init function alone."""
+    with zipfile.ZipFile(wheel) as archive:
+        [name] = [name for name in archive.namelist() if name.endswith(".so")]
+        module = archive.extract(name, folder)
+    options = ["-gU"] if sys.platform == "darwin" else ["-D", "--defined-only"]
+    exported = [line.split()[-1].lstrip("_") for line in run("nm", *options, module).splitlines()]
+    if exported != ["PyInit__core"]:
+        raise Failure(f"{wheel.name} exports {exported}")
+
+
+def install(python: str, folder: Path, *what: str | Path, **environment: str) -> Path:
+    """Install something into a new environment, and return its interpreter."""
+    uv("venv", "--quiet", "--python", python, folder)
+    uv("pip", "install", "--quiet", "--python", folder, *what, **environment)
+    return folder / "bin" / "python"
+
+
+def install_again(interpreter: Path, installer: str, *what: str | Path) -> None:
+    """Install something by pip or uv into the environment of an interpreter."""
+    if installer == "uv":
+        uv("pip", "install", "--quiet", "--python", interpreter, *what)
+    else:
+        run(interpreter, "-m", "pip", "install", "--quiet", *what)
+
+
+def engine_of(python: Path, folder: Path) -> str:
+    """What ``redbolt.engine()`` says in an environment."""
+    return run(python, "-c", "import redbolt; print(redbolt.engine())", cwd=folder).strip()
+
+
+def run_readme(python: Path, folder: Path) -> None:
+    """Run the programs of the README in an environment. A comment behind a ``print`` is its output."""
+    programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    if not programs:
+        raise Failure("the README has no programs")
+    with LocalNodes() as nodes:
+        for program in programs:
+            printed = run(python, "-c", program.replace("redis://localhost:6379", nodes[0].url), cwd=folder)
+            if not all(line in printed for line in re.findall(r"print\(.*\)  # (.*)", program)):
+                raise Failure(f"a program of the README printed {printed!r}:\n{program}")

@@ -1,0 +1,87 @@
+"""``python -m tests.long.soak``: cancel calls at random moments, 500 in each cell of the matrix.
+
+A cell that fails is reported with its seed, and the run continues; the exit code is 1 at the end. ``--seed``
+repeats the random choices, but not the timing of the machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import redbolt
+from redbolt.local import LocalNodes
+from tests.support.cancels.cell import PATHS, Cell, Figures
+from tests.support.cancels.operations import cells
+from tests.support.event_loops import LOOPS
+from tests.support.proxy import FaultProxy
+
+KINDS = ("native", "pure")
+HEAD = (
+    "| operation | lock | engine | loop | path | cancels | before sending | under way | finished anyway"
+    " | tokens left | longest until clear, ms |"
+)
+RULE = "|---|---|---|---|---|" + "--:|" * 6
+
+
+def row(names: Sequence[str], figures: Figures) -> str:
+    """Format a row of the table."""
+    counts = (
+        figures.cancels, figures.before, figures.under_way, figures.finished, figures.left,
+        f"{figures.longest * 1000:.1f}",
+    )  # fmt: skip
+    return f"| {' | '.join((*names, *map(str, counts)))} |"
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the matrix; returns the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tests.long.soak", description=__doc__)
+    parser.add_argument("--cancels", type=int, default=500, help="how many in each cell (500)")
+    parser.add_argument("--minutes", type=float, default=25, help="no cell begins later than that (25)")
+    parser.add_argument("--only", default="", help="cells whose names contain this")
+    parser.add_argument("--seed", type=int, help="of what is drawn in each cell")
+    options = parser.parse_args(argv)
+    started = time.monotonic()
+    wrong = skipped = 0
+    sums: dict[tuple[str, str, str], Figures] = {}
+    print(HEAD, RULE, sep="\n")
+    with ExitStack() as stack:
+        nodes = stack.enter_context(LocalNodes(5))
+        proxies = [stack.enter_context(FaultProxy(node)) for node in nodes]
+        for (lock_type, operation), engine_kind, loop_kind, path in itertools.product(
+            cells(), KINDS, LOOPS, PATHS
+        ):
+            between = proxies if path == "delayed" else ()
+            cell = Cell(lock_type, operation, engine_kind, loop_kind, nodes, between, options.seed)
+            if options.only not in str(cell):
+                continue
+            if time.monotonic() - started > options.minutes * 60:
+                skipped += 1
+                continue
+            try:
+                figures = cell.run(options.cancels)
+            except Exception as error:
+                wrong += 1
+                figures = cell.figures
+                notes = "; ".join(getattr(error, "__notes__", []))
+                print(f"WRONG: {cell}: {error!r} {notes}", file=sys.stderr)
+            finally:
+                redbolt.close()
+            where = engine_kind, loop_kind, path
+            sums[where] = sums.get(where, Figures()) + figures
+            print(row((operation, lock_type, *where), figures), flush=True)
+    print("", HEAD, RULE, sep="\n")
+    for where, figures in sums.items():
+        print(row(("all", "all", *where), figures))
+    print(row(("all", "all", "all", "all", "all"), sum(sums.values(), Figures())))
+    took = time.monotonic() - started
+    print(f"\n{took:.0f} s; {wrong} cells went wrong, {skipped} were left out for want of time")
+    return 1 if wrong or skipped else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,146 @@
+"""What ``python -m tests.long.windows`` runs on Windows. No check depends on how fast the machine is."""
+
+import asyncio
+import importlib
+import os
+import pkgutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+
+import redbolt
+import redbolt.asyncio
+from redbolt._base import clock
+from redbolt.compat.redis_py import Lock as CompatLock
+from redbolt.local import LocalNodes
+
+URLS = os.environ["SERVERS"].split()
+URL = URLS[0]
+PATIENT = {"node_timeout": 60}
+data = redis.Redis.from_url(URL, socket_timeout=60)
+
+
+def eventually(condition):
+    while not condition():  # pytest-timeout sets the limit
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("kind", ["Lock", "ReentrantLock", "FairLock", "FencedLock", "RedLock"])
+def test_threads_exclude_each_other(kind):
+    def add(_):
+        with getattr(redbolt, kind)(URLS if kind == "RedLock" else data, f"lock:{kind}", **PATIENT):
+            data.set(kind, int(data.get(kind) or 0) + 1)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(add, range(40)))
+    assert (sys.platform, redbolt.engine().name, data.get(kind)) == ("win32", "pure", b"40")
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.ProactorEventLoop, asyncio.SelectorEventLoop])
+def test_tasks_exclude_each_other_and_leave_no_thread(new_loop):
+    async def add():
+        async with redbolt.asyncio.Lock(URL, "lock:tasks", **PATIENT).transaction(new_loop.__name__) as tx:
+            tx[new_loop.__name__] = int(tx[new_loop.__name__] or 0) + 1
+
+    async def crowd():
+        await asyncio.gather(*(add() for _ in range(40)))
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(crowd())
+    assert data.get(new_loop.__name__) == b"40"
+    eventually(lambda: "redbolt-watcher" not in [thread.name for thread in threading.enumerate()])
+
+
+@pytest.mark.parametrize("api", [redbolt, redbolt.asyncio])
+def test_a_waiter_gets_the_lock_of_another_client(api):
+    holder = data.lock(f"lock:{api.__name__}", timeout=600)
+    assert holder.acquire()
+    lock = api.Lock(f"{URL}?client_name={holder.name}", holder.name, 600, thread_local=False, **PATIENT)
+    with ThreadPoolExecutor() as threads:
+        waiter = threads.submit(lock.acquire if api is redbolt else lambda: asyncio.run(lock.acquire()))
+        eventually(
+            lambda: any("t" in one["flags"] and one["name"] == holder.name for one in data.client_list())
+        )
+        holder.release()
+        assert waiter.result()
+    assert data.delete(holder.name)
+
+
+def test_a_lease_is_renewed_and_its_loss_is_reported():
+    lost = threading.Event()
+    lock = redbolt.Lock(URL, "lock:renewed", 600, renew=True, on_lost=lambda *_: lost.set(), **PATIENT)
+    assert lock.acquire()
+    assert lock.holder().place.startswith("checks.py:")
+    data.expire("lock:renewed", 300)
+    clock.set_offset_ns(250 * 10**9)
+    eventually(lambda: data.ttl("lock:renewed") > 300)
+    data.delete("lock:renewed")
+    clock.set_offset_ns(500 * 10**9)
+    assert lost.wait(60)
+
+
+def test_a_killed_connection_is_replaced():
+    lock = redbolt.Lock(URL, "lock:killed", 600, **PATIENT)
+    for _ in range(2):
+        with lock:
+            assert data.exists("lock:killed")
+        assert data.client_kill_filter(_type="normal", skipme=True)
+
+
+def test_a_refused_connection_is_named():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"redis://127.0.0.1:{closed.getsockname()[1]}"
+        with pytest.raises(redbolt.NodesUnavailable, match="Connection refused"):
+            redbolt.Lock(url, "lock", **PATIENT).acquire(blocking=False)
+        with pytest.raises(redis.ConnectionError, match=r"Error 10061 connecting to .* Connection refused"):
+            CompatLock(redis.Redis.from_url(url), "lock").acquire()
+        with pytest.raises(redbolt.NodesUnavailable, match="Connection refused"):
+            asyncio.run(redbolt.asyncio.Lock(url, "lock", **PATIENT).acquire(blocking=False))
+
+
+def test_stock_and_rate_limits():
+    stock = redbolt.Stock(URL, prefix="stock:", **PATIENT)
+    stock.add({"chair": 1})
+    stock.take({"chair": 1}, id="first")
+    with pytest.raises(redbolt.OutOfStock):
+        asyncio.run(redbolt.asyncio.Stock(URL, prefix="stock:", **PATIENT).take({"chair": 1}, id="second"))
+    limiter = redbolt.RateLimiter(URL, "rate", "2/600s", **PATIENT)
+    assert [bool(limiter.acquire(blocking=False)) for _ in range(3)] == [True, True, False]
+
+
+def test_decorators_and_jobs():
+    runs = []
+    assert redbolt.locked(URL, "lock:call", **PATIENT)(lambda: data.exists("lock:call"))()
+    job = redbolt.once(URL, "job", every=600, **PATIENT)(lambda: runs.append("job"))
+    call = redbolt.idempotent(URL, "call", **PATIENT)(lambda: runs.append("call"))
+    job(), job(), call(), call()
+    redbolt.once(URL, "cron", cron="* * * * *", tz="Asia/Shanghai", **PATIENT)(lambda: runs.append("cron"))()
+    assert runs == ["job", "call", "cron"]
+
+
+def test_each_module_imports_or_names_its_missing_extra():
+    for module in pkgutil.walk_packages(redbolt.__path__, "redbolt."):
+        try:
+            importlib.import_module(module.name)
+        except ModuleNotFoundError as error:
+            if error.name != "PyInstaller" and "pip install" not in str(error):
+                raise
+    assert {"redbolt._cli.commands", "redbolt.pytest_plugin"} < sys.modules.keys()
+
+
+def test_what_needs_posix_says_so():
+    command = sys.executable, "-m", "redbolt", "run", "--node", URL, "lock:run", "--", "python"
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert done.stderr.startswith("redbolt: `redbolt run` does not work on Windows")
+    with pytest.raises(NotImplementedError, match="a local server does not work on Windows"):
+        LocalNodes().__enter__()
+    with pytest.raises(ValueError, match="unix sockets do not work on Windows"):
+        redbolt.Node(path="redis.sock")

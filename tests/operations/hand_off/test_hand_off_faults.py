@@ -1,0 +1,332 @@
+"""Hand-offs while nodes fail."""
+
+from __future__ import annotations
+
+import random
+import threading
+from contextlib import ExitStack
+from typing import Any, Literal
+
+import pytest
+
+import redbolt
+from redbolt import LockLost, ReleaseUnconfirmed
+from redbolt._engine import Settings
+from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
+from redbolt.local import LocalNodes
+from tests.operations.hand_off.helpers import LONG, tokens
+from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.faults import E, Field, T, within
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground, ask
+from tests.support.resp import OK
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
+from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on
+from tests.support.waiting import NAME, Deployment
+
+ENTER_SHA = REENTRANT_ACQUIRE.variants[0][1]
+
+
+MINORITY = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned", "refused"]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", MINORITY)
+@pytest.mark.parametrize("bad", [1, 2])
+def test_while_less_than_a_quorum_fails_it_is_handed_on(
+    engine_kind: str, valkeys: LocalNodes, fault: str, bad: int
+) -> None:
+    """The hand-off is confirmed in time, and the old token stays on no node."""
+    with Field(valkeys, 5, bad, fault, engine_kind) as field:
+        field.warm_up()
+
+        def make(**options: Any) -> AnyLock:
+            return field.lock(NAME, blocking=True, sleep=60, **options)
+
+        line, stay = Waiters(make), Stay()
+        holder = Holder(make())
+        eventually(lambda: list(map(token_on, field.servers())) == [holder.token] * 5)
+        line.join(0, inside=stay)
+        line.join(1)
+        field.strike()
+        with within(T + E):
+            holder.let_go().result()
+        lease = stay.inside()
+        assert lease.token != holder.token
+        assert lease.held
+        eventually(lambda: list(map(token_on, field.good)) == [lease.token] * len(field.good))
+        field.heal()
+        eventually(lambda: holder.token not in map(token_on, field.servers()), 2, "the old token is gone")
+        stay.leave()
+        assert line.end() == [True, True]
+        nothing_left(field.servers(), 2)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", ["paused", "killed", "cut", "lost", "partitioned", "refused"])
+@pytest.mark.parametrize(("of", "bad"), [(1, 1), (5, 3), (5, 5)])
+def test_without_a_quorum_nothing_is_handed_on(
+    engine_kind: str, valkeys: LocalNodes, fault: str, of: int, bad: int
+) -> None:
+    """Nodes that replaced the token undo it, and the release can be repeated. The waiters go on waiting, and
+    acquire the lock when the nodes work again.
+    """
+    with Field(valkeys, of, bad, fault, engine_kind) as field:
+        field.warm_up()
+
+        def make(**options: Any) -> AnyLock:
+            return field.lock(NAME, blocking=True, sleep=0.02, **options)
+
+        line, stay = Waiters(make), Stay()
+        holder = make()
+        holder.acquire()
+        assert holder.lease is not None
+        old = holder.lease
+        eventually(lambda: list(map(token_on, field.servers())) == [old.token] * of)
+        line.join(0, inside=stay)
+        line.join(1)
+        field.strike()
+        confirmed = False
+        with within(T + E):
+            try:
+                holder.release()
+                confirmed = True
+            except ReleaseUnconfirmed:
+                assert holder.lease is old
+        assert not holder.held
+        if fault not in ("cut", "lost"):  # these faults happen only once
+            assert not confirmed
+            assert line.served == []
+        field.heal()
+        if not confirmed:
+
+            def again() -> bool:
+                try:
+                    holder.release()
+                except ReleaseUnconfirmed:
+                    return False
+                except LockLost:
+                    assert fault == "killed"  # its servers have lost all keys
+                return True
+
+            eventually(again, 5, "the release is confirmed")
+        lease = stay.inside()
+        assert lease.held
+        assert lease.token != old.token
+        stay.leave()
+        assert line.end() == [True, True]
+        assert line.served == [0, 1]
+        nothing_left(field.servers(), 2)
+
+
+@pytest.mark.parametrize("of", [1, 5])
+def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalNodes, of: int) -> None:
+    with Field(valkeys, of, 0, "emptied", engine_kind) as field:
+
+        def make(**options: Any) -> AnyLock:
+            return field.lock(NAME, blocking=True, sleep=60, node_timeout=PATIENT, **options)
+
+        line, stay = Waiters(make), Stay()
+        holder = Holder(make())
+        line.join(0, inside=stay)
+        for server in field.good:
+            eventually(lambda server=server: raw(server, "DEL", NAME) == 1)  # type: ignore[misc]
+        try:
+            with pytest.raises(LockLost):
+                holder.let_go().result()
+            stay.inside()
+        finally:
+            stay.leave()
+        assert line.end() == [True]
+        nothing_left(field.servers())
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("answers", ["first", "last"])
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
+    engine_kind: str, valkeys: LocalNodes, answers: str, lost: int
+) -> None:
+    """Otherwise the quorum has no margin. A node that replies after the others gets it a little later."""
+    with ExitStack() as stack:
+        proxies = [stack.enter_context(FaultProxy(server)) for server in valkeys]
+        urls = [proxy.url for proxy in proxies]
+
+        def make(**options: Any) -> AnyLock:
+            return redbolt.RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options)
+
+        line, stay = Waiters(make), Stay()
+        holder = Holder(make())
+        eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
+        more = 0 if answers == "first" else 3
+        line.join_all(range(more))
+        line.join(more, inside=stay)
+        line.listens()
+        forgetful = list(valkeys)[5 - lost :]
+        for server in forgetful:
+            raw(server, "DEL", NAME)
+        for proxy in proxies[: 5 - lost] if answers == "first" else proxies[5 - lost :]:
+            proxy.delay(down=0.02 * SLACK)
+        holder.let_go().result()
+        lease = stay.inside()
+        try:
+            eventually(
+                lambda: list(map(token_on, valkeys)) == [lease.token] * 5, 1, "each node has the new token"
+            )
+            for server in forgetful:
+                life = raw(server, "PTTL", NAME)
+                assert 0 < life <= 10_000
+                with check_of_time():
+                    assert life > 9_000 - 1000 * E
+        finally:
+            stay.leave()
+            line.end()
+        nothing_left(valkeys)
+
+
+def test_a_lock_held_by_another_client_is_not_handed_off(deployment: Deployment, line: Waiters) -> None:
+    holder = Holder(deployment.lock())
+    line.join(0)
+    line.listens()
+    deployment.take()
+    foreign = tokens(deployment)
+    with pytest.raises(LockLost):
+        holder.let_go().result()
+    assert tokens(deployment) == foreign
+    assert line.served == []
+    assert line.size == 1
+    deployment.free()
+
+
+@pytest.mark.parametrize("swap", [HAND_OFF, REENTRANT_HAND_OFF], ids=lambda program: program.name)
+def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
+    engine_of, valkeys: LocalNodes, swap: Command
+) -> None:
+    """The hand-off uses that write's connection, even if it is busy, so that the node runs both in order."""
+    asked = threading.Event()
+
+    def answer(argv: Argv) -> bytes | None:
+        if argv[0] == b"EXISTS":
+            asked.set()
+        return OK if argv[0] == b"SET" and b"NX" in argv else (b":1\r\n" if ENTER_SHA in argv else None)
+
+    take, extra = (ACQUIRE, ()) if swap is HAND_OFF else (REENTRANT_ACQUIRE, (b"channel",))
+    with ScriptedNode(answer=answer, background=handshake) as slow:
+        engine = engine_of(slow.url, valkeys[0].url, valkeys[1].url)
+        limit = round(2 * SLACK * 1e9)
+
+        def run(program: Command, token: bytes, *more: bytes, quorum: int = 2) -> bool:
+            votes = engine.votes()
+            granted: bool = engine.attempt(
+                votes, b"name", token, Settings(10_000, quorum, 10**8, limit, program), (*extra, *more)
+            )
+            return granted
+
+        assert run(take, b"one", quorum=3)
+        assert run(swap, b"two", b"one")
+        busy = InBackground(lambda: ask(engine, EXISTS, key=b"other", quorum=3, limit=1))
+        assert asked.wait(LONG)
+        assert run(swap, b"three", b"two")
+
+        def sent() -> list[int]:
+            return [one.connection for one in slow.received() if b"three" in one.argv]
+
+        assert eventually(sent) == [0]
+        busy.result()
+        engine.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("held", ["up", "down"])
+def test_chains_while_a_node_is_late(
+    engine_kind: str, valkeys: LocalNodes, held: Literal["up", "down"]
+) -> None:
+    """Delayed commands reach the node in any order across its connections, some of which other threads use
+    meanwhile. No token may stay on the node.
+    """
+    with FaultProxy(valkeys[0]) as proxy:
+        urls = [proxy.url, *(server.url for server in list(valkeys)[1:])]
+        options: Any = {"sleep": 60, "engine": engine_kind, "node_timeout": 0.5 * SLACK, "max_handoffs": 100}
+        stop = threading.Event()
+
+        def make() -> AnyLock:
+            return redbolt.RedLock(urls, NAME, 20, **options)
+
+        def disturb(number: int) -> None:
+            other = redbolt.RedLock(urls, f"other {number}", 20, **options)
+            while not stop.is_set():
+                with other:
+                    pass
+
+        others = [InBackground(lambda number=number: disturb(number)) for number in range(3)]  # type: ignore[misc]
+        for attempt in range(15):
+            line, stay = Waiters(make), Stay()
+            holder = Holder(make())
+            line.join_all(range(3))
+            line.join(3, inside=stay)
+            line.join_all(range(4, 8))
+            proxy.hold(held)
+            holder.let_go().result()
+            stay.inside()
+            if attempt % 2:
+                proxy.heal()
+            stay.leave()
+            line.end()
+            proxy.heal()
+
+            def gone() -> bool:
+                found = list(map(token_on, valkeys))
+                assert not any(found), str(found)
+                return True
+
+            eventually(gone, 2, f"no token is left in round {attempt}")
+        stop.set()
+        for other in others:
+            other.result()
+        nothing_left(valkeys, 2)
+
+
+def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, valkeys: LocalNodes) -> None:
+    """Nodes are paused and resumed one after another. There is never more than one holder, every worker
+    acquires the lock, and no token is left.
+    """
+    inside: list[int] = []
+    broken: list[str] = []
+    served = [0] * 6
+    stop = threading.Event()
+    urls = [server.url for server in valkeys]
+
+    def work(number: int) -> None:
+        lock = redbolt.RedLock(urls, NAME, 10, sleep=0.01, engine=engine_kind, blocking_timeout=10 * SLACK)
+        while not stop.is_set():
+            if not lock.acquire():
+                broken.append(f"{number} was not served")
+                return
+            inside.append(number)
+            if inside != [number]:
+                broken.append(f"{inside} at once")
+            inside.remove(number)
+            try:
+                lock.release()
+            except ReleaseUnconfirmed:
+                pass
+            served[number] += 1
+
+    workers = [InBackground(lambda number=number: work(number)) for number in range(6)]  # type: ignore[misc]
+    chance = random.Random(7)
+    for _ in range(20):
+        server = chance.choice(list(valkeys))
+        server.pause()
+        stop.wait(chance.uniform(0, 0.08))
+        server.resume()
+        stop.wait(chance.uniform(0, 0.01))
+    try:
+        eventually(lambda: broken or min(served) > 3)
+    finally:
+        stop.set()
+    for worker in workers:
+        worker.result(20)
+    assert not broken
+    nothing_left(valkeys, 3)

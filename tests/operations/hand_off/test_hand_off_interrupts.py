@@ -1,0 +1,308 @@
+"""Interrupts and timeouts during a hand-off."""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import redbolt
+from redbolt import LockNotOwned
+from redbolt._base.clock import now_ns
+from redbolt._operations import hand_off
+from redbolt.local import LocalNode, LocalNodes
+from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.operations.hand_off.helpers import LONG, renewed
+from tests.support.clients import SLACK, eventually
+from tests.support.programs import finish, program
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground
+from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, token_on
+from tests.support.waiting import LOCK_TYPES, NAME, Deployment
+
+
+class Struck(BaseException):
+    """Raised by the signal handler of these tests."""
+
+
+@contextmanager
+def signals() -> Iterator[Callable[[], None]]:
+    """Yields a function that interrupts the main thread."""
+    main = threading.main_thread().ident
+    assert main is not None
+
+    def strike(number: int, frame: object) -> None:
+        raise Struck
+
+    before = signal.signal(signal.SIGUSR1, strike)
+    try:
+        yield lambda: signal.pthread_kill(main, signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Waiters) -> None:
+    """As the first waiter, and behind another one."""
+    deployment.take()
+    for ahead in (0, 1):
+        line.join_all(range(ahead))
+        lock = deployment.lock()
+
+        def strike(ahead: int = ahead) -> None:
+            eventually(lambda: line.size == ahead + 1)
+            line.listens()
+            hit()
+
+        with signals() as hit:
+            striking = InBackground(strike)
+            with pytest.raises(Struck):
+                lock.acquire()
+        striking.result()
+        assert lock.lease is None
+        assert line.size == ahead
+    line.join(1)
+    deployment.free()
+    line.end()
+    assert line.served == [0, 1]
+
+
+@pytest.mark.parametrize("others", [0, 2])
+def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode, others: int) -> None:
+    """The waiter has left when the reply arrives: the lock is handed to the next waiter, or released."""
+    with FaultProxy(valkey) as proxy:
+
+        def make(**options: Any) -> AnyLock:
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
+
+        line = Waiters(make)
+        holder = Holder(make())
+        lock = make()
+
+        def strike() -> None:
+            eventually(lambda: line.size == 1)
+            line.join_all(range(others))
+            proxy.hold("down")
+            holder.let_go()
+            eventually(lambda: token_on(valkey) != holder.token)
+            hit()
+
+        with signals() as hit:
+            striking = InBackground(strike)
+            with pytest.raises(Struck):
+                lock.acquire()
+        striking.result()
+        assert lock.lease is None
+        proxy.heal()
+        holder.releasing.result()
+        assert line.end() == [True] * others
+        assert line.served == list(range(others))
+        assert not line.queue.is_held_here()
+        nothing_left([valkey])
+
+
+def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kind, valkeys, monkeypatch):
+    """The quorum is there before the connection to the fifth node has opened."""
+    monkeypatch.setattr(hand_off, "Attempt", partial(hand_off.Attempt, nodes=0b01111))
+    monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Struck))
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
+        lock, line = five.lock(timeout=60), Waiters(five.lock)
+        while lock.acquire() and token_on(valkeys[4]) != lock.lease.value:
+            lock.release()
+        line.join(0)
+        with pytest.raises(Struck):
+            lock.release()
+        assert line.end() == [True]
+        nothing_left(five.servers)
+
+
+def test_its_time_ends_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode) -> None:
+    """The waiter waits for the outcome of the hand-off, which is known soon. The next one is served, too."""
+    with FaultProxy(valkey) as proxy:
+
+        def make(**options: Any) -> AnyLock:
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
+
+        line = Waiters(make)
+        holder = Holder(make())
+        patience = 0.15 * SLACK
+        started = now_ns()
+        line.join(0, blocking_timeout=patience)
+        line.join(1)
+        proxy.hold("down")
+        holder.let_go()
+        eventually(lambda: token_on(valkey) != holder.token)
+        eventually(lambda: now_ns() > started + (patience + 0.02) * 1e9)
+        assert line.threads[0].is_alive()
+        proxy.heal()
+        holder.releasing.result()
+        assert line.end() == [True, True]
+        assert line.served == [0, 1]
+        nothing_left([valkey])
+
+
+def test_the_releaser_is_interrupted_while_the_answer_is_awaited(engine_kind: str, valkey: LocalNode) -> None:
+    """The waiter acquires the lock all the same, and the release can be repeated."""
+    with FaultProxy(valkey) as proxy:
+
+        def make(**options: Any) -> AnyLock:
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
+
+        line = Waiters(make)
+        lock = make()
+        lock.acquire()
+        assert lock.lease is not None
+        old = lock.lease.token
+        line.join_all(range(2))
+        proxy.hold("down")
+
+        def strike() -> None:
+            eventually(lambda: token_on(valkey) != old)
+            hit()
+
+        with signals() as hit:
+            striking = InBackground(strike)
+            with pytest.raises(Struck):
+                lock.release()
+        striking.result()
+        assert not lock.held
+        proxy.heal()
+        lock.release()
+        assert line.end() == [True, True]
+        assert line.served == [0, 1]
+        nothing_left([valkey])
+
+
+def some(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
+    """A random sample of the places in ``seen``: some outside the pure engine, and some in it."""
+    pure = [at for at in seen if "_pure" in at[0].co_filename]
+    others = [at for at in seen if "_pure" not in at[0].co_filename]
+    assert len(others) > 20
+    return random.sample(others, min(outside, len(others))) + random.sample(pure, min(inside, len(pure)))
+
+
+@pytest.mark.parametrize("longest", ["fixed", "renewed"])
+@pytest.mark.slow
+def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longest: str) -> None:
+    """The waiter acquires the lock all the same, and no key is left."""
+
+    def make(name: str) -> AnyLock:
+        return renewed(deployment, name=name) if longest == "renewed" else deployment.lock(name)
+
+    def prepare(name: str) -> tuple[AnyLock, Waiters]:
+        lock, line = make(name), Waiters(lambda: make(name))
+        lock.acquire()
+        line.join(0)
+        return lock, line
+
+    for _ in range(2):  # Python 3.12+ traces a function only from its second call on
+        lock, line = prepare("first")
+        with Interrupt() as nowhere:
+            lock.release()
+        line.end()
+    for at in some(nowhere.seen):
+        kinds: list[type[LockNotOwned]] = []
+        lock, line = prepare("name")
+        interrupted(at, lock.release)
+        assert not lock.held or lock.owned(), at
+        if lock.lease is not None:
+            try:
+                lock.release()
+            except LockNotOwned as problem:
+                kinds.append(type(problem))
+        assert kinds in ([], [LockNotOwned]), at
+        assert not lock.held
+        try:
+            assert line.threads[0].result(2) is True, at
+        except TimeoutError:
+            raise AssertionError(f"the one in line was forgotten: {at}") from None
+        assert line.size == 0, at
+        assert not line.queue.is_held_here(), at
+    nothing_left(deployment.servers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("longest", ["fixed", "renewed"])
+def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(deployment: Deployment, longest: str) -> None:
+    """The interrupt hits around the time of the hand-off: the lock is released, or the waiter holds it."""
+
+    def make() -> AnyLock:
+        return renewed(deployment) if longest == "renewed" else deployment.lock()
+
+    queue = make()._wait_queue
+
+    def passed_on(at: Any) -> tuple[bool, AnyLock, list[Any]]:
+        """Acquire the lock while another thread holds it, which releases it as soon as the caller waits."""
+        over = threading.Event()
+        holder = Holder(make())
+
+        def release() -> None:
+            eventually(lambda: queue.waiters or over.is_set())
+            holder.let_go().result()
+
+        releasing = InBackground(release)
+        lock = make()
+        seen: list[Any] = []
+        hit = False
+        try:
+            with Interrupt(at) as struck:
+                lock.acquire()
+        except KeyboardInterrupt:
+            hit = True
+        finally:
+            seen = struck.seen
+            over.set()
+            releasing.result()
+        return hit, lock, seen
+
+    places: list[Any] = []
+    for _ in range(2):
+        _, lock, places = passed_on(None)
+        lock.release()
+    for at in some(places):
+        hit, lock, _ = passed_on(at)
+        if hit:
+            assert lock.lease is None, at
+        else:
+            lock.release()
+        assert not queue.waiters, at
+        assert not queue.is_held_here(), at
+        other = Waiters(make)
+        assert other.join(0, blocking_timeout=2 * SLACK).result() is True, at
+    nothing_left(deployment.servers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["acquire", "release"])
+@pytest.mark.parametrize("longest", ["fixed", "renewed"])
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
+def test_interrupts_at_any_moment_while_others_pass_it_on(
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, longest: str, call: str
+) -> None:
+    urls = [server.url for server in valkeys][: LOCK_TYPES[lock_type]]
+    span = 0.002 if call == "acquire" else 0.0004
+    arguments: dict[str, Any] = {
+        "lock_type": lock_type,
+        "urls": urls,
+        "engine_kind": engine_kind,
+        "call": call,
+    }
+    arguments["renewed"] = longest == "renewed"
+    with program("lines", "interrupted", times=250, span=span * SLACK, **arguments) as process:
+        result = json.loads(finish(process, 60))
+    assert result["wrong"] == []
+    assert result["hit"] > 20
+    assert min(result["served"]) > 10

@@ -1,0 +1,268 @@
+"""The two steps on a lock that is free, in Python and in their native twin."""
+
+import asyncio
+import contextvars
+import copy
+import json
+import os
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from unittest import mock
+
+import pytest
+
+import redbolt
+from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
+from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.support.clients import eventually, raw
+from tests.support.programs import finish, program
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground
+
+
+@pytest.fixture
+def name(request):
+    """A name for which no earlier test has left a queue."""
+    return request.node.name
+
+
+def nothing_is_left(node, name):
+    eventually(lambda: not [key for key in raw(node, "KEYS", "*") if key.startswith(name.encode())])
+
+
+def test_held_and_left(caller, lock_type, valkey, name):
+    lock = getattr(caller.api, lock_type)(valkey.url, name)
+    held, left = caller.inside(lock, lambda: (lock.held, lock.left()))
+    assert held
+    assert 15 < left < 30
+    assert (lock.held, lock.left()) == (False, 0)
+    nothing_is_left(valkey, name)
+
+
+def test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context(caller, valkey, name):
+    lock = caller.api.Lock(valkey.url, name)
+
+    def elsewhere():
+        return InBackground(partial(contextvars.copy_context().run, lambda: lock.held)).result()
+
+    assert caller.inside(lock, lambda: (elsewhere(), lock.held)) == (False, True)
+
+
+def test_another_request_in_the_same_thread_does_not_hold_it(valkey, name):
+    with redbolt.Lock(valkey.url, name) as lock:
+        assert not contextvars.Context().run(lambda: lock.held)
+
+
+def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock):
+    lock = getattr(caller.api, lock_type)(valkey.url, name)
+
+    def body():
+        raw(valkey, "PEXPIRE", name, 15_000)
+        clock(11)
+        eventually(lambda: raw(valkey, "PTTL", name) > 15_000)
+
+    caller.inside(lock, body)
+    nothing_is_left(valkey, name)
+
+
+def test_a_replaced_key_is_reported_and_stays(caller, valkey, name):
+    with pytest.raises(LockLost):
+        caller.inside(caller.api.Lock(valkey.url, name), lambda: raw(valkey, "SET", name, "theirs"))
+    assert raw(valkey, "GET", name) == b"theirs"
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("timeout", [None, 30])
+def test_an_expired_lease_is_reported_although_the_key_is_there(caller, valkey, name, clock, timeout):
+    with pytest.raises(LockLost):
+        caller.inside(caller.api.Lock(valkey.url, name, timeout), lambda: clock(31))
+    nothing_is_left(valkey, name)
+
+
+@pytest.mark.parametrize("timeout", [None, 30])
+def test_an_expired_lease_is_not_held(caller, valkey, name, clock, timeout):
+    lock = caller.api.Lock(valkey.url, name, timeout, raise_on_release_error=False)
+    assert caller.inside(lock, lambda: (clock(31), lock.held))[1] is False
+
+
+def test_a_release_whose_reply_is_lost_can_be_repeated(lock_type, valkey, name):
+    with FaultProxy(valkey) as proxy:
+        with pytest.raises(ReleaseUnconfirmed), getattr(redbolt, lock_type)(proxy.url, name) as lock:
+            proxy.drop_reply(then="reset")
+        assert not lock.held
+        lock.release()
+        nothing_is_left(valkey, name)
+
+
+@pytest.mark.timing
+def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
+    with FaultProxy(valkey) as proxy:
+        with pytest.raises(ReleaseUnconfirmed):
+            caller.inside(getattr(caller.api, lock_type)(proxy.url, name, node_timeout=0.2), proxy.hold)
+        proxy.heal()
+        caller.wait(nothing_is_left, valkey, name)
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["own objects", "one object"])
+def test_other_callers_race_with_the_beginning_and_the_end(caller, lock_type, valkey, name, shared):
+    locks = [
+        getattr(caller.api, lock_type)(valkey.url, f"{name}:{i}", blocking_timeout=20) for i in range(100)
+    ]
+    start, occupied = threading.Barrier(3, timeout=25), threading.Lock()
+
+    def body():
+        assert occupied.acquire(blocking=False)
+        time.sleep(0)
+        occupied.release()
+
+    def compete(caller):
+        for lock in locks:
+            if not shared or type(lock) is not getattr(caller.api, lock_type):
+                lock = getattr(caller.api, lock_type)(valkey.url, lock.name, blocking_timeout=20)
+            start.wait()
+            caller.inside(lock, body)
+
+    def look():
+        for lock in locks:
+            start.wait()
+            time.sleep(0)
+            assert lock.lease is None
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(2) as pool:
+            others = pool.submit(compete, type(caller)(None)), pool.submit(look)
+            compete(caller)
+            for other in others:
+                other.result()
+    finally:
+        sys.setswitchinterval(interval)
+    nothing_is_left(valkey, name)
+
+
+def test_a_reentrant_lock_is_entered_again_through_another_object(valkey, name):
+    with redbolt.ReentrantLock(valkey.url, name):
+        with redbolt.ReentrantLock(valkey.url, name, blocking=False):
+            pass
+        assert raw(valkey, "EXISTS", name)
+    nothing_is_left(valkey, name)
+
+
+def test_a_reentrant_hold_outlives_its_lock_object(valkey, name):
+    redbolt.ReentrantLock(valkey.url, name).__enter__()
+    redbolt.ReentrantLock(valkey.url, name).__exit__(None, None, None)
+    nothing_is_left(valkey, name)
+
+
+@pytest.mark.parametrize("step", ["enter", "exit"])
+def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
+    def prepared(number):
+        lock = getattr(redbolt, lock_type)(valkey.url, f"{name}:{number}")
+        if step == "enter":
+            return lock, lock.__enter__
+        lock.__enter__()
+        return lock, partial(lock.__exit__, None, None, None)
+
+    for number in (-2, -1):  # Python 3.12+ traces opcodes from the second call of a function on
+        lock, verb = prepared(number)
+        with Interrupt() as nowhere:
+            verb()
+        if step != "exit":
+            lock.__exit__(None, None, None)
+    assert nowhere.seen
+    for number, at in enumerate(nowhere.seen):
+        lock, verb = prepared(number)
+        was_interrupted = interrupted(at, verb)
+        if step == "exit":
+            with suppress(LockNotOwned):
+                lock.release()
+        elif not was_interrupted:
+            assert lock.held, at
+            lock.__exit__(None, None, None)
+        assert lock.lease is None, at
+    nothing_is_left(valkey, name)
+
+
+@pytest.mark.parametrize("step", ["enter", "body", "exit"])
+def test_a_cancelled_task_leaves_nothing(lock_type, valkey, name, step):
+    async def work(key, at):
+        def reach(deployment):
+            if deployment == at:
+                asyncio.current_task().cancel()
+
+        reach("enter")
+        async with getattr(redbolt.asyncio, lock_type)(valkey.url, key):
+            reach("body")
+            await asyncio.sleep(0)
+            reach("exit")
+
+    async def main():
+        await work("first", None)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.create_task(work(name, step))
+        await work("last", None)  # its replies follow those of the cancelled request
+        await asyncio.to_thread(nothing_is_left, valkey, name)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", ["fork", "greenlets"])
+def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monkeypatch):
+    if scenario == "greenlets":
+        monkeypatch.delenv("REDBOLT_ENGINE")  # the patch makes new locks change engines
+    with program(
+        "open_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, lock_type=lock_type
+    ) as process:
+        assert json.loads(finish(process)) == {
+            "other holds": False,
+            "owned": True,
+        }
+    nothing_is_left(valkey, "name")
+
+
+@pytest.mark.parametrize("method", ["acquire", "release"])
+@pytest.mark.parametrize("where", ["class", "object"])
+def test_a_block_calls_a_method_that_is_replaced_later(valkey, name, method, where):
+    class Derived(redbolt.Lock):
+        pass
+
+    with Derived(valkey.url, name) as lock:
+        assert lock.held
+    target = Derived if where == "class" else lock
+    with mock.patch.object(target, method, mock.Mock(wraps=getattr(lock, method))) as spy, lock:
+        assert spy.called == (method == "acquire")
+    spy.assert_called_once_with()
+
+
+def test_the_holder_is_named(caller, valkey, name):
+    holder = caller.inside(caller.api.Lock(valkey.url, name), redbolt.Lock(valkey.url, name).holder)
+    assert holder.pid == os.getpid()
+    assert holder.place.startswith("conftest.py:")
+    assert holder.caller.startswith("Task-" if caller.runner else "MainThread")
+
+
+def test_a_lock_is_not_copied_inside_its_block(caller, valkey, name):
+    lock = caller.api.Lock(valkey.url, name)
+    with pytest.raises(TypeError, match="is held"):
+        caller.inside(lock, lambda: copy.copy(lock))
+    nothing_is_left(valkey, name)
+
+
+def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, engine_kind, monkeypatch):
+    def label(lock):
+        return lock.lease.token.split(b":")[-3:]
+
+    # More places than the native engine remembers.
+    code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")
+    make = partial(redbolt.Lock, valkey.url, "labelled", engine=engine_kind)
+    for name in ("before", "after"):
+        monkeypatch.setattr(threading.current_thread(), "name", name)
+        found = []
+        exec(code, {"make": make, "found": found, "label": label})
+        assert found == [[name.encode(), b"shop.py", b"%d" % line] for line in range(1, 301)]

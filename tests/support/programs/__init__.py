@@ -1,0 +1,89 @@
+"""Programs that the tests run as separate processes, and the functions that run them.
+
+Each module is one program. Its functions are scenarios; an argument selects the one to run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from tests.support.clients import SLACK
+from tests.support.programs.failures import failure
+
+__all__ = ["expect", "finish", "main", "program", "tell"]
+
+
+def main(scenarios: Mapping[str, Any]) -> None:
+    """Run one scenario and write its result, if it has one, as JSON to standard output."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore SIGINT
+    scenario, arguments = json.loads(sys.argv[1])
+    result = scenarios[scenario](**arguments)
+    if result is not None:
+        print(json.dumps(result), flush=True)
+
+
+@contextlib.contextmanager
+def program(
+    name: str,
+    scenario: str,
+    flags: Sequence[str] = (),
+    environment: Mapping[str, str] | None = None,
+    **arguments: Any,
+) -> Iterator[subprocess.Popen[str]]:
+    """Start a program. At the end of the block it is killed with all processes that it forked.
+
+    Args:
+        name, scenario: the module and its function.
+        flags: for the interpreter.
+        environment: variables to add.
+        arguments: of the scenario.
+    """
+    with subprocess.Popen(
+        [sys.executable, *flags, "-m", f"tests.support.programs.{name}", json.dumps([scenario, arguments])],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        env={**os.environ, **(environment or {})},
+        start_new_session=True,  # in its own process group
+    ) as process:
+        try:
+            yield process
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def expect(process: subprocess.Popen[str], line: str) -> None:
+    """Wait until the program writes this line."""
+    assert process.stdout is not None
+    if process.stdout.readline() != f"{line}\n":
+        output, errors = process.communicate()
+        raise failure(f"not {line!r}, but:\n{output}{errors}", process.returncode, errors)
+
+
+def tell(process: subprocess.Popen[str]) -> None:
+    """Send a line to a program that waits for one."""
+    assert process.stdin is not None
+    process.stdin.write("\n")
+    process.stdin.flush()
+
+
+def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0) -> str:
+    """Wait until the program ends, at most ``limit`` seconds (x SLACK). Check its exit code, and that
+    it wrote nothing to standard error. The failure is `Late` if the program has only missed time limits.
+
+    Returns:
+        What it wrote to standard output.
+    """
+    output, errors = process.communicate(timeout=limit * SLACK)
+    if (process.returncode, errors) != (code, ""):
+        raise failure(f"it ended with {process.returncode}:\n{output}{errors}", process.returncode, errors)
+    return output

@@ -1,0 +1,64 @@
+"""Forked workers on one hot lock. It also runs on earlier releases."""
+
+import gc
+import os
+import sys
+import time
+
+import redis
+
+import redbolt
+from tests.support.programs import main
+
+
+def _new_lock(lock_type, urls, client):
+    if lock_type == "redis-py":
+        return client.lock("name", 30, sleep=0.005)
+    if lock_type == "RedLock":
+        return redbolt.RedLock(urls, "name", node_timeout=2)
+    if lock_type == "WriteLock":
+        return redbolt.ReadWriteLock(urls[0], "name").write
+    if lock_type == "Semaphore":
+        return redbolt.Semaphore(urls[0], "name", permits=1)
+    if lock_type == "PlainSemaphore":
+        return redbolt.PlainSemaphore(urls[0], "name")
+    return getattr(redbolt, lock_type if lock_type[0].isupper() else "Lock")(urls[0], "name")
+
+
+def _sell(lock_type, urls, client):
+    """Count a sale in a way that two holders would get wrong, and log the seller."""
+
+    def sale(tx):
+        tx["sold"] = int(tx["sold"] or 0) + 1
+        tx.run("RPUSH", "sellers", os.getpid())
+
+    lock = _new_lock(lock_type, urls, client)
+    if lock_type == "update":
+        lock.update(sale, "sold")
+    elif lock_type == "transaction":
+        with lock.transaction("sold") as tx:
+            sale(tx)
+    else:
+        with lock:
+            client.set("sold", int(client.get("sold") or 0) + 1)
+            client.rpush("sellers", os.getpid())
+
+
+def sell(lock_type, urls, workers, sales=10**9):
+    """Each worker sells so often, or until the standard input is closed; for a minute at most."""
+    os.set_blocking(0, False)
+    gc.freeze()  # the workers then end much sooner
+    until = time.monotonic() + 60
+    for _ in range(workers):
+        if os.fork() == 0:
+            client = redis.Redis.from_url(urls[0])
+            for _ in range(sales):
+                _sell(lock_type, urls, client)
+                if sys.stdin.buffer.read() == b"" or time.monotonic() > until:
+                    break
+            return
+    assert not any(os.wait()[1] for _ in range(workers))
+
+
+if __name__ == "__main__":
+    main(globals())

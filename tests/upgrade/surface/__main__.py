@@ -1,0 +1,85 @@
+"""Record the public API of a checkout, for `tests/upgrade/test_public_surface.py` to compare with:
+
+git worktree add /tmp/old d879968
+python -m tests.upgrade.surface /tmp/old > tests/upgrade/surface/d879968.json
+
+Nothing has to be compiled in that checkout.
+"""
+
+import inspect
+import json
+import re
+import sys
+from pathlib import Path
+
+INTERNAL = re.compile(
+    r"redbolt\.jobs\.job_lock|redbolt\.Lease\.(acquired_ns|begin_release|end|max_validity_ns|name_entry"
+    r"|note_unanswered|receipt_key|renewal_terms|stop_renewal|token_exposed)"
+)
+"""Names without an underscore or documentation. Only what an earlier record says of them is promised."""
+NOT_CONSTRUCTED = {"redbolt.Lease", "redbolt.Transaction", "redbolt.lease.State"}
+"""Classes whose objects programs only get from the library."""
+
+
+def surface(root):
+    """The whole public API of the checkout. An object that has several paths is described under the first
+    one.
+    """
+    from tests.upgrade.surface import describe, project
+
+    assert Path(describe.redbolt.__file__).is_relative_to(root), "another redbolt was imported"
+    modules, things, first = {}, {}, {}
+    for module in describe.modules():
+        modules[module] = {}
+        for name in describe.names(module):
+            thing = describe.find(f"{module}.{name}")
+            path = modules[module][name] = first.setdefault(id(thing), f"{module}.{name}")
+            things[path] = thing
+    for path in describe.SAMPLES:
+        if (sample := describe.sample(path)) is not None:
+            things.setdefault(path, type(sample))
+    return {
+        "modules": modules,
+        "imported with": describe.imported_with("redbolt", "redbolt.asyncio"),
+        "things": {
+            path: described(path, things[path]) for path in sorted(things) if not INTERNAL.fullmatch(path)
+        },
+        "bench": {command: project.options(project.parser(command)) for command in project.commands()},
+        "cli": project.cli(),
+        "make": project.making(root),
+        "installing": project.installing(root),
+        "environment": sorted(project.variables(root) & project.documented(root)),
+    }
+
+
+def described(path, thing):
+    """Describe a class with a sample object, a function, or a value. If the path of a class contains a call,
+    programs get its objects from that call, so its constructor is left out.
+    """
+    from tests.upgrade.surface import describe
+
+    if not inspect.isclass(thing):
+        return {"calls": describe.written(describe.ways_of(thing))}
+    members = describe.members(thing)
+    found = {
+        "bases": describe.bases(thing),
+        "calls": [] if "(" in path or path in NOT_CONSTRUCTED else describe.written(describe.maker(thing)),
+        "members": {
+            name: describe.written(ways)
+            for name, ways in members.items()
+            if not INTERNAL.fullmatch(f"{path}.{name}")
+        },
+    }
+    sample = describe.sample(path)
+    return found if sample is None else {**found, "attributes": describe.attributes(sample)}
+
+
+def on_one_line(match):
+    """Put a list on one line."""
+    return re.sub(r"\n\s*", " ", match[0]).replace("[ ", "[").replace(" ]", "]")
+
+
+if __name__ == "__main__":
+    checkout = Path(sys.argv[1]).resolve()
+    sys.path[:0] = [str(checkout / "src"), str(checkout)]
+    print(re.sub(r"\[\n[^][]*\]", on_one_line, json.dumps(surface(checkout), indent=1)))

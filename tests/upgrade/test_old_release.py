@@ -1,0 +1,269 @@
+"""An upgrade is safe: the pickles of earlier releases work, and their processes share our locks."""
+
+import asyncio
+import inspect
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from valkey.exceptions import LockError as ValkeyLockError
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalCluster, LocalSentinels
+from tests.support import old_release
+from tests.support.clients import raw
+from tests.upgrade.surface import pickles
+
+pytestmark = [pytest.mark.optional, pytest.mark.every_combination]  # git
+
+with_stock = pytest.mark.parametrize("release", old_release.since("691c65a"), indirect=True)
+"""Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""
+
+SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
+
+CONTENDER = """
+import sys, redbolt
+lock = redbolt.Lock(sys.argv[1], "name")
+print(redbolt.__file__)
+print(lock.acquire(blocking=False))
+with lock:
+    print("held")
+    sys.stdin.read()
+"""
+
+
+def pickled_by_release(release, url, expressions):
+    expressions = pickles.of_release(release, expressions)
+    return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions, release=release))
+
+
+@pytest.fixture(scope="module", params=old_release.RELEASES)
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def pickled(release, _five_valkeys):
+    raw(_five_valkeys[0], "FLUSHALL")
+    return pickled_by_release(release, _five_valkeys[0].url, pickles.ON_ONE_NODE)
+
+
+@pytest.fixture
+def run(engine_kind, monkeypatch):
+    """Runs a coroutine, with each engine in turn as the default."""
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+    with asyncio.Runner() as runner:
+        yield runner.run
+        runner.run(redbolt.asyncio.close())
+    redbolt.close()
+
+
+@pytest.fixture
+def pairs(release, pickled, valkey):
+    """Yields, for each expression, the object that the release has pickled and one that is created now."""
+
+    def load(expressions):
+        for expression in pickles.of_release(release, expressions):
+            print(expression)  # shown if the test fails
+            raw(valkey, "FLUSHALL")
+            yield pickle.loads(pickled[expression]), pickles.create(expression, valkey.url)
+
+    return load
+
+
+async def result(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+def settings(lock):
+    return type(lock), {name: getattr(lock, name, None) for name in SETTINGS}
+
+
+async def is_free(lock):
+    """Whether another thread or task can acquire the lock."""
+
+    async def attempt():
+        if acquired := await result(lock.acquire(blocking=False)):
+            await result(lock.release())
+        return bool(acquired)
+
+    return await asyncio.to_thread(asyncio.run, attempt())
+
+
+async def check_excludes(lock, rival):
+    assert await result(lock.acquire(blocking=False))
+    assert not await is_free(rival)
+    await result(lock.release())
+    assert await is_free(rival)
+
+
+def test_old_and_new_processes_exclude_one_another(release, engine_kind, valkey):
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
+    command = [sys.executable, "-u", "-c", CONTENDER, valkey.url]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    assert lock.acquire()
+    with subprocess.Popen(command, env=old_release.environment(release), **pipes) as old:
+        try:
+            assert Path(old.stdout.readline().strip()).is_relative_to(old_release.source(release))
+            assert old.stdout.readline() == "False\n"
+        finally:
+            lock.release()
+        assert old.stdout.readline() == "held\n"
+        assert not lock.acquire(blocking=False)
+        old.stdin.close()
+        assert lock.acquire()
+        lock.release()
+    assert old.returncode == 0
+
+
+@pytest.mark.timing  # older releases pickle a RedLock with a fixed node timeout of 50 ms
+def test_pickled_locks_keep_their_settings_and_exclude_new_ones(run, pairs):
+    for old, new in pairs(pickles.LOCKS):
+        assert settings(old) == settings(new)
+        run(check_excludes(old, new))
+
+
+def test_pickled_read_write_locks_exclude_new_ones(run, pairs):
+    for old, new in pairs(pickles.READ_WRITE_LOCKS):
+        run(check_excludes(old.read, new.write))
+        run(check_excludes(old.write, new.read))
+
+
+def test_pickled_read_locks_exclude_new_writers(run, pairs, valkey):
+    for old, new in pairs(pickles.READ_LOCKS):
+        assert settings(old) == settings(new)
+        run(check_excludes(old, redbolt.ReadWriteLock(valkey.url, "name").write))
+
+
+def test_pickled_lockers_share_their_keys_with_new_ones(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.LOCKERS):
+            token = await result(old.acquire("name"))
+            assert not await result(new.acquire("name", retry_times=1))
+            assert await result(new.release("name", token))
+
+    run(check())
+
+
+def test_pickled_servers_create_the_same_locks(run, pairs):
+    for old, new in pairs(pickles.SERVERS):
+        run(check_excludes(old.lock("name"), new.lock("name")))
+
+
+def test_pickled_latches_and_plain_semaphores_share_their_counts(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.LATCHES):
+            assert await result(new.set_count(3))
+            assert await result(old.count_down()) == 2
+        for old, new in pairs(pickles.PLAIN_SEMAPHORES):
+            assert await result(new.set_permits(1))
+            await check_excludes(old, new)
+
+    run(check())
+
+
+@with_stock
+def test_pickled_stocks_share_their_counts_and_orders(run, pairs):
+    async def check():
+        for old, new in pairs([*pickles.STOCKS, *pickles.USUAL_STOCKS]):
+            assert (type(old), repr(old)) == (type(new), repr(new))
+            await result(new.add({"chair": 5}))
+
+            assert await result(old.reserve({"chair": 2}, id="order")) == {"chair": 3}
+            assert await result(new.cancel("order"))
+            assert await result(old.available("chair")) == 5
+
+    run(check())
+
+
+@with_stock
+def test_pickled_stocks_keep_their_settings(run, pairs, valkey):
+    async def check():
+        for old, _ in pairs(pickles.STOCKS):
+            await result(old.add({"chair": 5}, id="delivery"))
+            assert raw(valkey, "XLEN", "changes") == 1
+            assert 3000 < raw(valkey, "TTL", "redbolt_stock:{shop:}:order:delivery") <= 3600
+
+            raw(valkey, "SET", "lock:chair", "token")
+            with pytest.raises(redbolt.LockTimeout):
+                await result(old.take({"chair": 1}))
+            assert raw(valkey, "GET", "shop:chair") == b"5"
+
+    run(check())
+
+
+@with_stock
+def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.RATE_LIMITERS):
+            assert (type(old), repr(old)) == (type(new), repr(new))
+            assert await result(new.acquire())
+            assert await result(old.acquire(2))
+
+            assert 3000 < (await result(old.acquire())).retry_after <= 3600
+            assert not await result(new.acquire())
+
+    run(check())
+
+
+@with_stock
+def test_a_pickled_error_of_a_stock_is_still_one_of_valkey_py(pickled):
+    error = pickle.loads(pickled[pickles.VALKEY_STOCK_ERROR])
+    assert isinstance(error, redbolt.OutOfStock)
+    assert isinstance(error, ValkeyLockError)
+    assert error.short == {"chair": 2}
+
+
+def test_pickled_locks_for_tls_clusters_sentinels_and_zookeeper_keep_their_settings(run, pairs):
+    for old, new in pairs(pickles.UNCONNECTED):
+        assert settings(old) == settings(new)
+        assert repr(old) == repr(new)
+
+
+def test_pickled_objects_for_zookeeper_have_the_same_locks(run, pairs):
+    for old, new in pairs(pickles.ZOOKEEPER_SERVERS):
+        assert repr(old.lock("name")) == repr(new.lock("name"))
+    for old, new in pairs(pickles.ZOOKEEPER_READ_WRITE_LOCKS):
+        assert (settings(old.read), settings(old.write)) == (settings(new.read), settings(new.write))
+
+
+def test_pickled_local_servers_can_be_started(pairs):
+    loaded = list(pairs(pickles.UNSTARTED))
+    assert all(type(old) is type(new) for old, new in loaded)
+    with loaded[0][0] as nodes:
+        assert raw(nodes[0], "PING")
+
+
+def test_pickled_values_are_loaded(run, pairs):
+    for old, new in pairs(pickles.VALUES):
+        assert (type(old), old) == (type(new), new)
+    for old, new in pairs([pickles.LOST]):
+        assert (type(old), old.is_set()) == (type(new), new.is_set())
+    [(old, new)] = pairs([pickles.HOLDER])
+    assert (type(old), old.host) == (type(new), new.host)
+
+
+def test_pickled_errors_keep_their_types_and_facts(pairs, pickled):
+    for old, new in pairs(pickles.ERRORS):
+        assert (type(old), str(old), vars(old)) == (type(new), str(new), vars(new))
+    error = pickle.loads(pickled[pickles.VALKEY_ERROR])
+    assert isinstance(error, redbolt.LockError)
+    assert isinstance(error, ValkeyLockError)
+    assert error.lock_name == "name"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("start", "expressions"),
+    [
+        pytest.param(lambda: LocalCluster(replicas=0), pickles.IN_CLUSTER, id="cluster"),
+        pytest.param(lambda: LocalSentinels(1, 1), pickles.BEHIND_SENTINEL, id="sentinel"),
+    ],
+)
+def test_pickled_locks_find_their_primary(release, run, start, expressions):
+    with start() as servers:
+        for data in pickled_by_release(release, servers.url, expressions).values():
+            run(check_excludes(pickle.loads(data), redbolt.Lock(servers.url, "name")))

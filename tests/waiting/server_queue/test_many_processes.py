@@ -1,0 +1,157 @@
+"""Real processes on one hot lock: their shares and requests, their deaths, and clients that know no queue."""
+
+import os
+import signal
+import time
+from collections import Counter
+
+import pytest
+
+import redbolt
+from tests.long.interop.conftest import java_peer, java_redisson  # noqa: F401
+from tests.support import old_release
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.programs import finish, program
+from tests.support.rivals import SLEEPERS, TICKETS, TYPES, Rivals
+from tests.support.time_checks import check_of_time
+
+pytestmark = pytest.mark.slow
+WORKERS = 6
+
+
+class Shop(Rivals):
+    def sellers(self, lock_type, workers=WORKERS, environment=None, **more):
+        environment = environment or {"REDBOLT_ENGINE": self.engine_kind}
+        urls = [node.url for node in self.nodes]
+        return self.enter_context(
+            program(
+                "sellers", "sell", (), environment, lock_type=lock_type, urls=urls, workers=workers, **more
+            )
+        )
+
+    def busy(self, lock_type):
+        """Start sellers, and wait until each has sold."""
+        if lock_type == "PlainSemaphore":
+            redbolt.PlainSemaphore(self.url, "name").set_permits(1)
+        sellers = self.sellers(lock_type)
+        eventually(lambda: len(set(self.ask("LRANGE", "sellers", -200, -1))) == WORKERS, 20)
+        return sellers
+
+    def next_sales(self, count):
+        start = self.ask("LLEN", "sellers")
+        eventually(lambda: self.ask("LLEN", "sellers") >= start + count, 20)
+        return self.ask("LRANGE", "sellers", start, start + count - 1)
+
+    def end(self, sellers, unlogged=0):
+        finish(sellers)
+        assert int(self.ask("GET", "sold")) == self.ask("LLEN", "sellers") + unlogged
+        assert not any(raw(node, "EXISTS", TICKETS, SLEEPERS) for node in self.nodes)
+
+
+@pytest.fixture
+def shop(engine_kind, valkeys):
+    with Shop("threads", engine_kind, valkeys) as made:
+        yield made
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("lock_type", [*TYPES, "transaction", "update"])
+def test_fair_shares_at_few_requests(shop, lock_type):
+    sellers = shop.busy(lock_type)
+    with Monitor(shop.server) as monitor:
+        shares = Counter(shop.next_sales(300))
+        seen = Counter(
+            words[0]
+            for words in monitor.seen()
+            if "name" in words or (words[1:2] == ("sellers",) and "RPUSH" in words[0])
+        )
+    shop.end(sellers)
+    sales = seen.pop("RPUSH", 0) + seen.pop(".RPUSH", 0)
+    commands = sum(count for name, count in seen.items() if name[0] != ".") / sales
+    with check_of_time():
+        assert len(shares) == WORKERS
+        assert min(shares.values()) >= 0.7 * max(shares.values())
+        # A release and the command that leaves the queue are one request.
+        assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 4.8)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize(
+    ("lock_type", "dead", "limit"),
+    [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 1, 1), ("WriteLock", 1, 1), ("Semaphore", 1, 1)],
+)
+def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
+    shop.lock_type = lock_type
+    holder = shop.holder()
+    listed = shop.ask("ZCARD", TICKETS) + dead
+    victims = shop.sellers(lock_type, dead, sales=1)
+    eventually(lambda: shop.ask("ZCARD", TICKETS) == listed, 20)
+    waiter = shop.waiter()
+    os.killpg(victims.pid, death)
+    holder.release()
+    started = time.monotonic()
+    waiter.holds()
+    took = time.monotonic() - started
+    if death == signal.SIGSTOP:
+        eventually(lambda: shop.ask("ZCARD", TICKETS) <= 1)
+        os.killpg(victims.pid, signal.SIGCONT)
+        eventually(lambda: shop.ask("ZCARD", TICKETS) >= listed - 1)
+    assert shop.ask("GET", "sold") is None
+    with check_of_time():
+        assert took < limit * SLACK
+    waiter.release()
+    if death == signal.SIGSTOP:
+        shop.end(victims)
+    shop.listed(0)
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        ("Lock", "redis-py"),
+        ("transaction", "redis-py"),
+        ("transaction", "Lock"),
+        ("RedLock", "RedLock"),
+        ("ReentrantLock", "ReentrantLock"),
+        ("WriteLock", "WriteLock"),
+        ("Semaphore", "Semaphore"),
+    ],
+)
+@pytest.mark.every_combination
+def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
+    sellers = shop.busy(ours)
+    finish(shop.sellers(theirs, 3, old_release.environment(), sales=1), 15)
+    shop.next_sales(50)
+    shop.end(sellers)
+
+
+@pytest.mark.optional
+@pytest.mark.parametrize(
+    ("ours", "theirs", "release"),
+    [
+        *(("transaction", theirs, "d879968") for theirs in ("Lock", "transaction", "update")),
+        *((one, one, "d879968") for one in TYPES),
+        ("Lock", "Lock", "691c65a"),
+    ],
+)
+@pytest.mark.every_combination
+def test_an_earlier_release_shares_the_queue(shop, ours, theirs, release):
+    """The transactions of d879968 ask for data with their reservation, and get none. Its writers have no
+    queue.
+    """
+    ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment(release))
+    eventually(lambda: len(set(shop.ask("LRANGE", "sellers", 0, -1))) == WORKERS + 3, 30)
+    eventually(lambda: len(set(shop.next_sales(100))) > WORKERS, 30)
+    finish(earlier)
+    shop.end(ours)
+
+
+@pytest.mark.peers
+def test_redisson_gets_turns(shop, java_redisson):  # noqa: F811
+    lock, sellers = java_redisson(shop.server).lock("name"), shop.busy("ReentrantLock")
+    for _ in range(5):
+        lock.start_count("sold", 1).result(10)
+        shop.next_sales(20)
+    shop.end(sellers, unlogged=5)
