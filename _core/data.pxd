@@ -296,6 +296,7 @@ cdef struct ConnectionSet:
     int64_t gathered_ns         # since when
     int asked                   # how many requests began in this iteration of the loop
     int lone                    # the last iteration had only one request and no other ran: the next is sent at once
+    int64_t hurried_ns          # the earliest timeout that was shortened since the timers were set; 0: none
     int finished                # a request has ended, so the agent may have to check nodes
 
 cdef struct Engine_:
@@ -337,6 +338,8 @@ cdef struct Request:
     uint64_t number
     LoopRequest* loop_request   # the loop request that contains it, or NULL
     int measured                # its timeout was adaptive, so its duration counts for later ones
+    int64_t grace_ns            # how long it waits after a quorum has answered; 0: until its timeout
+    int is_hurried              # that has shortened its timeout
     ConnectionSet* conn_set
     int command
     int args

@@ -136,6 +136,8 @@ cdef void count_all_votes(ConnectionSet* cs) noexcept nogil:
             count_votes(&c.request)
             if c.request.verdict != WAITING:
                 finish_loop_request(c)
+            elif hurry(&c.request, &c.due_ns):
+                cs.hurried_ns = min(cs.hurried_ns or MAX_NS, c.due_ns)
         loop_request_free(c)
 
 

@@ -327,6 +327,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
         count_votes(r)
         if r.verdict != WAITING:
             return
+        hurry(r, &deadline)
         now = rb_now_ns()
         if now >= deadline:
             return
@@ -432,7 +433,7 @@ cdef void finish_request(Request* r) noexcept nogil:
                 snprintf(
                     cause, sizeof(cause), b"no %s within %lld ms",
                     b"answer" if r.sent >> i & 1 or cs.conn[i].backlog > FULL_BACKLOG else b"connection",
-                    <long long>(r.node_timeout_ns // MS),
+                    <long long>((r.grace_ns if r.is_hurried else r.node_timeout_ns) // MS),
                 )  # fmt: skip
                 set_fault(r, i, cause)
                 node_is_unresponsive(e.node[i], cause)

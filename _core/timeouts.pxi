@@ -2,6 +2,7 @@
 
 cdef enum:
     MOST_HEADROOM_MS = 3000
+    PATIENCE_MS = 1000
     ROUNDS_CONNECTED = 5
     ROUNDS_CONNECTING = 12
 
@@ -27,7 +28,7 @@ cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogi
 
 
 cdef int64_t timeout_for(Engine_* e, ConnectionSet* cs, int64_t timeout_ns, int64_t now) noexcept nogil:
-    """The fixed timeout for a command that is sent on these connections now."""
+    """The fixed timeout for nodes that a command can do without, if it is sent on these connections now."""
     cdef int64_t wanted_ns, most_ns = longest_ns(timeout_ns), round_ns = rb_load64(&e.round_ns)
     if most_ns == timeout_ns or not round_ns:
         return most_ns
@@ -35,10 +36,39 @@ cdef int64_t timeout_for(Engine_* e, ConnectionSet* cs, int64_t timeout_ns, int6
     return min(max(timeout_ns, wanted_ns), most_ns) // MS * MS
 
 
+cdef inline int64_t patient_ns(int64_t timeout_ns, int64_t limit_ns) noexcept nogil:
+    return max(limit_ns, min(longest_ns(timeout_ns), PATIENCE_MS * MS))
+
+
+cdef bint leaves_out_majority(const Request* r) noexcept nogil:
+    """Whether a majority of the nodes is available, and does not get the request."""
+    cdef Engine_* e = r.engine
+    cdef int i, others = 0
+    for i in range(e.nodes):
+        if not (r.asked & r.maybe_written) >> i & 1:
+            others += not e.node[i].unresponsive and not is_backing_off(e.node[i], r.started_ns)
+    return 2 * others > e.nodes
+
+
 cdef inline void fix_timeout(Request* r) noexcept nogil:
+    cdef int64_t limit_ns
     if is_adaptive(r.node_timeout_ns):
         r.measured = 1
-        r.node_timeout_ns = timeout_for(r.engine, r.conn_set, r.node_timeout_ns, r.started_ns)
+        limit_ns = r.grace_ns = timeout_for(r.engine, r.conn_set, r.node_timeout_ns, r.started_ns)
+        r.node_timeout_ns = limit_ns if leaves_out_majority(r) else patient_ns(r.node_timeout_ns, limit_ns)
+
+
+cdef inline bint hurry(Request* r, int64_t* due_ns) noexcept nogil:
+    """If a quorum has answered without deciding the request, let the other nodes have only the short limit."""
+    cdef int64_t until_ns
+    if not r.grace_ns or r.yes + r.no < r.quorum:
+        return False
+    until_ns = rb_now_ns() + r.grace_ns
+    if until_ns >= due_ns[0]:
+        return False
+    due_ns[0] = until_ns
+    r.is_hurried = 1
+    return True
 
 
 cdef void measure_round(const Request* r) noexcept nogil:

@@ -91,8 +91,9 @@ class RedLock(QuorumLock, Lock):
         timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, prefix, retry,
             engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
             replicas, replica_timeout, replica_fsync: as for `Lock`.
-        node_timeout: seconds that a node may take to answer. Default: 0.05, and more for connecting and for
-            distant nodes. A node that takes longer is left out until it answers.
+        node_timeout: seconds that a node may take to answer. Default: as for `Lock`, but only 0.05 more
+            once a quorum has answered, if the nodes are near. A node that takes longer is left out until it
+            answers.
         quorum: how many nodes must agree; at least a majority, which is the default.
         retry_count: how many attempts `lock` makes in all. Default 3.
         retry_delay: seconds between two attempts of `lock`. Default 0.2.

@@ -7,7 +7,6 @@ import pickle
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import suppress
 from itertools import cycle, product
 
 import pytest
@@ -177,27 +176,8 @@ def test_a_waiter_follows_a_holder_whose_lease_was_renewed(engine_kind, away, lo
     waiter.release()
 
 
-def test_the_limit_falls_on_a_near_server_and_grows_when_it_is_missed(engine_kind, valkey):
-    with FaultProxy(valkey) as proxy:
-        lock = RedLock([proxy.url], "name", 30, engine=engine_kind)
-        for _ in range(20):
-            with suppress(NodesUnavailable):  # on a busy machine
-                lock.locked()
-        proxy.hold()
-        limit = limit_ms(lock)
-        assert limit >= 50
-        with check_of_time():
-            assert limit < 500
-        proxy.heal()
-        proxy.delay(down=0.1)
-        with check_of_time():
-            assert lock.acquire(blocking_timeout=5)
-        lock.release()
-        redbolt.close()
-
-
 @pytest.mark.parametrize(
-    ("options", "expected"), [({}, 200), ({"node_timeout": 0.05}, 50)], ids=["default", "given"]
+    ("options", "expected"), [({}, 1000), ({"node_timeout": 0.05}, 50)], ids=["default", "given"]
 )
 @pytest.mark.parametrize("pickled", [False, True])
 def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickled):

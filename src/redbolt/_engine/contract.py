@@ -8,7 +8,8 @@ Rounds and connections
 1.  A round sends one command to every node before it reads from any. It runs in the calling thread, with one
     poll for all nodes, while other Python threads run. It ends when the votes have decided it
     (`quorum.verdict`), or ``node_timeout_ns`` after its start. An adaptive timeout is fixed when the round
-    begins, see `redbolt._redis.timeouts`; a renewal has its upper bound.
+    begins, and is shortened once a quorum has answered, see `redbolt._redis.timeouts`; a renewal has its
+    upper bound.
     `test_all_nodes_are_written_to_before_any_is_read`, `test_a_round_ends_with_its_verdict`
 2.  A connection set has one connection to each node. One thread uses it for one round at a time; idle sets
     wait on a stack. The set of an event loop belongs to that loop, for many rounds at once.

@@ -40,7 +40,7 @@ class DefaultTimeout(float):
 
 DRIFT_FACTOR: Final = 0.01
 MAX_HANDOFFS: Final = 16  # in a row; without a limit other processes would starve
-REDLOCK_LIMIT: Final = DefaultTimeout(0.05)  # for locks that need only a majority
+REDLOCK_LIMIT: Final = DefaultTimeout(0.05)  # for the nodes that a lock with a quorum can do without
 _DEFAULT_LEASE: Final = 30.0
 _NODE_LIMIT: Final = DefaultTimeout(1.0)
 _LONGEST_MS: Final = 1000  # the upper bound of an adaptive timeout
@@ -60,12 +60,12 @@ def node_limit(node: Node) -> float:
 
 
 def check_node_timeout(timeout: Seconds, nodes: tuple[Node, ...], length_ms: int = NEVER) -> int:
-    """The node timeout for an engine. A default is adaptive, up to a quarter of the lease."""
+    """The node timeout for an engine. A default is adaptive, up to a second or a quarter of the lease."""
     least_ms = milliseconds(timeout, "node_timeout")
     if not isinstance(timeout, DefaultTimeout):
         return least_ms * 1_000_000
     most_ms = _LONGEST_DIALED_MS if any(node.dialer or node.discovery for node in nodes) else _LONGEST_MS
-    return adaptive_ns(least_ms, min(most_ms, length_ms // 4))
+    return adaptive_ns(least_ms, max(_LONGEST_MS, min(most_ms, length_ms // 4)))
 
 
 def polling(sleep: float, count: int | None = None) -> Retry:

@@ -50,7 +50,7 @@ from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
-from redbolt._redis.timeouts import fixed_ns, smoothed_ns
+from redbolt._redis.timeouts import fixed_ns, patient_ns, smoothed_ns
 from redbolt.node import Node
 
 __all__ = ["Engine"]
@@ -334,11 +334,25 @@ class Engine:
                 request.count_vote(index, (YES, 0, ""))  # the token is not on this node: no need to ask
 
     def timeout_for(self, conn_set: ConnectionSet, node_timeout_ns: int, now: int) -> int:
-        """Return the fixed timeout for a command that is sent on these connections now."""
+        """Return the fixed timeout for nodes that a command can do without, if it is sent now."""
         for node, conn in zip(self._nodes, conn_set.conns, strict=True):
             if (conn is None or conn.state != READY or conn.fresh_until_ns < now) and not node.is_absent(now):
                 return fixed_ns(node_timeout_ns, self._round_ns, connected=False)
         return fixed_ns(node_timeout_ns, self._round_ns, connected=True)
+
+    def _fix_timeout(self, conn_set: ConnectionSet, request: Request, now: int) -> None:
+        """Turn an adaptive timeout into the fixed ones of a request."""
+        limit_ns = request.grace_ns = self.timeout_for(conn_set, request.node_timeout_ns, now)
+        request.measured = True
+        if request.open < self._size and self._leaves_out_majority(request, now):
+            request.node_timeout_ns = limit_ns
+        else:
+            request.node_timeout_ns = patient_ns(request.node_timeout_ns, limit_ns)
+
+    def _leaves_out_majority(self, request: Request, now: int) -> bool:
+        """Whether a majority of the nodes is available, and does not get the request."""
+        others = [node for node in self._nodes if request.left_out >> node.index & 1]
+        return 2 * sum(not node.is_absent(now) for node in others) > self._size
 
     def measure(self, request: Request, ended_ns: int) -> None:
         """Learn from a round that a majority has answered, or that has run out of time."""
@@ -354,8 +368,7 @@ class Engine:
             now = now_ns()
         votes.started_ns = request.begun_ns = now
         if request.node_timeout_ns % _MS:
-            request.measured = True
-            request.node_timeout_ns = self.timeout_for(conn_set, request.node_timeout_ns, now)
+            self._fix_timeout(conn_set, request, now)
         request.due_ns = now + request.node_timeout_ns
         request.expires_ns = now + life_ns
         prepared = request.command
@@ -490,6 +503,8 @@ class Engine:
         if request.yes < quorum:
             found = verdict(request.yes, request.no, request.open, request.asked, quorum)
         while found == WAITING:
+            if request.yes + request.no >= quorum:
+                request.hurry(now)
             left_ns = request.due_ns - now
             if left_ns <= 0:
                 self.time_out(conn_set, request)
@@ -569,7 +584,7 @@ class Engine:
         """Have nodes report the next change of a key to a key tracker. Return when their replies are due."""
         now = self._pool.used_ns = now_ns()
         self._pool.closed_ns = 0
-        ttl_query = TtlQuery(key, self.timeout_for(conn_set, timeout_ns, now))
+        ttl_query = TtlQuery(key, patient_ns(timeout_ns, self.timeout_for(conn_set, timeout_ns, now)))
         ttl_query.due_ns = now + ttl_query.node_timeout_ns
         for node in self._nodes:
             if node.unresponsive:
@@ -704,7 +719,8 @@ class Engine:
                 conn = conn_set.conns[index]
                 is_full = conn is not None and conn.backlog > conn.full_backlog
                 what = "answer" if request.written[index] is not None or is_full else "connection"
-                cause = f"no {what} within {request.node_timeout_ns // 1_000_000} ms"
+                limit_ns = request.grace_ns if request.is_hurried else request.node_timeout_ns
+                cause = f"no {what} within {limit_ns // _MS} ms"
                 request.count_vote(index, (FAULT, 0, cause))
                 self._nodes[index].mark_unresponsive(cause)
         request.waiting = 0

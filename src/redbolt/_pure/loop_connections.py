@@ -586,6 +586,9 @@ class LoopConnections:
                     found = verdict(request.yes, request.no, request.open, request.asked, request.quorum)
                     if found != WAITING:
                         self._finish(conn_set, request, found)
+                    elif request.yes + request.no >= request.quorum:
+                        request.hurry(now_ns())
+                        self._run_by(request.due_ns)
             answered.clear()
         events = conn_set.events
         while events and conn_set is self._conn_set:

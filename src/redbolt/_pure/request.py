@@ -55,6 +55,8 @@ class Request:
 
     # Most requests never change these values.
     rejected = 0  # a bit for each node whose error proves that it was not executed
+    grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
+    is_hurried = False  # that has shortened its timeout
     left_out = 0  # a bit for each node that is not asked
     queued_elsewhere: tuple[tuple[int, ConnectionSet], ...] = ()  # on the sets of other users
 
@@ -93,6 +95,12 @@ class Request:
     def follows(self) -> bytes | None:
         """The token whose earlier writes must be sent first."""
         return self.arguments[self.command.after] if self.command.after else self.token
+
+    def hurry(self, now: int) -> None:
+        """A quorum has answered without deciding the request: the other nodes have only the short limit."""
+        if self.grace_ns and now + self.grace_ns < self.due_ns:
+            self.due_ns = now + self.grace_ns
+            self.is_hurried = True
 
     def count_vote(self, index: int, answer: Answer) -> None:
         """Count the vote of one node, if it has none yet."""

@@ -3,16 +3,20 @@
 A timeout is passed to an engine as one integer. A fixed one is a whole number of milliseconds, in
 nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
 grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native twin.
+
+That limit applies only to nodes that the lock can do without: those that are still silent when a quorum has
+answered, and those of a request that leaves out an available majority. For all others, see `patient_ns`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "shortened_ns", "smoothed_ns"]
+__all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "patient_ns", "shortened_ns", "smoothed_ns"]
 
 _MS: Final = 1_000_000
 _MOST_HEADROOM_MS: Final = 3000
+_PATIENCE_NS: Final = 1000 * _MS  # outlasts a retransmission, or a pause of the process
 _ROUNDS_CONNECTED: Final = 5  # a command may be sent in several variants
 _ROUNDS_CONNECTING: Final = 12  # before that: the check of an idle connection, TCP, TLS and the login
 
@@ -48,6 +52,11 @@ def fixed_ns(timeout_ns: int, round_ns: int, connected: bool) -> int:
     # Name lookups and certificates take time at any distance.
     wanted_ns = _ROUNDS_CONNECTED * round_ns if connected else most_ns // 4 + _ROUNDS_CONNECTING * round_ns
     return min(max(timeout_ns, wanted_ns), most_ns) // _MS * _MS
+
+
+def patient_ns(timeout_ns: int, limit_ns: int) -> int:
+    """The timeout for a round while no quorum has answered. ``limit_ns`` is the result of `fixed_ns`."""
+    return max(limit_ns, min(longest_ns(timeout_ns), _PATIENCE_NS))
 
 
 def smoothed_ns(round_ns: int, took_ns: int) -> int:

@@ -1,0 +1,87 @@
+"""With the default node timeout, a `RedLock` waits as long as a `Lock`, but not for a silent minority."""
+
+import re
+from contextlib import ExitStack
+
+import pytest
+
+import redbolt
+from redbolt import NodesUnavailable
+from tests.support.actors import each_way
+from tests.support.all_nodes import wait_for_writes
+from tests.support.clients import eventually, raw, urls_of
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground
+
+pytestmark = each_way
+
+
+@pytest.fixture
+def proxies(valkeys):
+    with ExitStack() as stack:
+        made = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
+        yield made
+        for proxy in made:
+            proxy.heal()
+        redbolt.close()
+
+
+@pytest.fixture
+def new(actors, proxies, valkeys):
+    """Makes a lock with default settings, whose engine has learned that its servers are near."""
+
+    def make(kind="RedLock", **options):
+        return getattr(actors.classes, kind)(urls_of(proxies), "name", engine=actors.engine_kind, **options)
+
+    for _ in range(40):
+        with make():
+            pass
+    wait_for_writes(list(valkeys)[:3])
+    return make
+
+
+def limit_ms(lock):
+    with pytest.raises(NodesUnavailable) as caught:
+        lock.acquire(blocking=False)
+    return int(re.search(r"within (\d+) ms", str(caught.value))[1])
+
+
+@pytest.mark.parametrize("kind", ["RedLock", "ReentrantRedLock"])
+def test_a_delay_of_all_servers_fails_no_call(new, proxies, kind):
+    lock = new(kind)
+    with lock:
+        for proxy in proxies:
+            proxy.delay(down=0.1)
+    assert lock.acquire(blocking=False)
+    lock.release()
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@pytest.mark.parametrize("timeout", [None, 0.8])
+def test_it_waits_as_long_as_a_lock_while_no_quorum_has_answered(new, proxies, timeout):
+    for proxy in proxies[1:]:
+        proxy.hold()
+    assert limit_ms(new(timeout=timeout)) == 1000
+
+
+@pytest.mark.timing
+def test_a_split_vote_waits_only_briefly_for_a_silent_server(new, proxies, valkeys):
+    raw(valkeys[0], "SET", "name", "somebody else's")
+    proxies[2].hold()
+    assert limit_ms(new()) < 500
+
+
+@pytest.mark.timing
+def test_a_waiter_gives_up_soon_on_a_silent_server_that_has_the_queue(new, proxies, valkeys, engine_of):
+    for node in valkeys:
+        raw(node, "SET", "name", "somebody else's", "PX", 900)
+    min(proxies, key=lambda proxy: redbolt.Node.from_url(proxy.url).address).hold()
+
+    waiter = new(thread_local=False)
+    waiting = InBackground(waiter.acquire)
+    try:
+        eventually(engine_of(*urls_of(proxies)).unavailable, 0.7)
+    finally:
+        assert waiting.result()
+        waiter.release()
