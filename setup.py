@@ -120,6 +120,8 @@ class Wheel(bdist_wheel):
 with_gil = not sysconfig.get_config_var("Py_GIL_DISABLED")  # the core relies on it
 supported = os.name == "posix" and sys.implementation.name == "cpython" and with_gil
 extensions: list[Extension] = []
+if switch("REQUIRE_CORE") and not supported and not switch("PURE"):
+    sys.exit("REDBOLT_REQUIRE_CORE is set, but the extension needs CPython with the GIL, on Linux or macOS")
 if "sdist" in sys.argv:
     fetch_hiredis()  # whatever the switches say: an sdist builds without network
 if supported and not switch("PURE"):

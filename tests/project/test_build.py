@@ -281,6 +281,17 @@ def test_a_free_threaded_python_has_no_native_engine(monkeypatch: pytest.MonkeyP
     assert how_to_compile() == "it needs the GIL, and this is a free-threaded Python"
 
 
+def test_a_required_core_fails_the_build_on_a_free_threaded_python() -> None:
+    program = (
+        "import runpy, sysconfig; sysconfig.get_config_vars()['Py_GIL_DISABLED'] = 1;"
+        "runpy.run_path('setup.py')"
+    )
+    environment = {**os.environ, "REDBOLT_REQUIRE_CORE": "1"}
+    command = [sys.executable, "-c", program, "--version"]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert (done.returncode, "needs CPython with the GIL" in done.stderr) == (1, True), done.stderr
+
+
 def test_the_cure_where_nothing_was_installed_or_by_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

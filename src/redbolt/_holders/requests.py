@@ -25,6 +25,7 @@ _SHARED: Final = (
     " of the same name in redbolt.asyncio; in a thread pool or with to_thread, acquire and release the lock"
     " within one call"
 )
+_POOLS: Final = "concurrent.futures.thread"
 _mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))  # thread, own number
 
 
@@ -58,7 +59,7 @@ def _job() -> weakref.ref[Any] | None:
 
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
+        if frame.f_code.co_qualname == "_WorkItem.run" and frame.f_globals.get("__name__") == _POOLS:
             return weakref.ref(frame.f_locals["self"])
         frame = frame.f_back
     return None

@@ -244,7 +244,8 @@ class AsyncLock(LockBase, AsyncTransactions):
         """
         return Guard(self)
 
-    __enter__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
+    # Python 3.14 looks for the exit first.
+    __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
 
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self)

@@ -222,7 +222,8 @@ class SyncLock(LockBase, SyncTransactions):
             guard_remaining(self, calling_thread())
             raise
 
-    __aenter__ = UnsupportedMethod(
+    # Python 3.14 looks for the exit first.
+    __aenter__ = __aexit__ = UnsupportedMethod(
         "this lock blocks its thread; for 'async with', use the class of the same name in redbolt.asyncio"
     )
 

@@ -85,6 +85,7 @@ class SessionGrant:
         over: set when it is released, or gone from the servers.
         hold_until_ns: the end of ``max_hold``.
         claims: how many claims share it.
+        is_with_worker: whether a worker has its release, which goes on even if the task is cancelled.
     """
 
     fence: int = 0
@@ -93,6 +94,7 @@ class SessionGrant:
     over: threading.Event = field(default_factory=threading.Event)
     hold_until_ns: int | None = None
     claims: int = 0
+    is_with_worker: bool = False
     _generation: int = field(default_factory=lambda: process.generation)
 
     _silence: ClassVar[str]  # the reason of a loss by the clock

@@ -195,7 +195,7 @@ class SessionLock(SessionBase):
             self._report_release(claim, error)
             raise
         finally:
-            if not grant.claims and not grant.ended:
+            if not grant.claims and not grant.ended and not grant.is_with_worker:
                 grant.abandon()
         self._report_release(claim, None)
 

@@ -91,12 +91,13 @@ def _future_for_worker() -> tuple[asyncio.Future[Any], Report]:
 async def _outcome_of(future: asyncio.Future[T], on_cancel: Callable[[], object] = bool) -> T:
     """Await the call of a worker. If the task is cancelled, the call is still waited for."""
     try:
-        return await asyncio.shield(future)
+        await asyncio.wait([future])  # `asyncio.shield` would log the error of a call that nobody awaits
     except asyncio.CancelledError:
         on_cancel()
         future.add_done_callback(asyncio.Future.exception)  # nobody else will look at it
         await asyncio.wait([future])
         raise
+    return future.result()
 
 
 class Lost(ThreadLost):
@@ -174,6 +175,8 @@ class TaskLock(SessionLock, _WithBlocks):
         lane = self._session_backend.workers.questions if releasing is None else releasing.workers.releases
         future, report = _future_for_worker()
         lane.submit(call, report)
+        if releasing is not None:
+            releasing.is_with_worker = True
         result: T = await _outcome_of(future)
         return result
 
