@@ -17,7 +17,7 @@ from tests.support import old_release
 from tests.support.clients import raw
 from tests.upgrade.surface import pickles
 
-pytestmark = [pytest.mark.optional, pytest.mark.every_combination]  # git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
 
 with_stock = pytest.mark.parametrize("release", old_release.since("691c65a"), indirect=True)
 """Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""
@@ -26,7 +26,7 @@ SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", 
 
 CONTENDER = """
 import sys, redbolt
-lock = redbolt.Lock(sys.argv[1], "name")
+lock = getattr(redbolt, sys.argv[2])(sys.argv[1], "name")
 print(redbolt.__file__)
 print(lock.acquire(blocking=False))
 with lock:
@@ -100,9 +100,12 @@ async def check_excludes(lock, rival):
     assert await is_free(rival)
 
 
-def test_old_and_new_processes_exclude_one_another(release, engine_kind, valkey):
-    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
-    command = [sys.executable, "-u", "-c", CONTENDER, valkey.url]
+@pytest.mark.every_case
+@pytest.mark.parametrize("release", ["e5c6cf9", *old_release.RELEASES], indirect=True)
+@pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
+def test_old_and_new_processes_exclude_one_another(release, kind, engine_kind, valkey):
+    lock = getattr(redbolt, kind)(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
+    command = [sys.executable, "-u", "-c", CONTENDER, valkey.url, kind]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     assert lock.acquire()
     with subprocess.Popen(command, env=old_release.environment(release), **pipes) as old:
@@ -205,6 +208,17 @@ def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pai
 
             assert 3000 < (await result(old.acquire())).retry_after <= 3600
             assert not await result(new.acquire())
+
+    run(check())
+
+
+@pytest.mark.parametrize("release", old_release.since("c2e0d75"), indirect=True)
+def test_pickled_rate_limiters_keep_their_quotas(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.LIMITERS_WITH_QUOTAS):
+            assert await result(old.acquire(uses={"tokens": 4}))
+            assert not await result(new.acquire(uses={"tokens": 2}))
+            assert await result(new.acquire(uses={"tokens": 1}))
 
     run(check())
 

@@ -18,6 +18,7 @@ from tests.upgrade.surface import pickles
 from tests.upgrade.test_old_release import check_excludes, pickled_by_release, settings
 
 pytestmark = [
+    pytest.mark.gate,
     pytest.mark.slow,
     pytest.mark.every_combination,
     pytest.mark.parametrize("release", old_release.since("691c65a")),
@@ -212,3 +213,12 @@ def test_pickled_servers_create_the_same_locks(release, database):
         created = pickles.create(expression, database.url)
 
         asyncio.run(check_excludes(loaded.lock("name"), created.lock("name")))
+
+
+def test_a_table_in_a_schema_is_shared(release, database):
+    """The releases before c2e0d75 have no such locks to pickle."""
+    database.admin("CREATE SCHEMA IF NOT EXISTS locks")
+    database.admin(f"GRANT ALL ON {'SCHEMA locks' if database.kind == 'postgresql' else 'locks.*'} TO shop")
+    for expression, data in pickled_by_release(release, database.url, pickles.IN_SCHEMA).items():
+        asyncio.run(check_excludes(pickle.loads(data), pickles.create(expression, database.url)))
+    database.admin("DROP TABLE IF EXISTS locks.redbolt_locks")

@@ -19,13 +19,18 @@ from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.old_process import OldProcess
 
-pytestmark = [pytest.mark.optional, pytest.mark.every_combination, each_way]  # git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_way]  # git
 
 
 @pytest.fixture(scope="module", params=old_release.since("691c65a"))
-def old_processes(request):
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def old_processes(release):
     with ExitStack() as stack:
-        yield [stack.enter_context(OldProcess(request.param)) for _ in range(2)]
+        yield [stack.enter_context(OldProcess(release)) for _ in range(2)]
 
 
 @pytest.fixture
@@ -347,11 +352,12 @@ def test_an_old_process_passes_on_the_limit_and_the_first_cart(old, new):
 
 
 @pytest.mark.parametrize("sold_by", ["old", "new"])
-def test_an_old_process_cancels_only_what_a_refund_has_left(old, new, sold_by):
+def test_an_old_process_cancels_only_what_a_refund_has_left(release, old, new, sold_by):
     (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN)
     new.refund("order", {"chair": 2, "lamp": 1}, id="return")
     assert refusal(OverLimit, old.take, {"chair": 3}, **ANN).short == {"chair": 1}
-    refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN)
+    if release == "691c65a":  # it does not know the first cart of an order with a refund
+        refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN)
     refusal(OrderMismatch, old.cancel, "return")
 
     assert old.cancel("order")
@@ -472,3 +478,42 @@ def test_old_and_new_callers_together_get_exactly_the_limit(makers):
     assert sum(granted) == 70
     with pytest.raises(RateLimited), limiters[1]:
         pass
+
+
+# ---- what is new in c2e0d75 ----
+
+since_c2e0d75 = pytest.mark.parametrize("release", old_release.since("c2e0d75"), indirect=True)
+
+
+@since_c2e0d75
+def test_the_changes_and_refunds_of_the_other_are_read_and_made_once(stocks):
+    one, other = stocks
+    one.reserve({"chair": 2}, id="order")
+    other.change("order", {"chair": 4})
+    assert one.counts(["chair"]) == {"chair": (6, 4)}
+
+    one.confirm("order")
+    for stock in stocks:
+        stock.refund("order", {"chair": 1}, id="refund")
+    assert one.order("order") == other.order("order")
+    assert other.available("chair") == 7
+
+
+@since_c2e0d75
+def test_a_recount_of_the_other_is_made_once(stocks):
+    one, other = stocks
+    one.set({"chair": 5}, id="recount")
+    other.take({"chair": 2})
+    other.set({"chair": 5}, id="recount")
+    assert one.available("chair") == 3
+
+
+@since_c2e0d75
+def test_limiters_share_their_quotas(both):
+    one, other = (
+        make("RateLimiter", "api", "9/h", quotas={"tokens": "5/h"}, blocking=False) for make in both
+    )
+    assert one.acquire(uses={"tokens": 4})
+    assert not other.acquire(uses={"tokens": 2})
+    assert other.acquire(uses={"tokens": 1})
+    assert not one.peek(uses={"tokens": 1})

@@ -11,6 +11,7 @@ from tests.upgrade.surface import pickles
 from tests.upgrade.test_old_release import check_excludes, pickled_by_release
 
 
+@pytest.mark.gate
 @pytest.mark.peers
 @pytest.mark.parametrize("release", old_release.RELEASES)
 def test_pickled_locks_exclude_new_ones(release, zookeepers):

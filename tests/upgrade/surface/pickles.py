@@ -68,6 +68,9 @@ RATE_LIMITERS = in_both_apis(
     "RateLimiter(url, 'name', '3/h', blocking=False, node_timeout=5)",
     "RateLimiter(url, b'name', '9/min', (3, 3600), prefix='shop:', blocking_timeout=1, node_timeout=5)",
 )
+LIMITERS_WITH_QUOTAS = in_both_apis(
+    "RateLimiter(url, 'name', '9/h', quotas={'tokens': '5/h'}, blocking=False)"
+)
 BEHIND_SENTINEL = [*BY_URL, *by_clients("Sentinel([(host, port)]).master_for('main')")]
 IN_CLUSTER = [*BY_URL, *by_clients("cluster.{}Cluster(host, port)")]
 ON_ZOOKEEPER = in_both_apis(
@@ -88,6 +91,7 @@ ON_DATABASE = in_both_apis(
     "connect(url, prefix='shop:').lock('name')",
 )
 ON_DATABASE += [f"{api}MultiLock({api}Lock(url, 'a'), {api}Lock(url, 'b'))" for api in in_both_apis("sql.")]
+IN_SCHEMA = in_both_apis("sql.Lock(url, 'name', schema='locks')")
 DATABASE_SERVERS = in_both_apis("sql.connect(url, prefix='shop:')")
 UNCONNECTED = [
     *(f"redbolt.Lock(f'{scheme}://{{host}}:{{port}}', 'name')" for scheme in ("rediss", "cluster")),
@@ -114,6 +118,11 @@ VALUES = [
     "counted(redbolt.monitoring.Counts())",
     "counted(redbolt.monitoring.Counts()).waited",
     "counted(redbolt.monitoring.Stats())",
+    "redbolt.Count(3, 2)",
+    "redbolt.Order('id', 'sold', {'chair': 2}, 'ann', None)",
+    "redbolt.Admission(1.5, limit=9, remaining=0, reset_after=3.0)",
+    "redbolt.monitoring.Call('take', 'ok', 'stock:', 'Stock', 0.5)",
+    "redbolt.monitoring.CallCounts()",
 ]
 LOST = "redbolt.Lock(url, 'name').lost"
 UNSTARTED = [f"redbolt.local.{name}()" for name in ("LocalNodes", "LocalCluster", "LocalSentinels")]
@@ -140,12 +149,13 @@ VALKEY_STOCK_ERROR = "raised_by(redbolt.Stock(valkey.from_url(url), node_timeout
 ON_ONE_NODE = [
     *LOCKS, *READ_WRITE_LOCKS, *READ_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *LOCKERS, *SERVERS, *UNCONNECTED,
     *ZOOKEEPER_SERVERS, *ZOOKEEPER_READ_WRITE_LOCKS, *VALUES, HOLDER, LOST, *UNSTARTED, *ERRORS, VALKEY_ERROR,
-    *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, VALKEY_STOCK_ERROR,
+    *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
+NEW_IN_C2E0D75 = ("Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=")
 NEW_IN_691C65A = (
     "Admission(", "Held(", "OrderEnded(", "OrderMismatch(", "OutcomeUnknown(", "OverLimit(", "RateLimited(",
-    "RateLimiter(", "Stock(", "stock(",
+    "RateLimiter(", "Stock(", "stock(", *NEW_IN_C2E0D75,
 )  # fmt: skip
 CANNOT_PICKLE = {
     "77e3ceb": (
@@ -153,6 +163,7 @@ CANNOT_PICKLE = {
         "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(", *NEW_IN_691C65A,
     ),
     "d879968": NEW_IN_691C65A,
+    "691c65a": NEW_IN_C2E0D75,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 

@@ -51,7 +51,10 @@ def options(parser):
             if action.nargs in (0, "*", "?"):
                 ways.append(option)
             if action.nargs != 0:
-                ways += [f"{option} {choice}".strip() for choice in action.choices or ["1"]]
+                sample = (
+                    "pure" if action.metavar in ("REGEX", "ROW") and refusal(parser, f"{option} 1") else "1"
+                )
+                ways += [f"{option} {choice}".strip() for choice in action.choices or [sample]]
     return {"defaults": defaults, "ways": sorted(filter(None, ways))}
 
 
