@@ -2,21 +2,26 @@
 #
 #   make test PYTHON=python3.13 VENV=.venv-3.13     another Python, beside the first
 #   make test ARGS="-k lock -x"                     arguments for pytest (bench, instructions, mutants, soak: for those)
-#   .ci/bare make test                              with all optional programs hidden, as CI runs it
+#   make test OPTIONS=--stalls                      further options for pytest, with the usual arguments
+#   .ci/bare make test                              with all optional programs hidden, as the gate runs it
+#   make test-long ARGS="mutants history"           some stages of the long tier
 #
 # Tests mostly wait, so several processes share them, also on two cores; with ARGS there is one. One process may starve
-# another, so the tests that are marked `timing` run afterwards, apart from those that keep the cores busy.
+# another, so the tests that are marked `timing` run apart from those that keep the cores busy.
 
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
+OPTIONS ?=
 SHARED ?= --numprocesses=4 --dist=loadfile
 TIMED ?= --numprocesses=4 --dist=loadfile
 
 BIN := $(VENV)/bin
 CORE := setup.py pyproject.toml $(wildcard _core/*.pyx _core/*.pxi _core/*.pxd _core/*.h)
 SANITIZED := build/sanitize
-PYTEST := $(BIN)/python -m pytest
+PYTEST = $(BIN)/python -m pytest $(OPTIONS) $(FAILURES:%=--failures=%)
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/redbolt
+HISTORY := tests.long.history
 
 # Without cached bytecode, each process that a test starts would compile the library and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -29,7 +34,9 @@ OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients
 	tests/sql/test_sql.py::test_any_two_names_are_two_locks tests/sql/test_sql.py::test_a_lock_outlives_its_connections_and_a_fork \
 	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
-.PHONY: setup bench bench-micro instructions test test-rest test-all test-mysql test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup test test-gate test-long lint format docs clean bench bench-micro instructions wheel release-check
+.PHONY: test-cases test-timing test-mysql test-newest test-oldest test-types test-windows test-all test-rest
+.PHONY: sanitize mutants peer-suites soak simulate history
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -61,16 +68,32 @@ instructions: setup
 test: setup
 	$(PYTEST) --quick $(or $(ARGS),$(SHARED))
 
-test-rest: CASES := --rest --pairwise
-test-rest test-all: setup
-ifeq ($(ARGS),)
-	$(PYTEST) $(CASES) $(SHARED) -m "not timing"; status=$$?; $(PYTEST) $(CASES) $(TIMED) -m timing && exit $$status
-else
-	$(PYTEST) $(CASES) $(ARGS)
-endif
+# The cases that .ci/run adds to `make test`.
+test-gate: setup
+	$(PYTEST) --gate $(or $(ARGS),$(SHARED))
+
+test-long: setup
+	.ci/install long
+	PYTHON='$(PYTHON)' VENV='$(VENV)' $(BIN)/python -m tests.long $(ARGS)
+
+test-cases test-timing: export PATH := $(PATH):$(CACHE)/kvrocks/bin
+test-cases test-timing: export REDBOLT_EVERY_VARIANT ?= 1
+test-cases: setup
+	$(PYTEST) --long -m "not timing" $(or $(ARGS),$(SHARED))
+
+test-timing: setup
+	$(PYTEST) --long -m timing $(or $(ARGS),$(TIMED))
+
+# The names that earlier releases had.
+test-rest: test-gate test-cases test-timing
+test-all: test test-rest
+
+test-newest: setup
+	$(BIN)/python -m tests.long.newest_python
+	$(MAKE) test PYTHON=.venv-newest/bin/python VENV=.venv-newest
 
 # The cases of MariaDB, on MySQL 8.0 from conda-forge. Root starts its databases as nobody, who cannot read root's home.
-MYSQL ?= $(if $(filter 0,$(shell id -u)),/var/cache,$(or $(XDG_CACHE_HOME),$(HOME)/.cache))/redbolt/mysql
+MYSQL ?= $(if $(filter 0,$(shell id -u)),/var/cache/redbolt,$(CACHE))/mysql
 MYSQL_TESTS ?= tests/conformance tests/sql
 
 $(MYSQL)/bin/mysqld:
@@ -119,7 +142,7 @@ simulate: setup
 	$(BIN)/python -m tests.simulation $(ARGS)
 
 history: setup
-	$(BIN)/python -m tests.long.history $(ARGS)
+	$(BIN)/python -m $(HISTORY) $(ARGS)
 
 lint: setup
 	$(BIN)/ruff check
@@ -152,7 +175,7 @@ UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT
 
 # The pure engine, the simulation, the builds, and the locks on ZooKeeper and databases use none of the native engine.
 # The benchmarks only repeat its usual calls.
-UNSANITIZED := engine/pure project/test_simulation* project/test_build.py release zookeeper sql benchmark
+UNSANITIZED := engine/pure project/test_simulation* project/test_build.py long/release zookeeper sql long/benchmark
 sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise $(UNSANITIZED:%=--ignore-glob='tests/%') \
 	-k "not (zookeeper or postgresql or mariadb)"
 sanitize: export REDBOLT_TEST_ENGINES = native

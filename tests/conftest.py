@@ -11,7 +11,6 @@ import signal
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,24 +19,31 @@ import pytest
 import redbolt
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
-from redbolt._engine import Engine, choose, drivers, engine_for, loop_adapter
+from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
-from redbolt._profile import options
-from redbolt._redis.timeouts import adaptive_ns
 from redbolt._waiting import outage, table
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
 from tests.support.both_apis import WAYS, Make, making
-from tests.support.clients import Client, agents, describe_process, eventually, fd_count, thread_count
+from tests.support.clients import (
+    Client,
+    agents,
+    describe_process,
+    eventually,
+    fd_count,
+    thread_count,
+    urls_of,
+)
 from tests.support.event_loops import LOOPS
+from tests.support.proxy import FaultProxy
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.server_clock import ServerClock
 from tests.support.tasks import Tasks
-from tests.support.waiting import LOCK_TYPES
+from tests.support.waiting import LOCK_TYPES, Deployment
 
-pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
+pytest_plugins = ["tests.support.selection", "tests.support.real_time", "tests.support.stalls"]
 # Failed assertions in the helper modules of these folders show their values too.
 pytest.register_assert_rewrite(
     *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))
@@ -45,7 +51,6 @@ pytest.register_assert_rewrite(
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}
-LONG_TIMEOUTS = Path(__file__).parent / "support" / "long_timeouts"
 
 # In debug mode, asyncio records a traceback for each future and callback, which takes most of a test's time.
 asyncio.constants.DEBUG_STACK_DEPTH = 2
@@ -161,6 +166,31 @@ def valkey(valkeys: LocalNodes) -> LocalNode:
     return valkeys[0]
 
 
+@pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
+def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
+    """The URLs of one server, or of five."""
+    return urls_of(valkeys)[: request.param]
+
+
+def _proxy_before(target: LocalNode) -> Iterator[FaultProxy]:
+    with FaultProxy(target) as made:
+        yield made
+        made.heal()
+        redbolt.close()
+
+
+@pytest.fixture
+def proxy(valkey: LocalNode) -> Iterator[FaultProxy]:
+    """A proxy in front of `valkey`."""
+    yield from _proxy_before(valkey)
+
+
+@pytest.fixture
+def node_proxy(node: LocalNode) -> Iterator[FaultProxy]:
+    """A proxy in front of `node`."""
+    yield from _proxy_before(node)
+
+
 @pytest.fixture
 def server_clock(node, monkeypatch):
     """A `ServerClock` in front of each kind of server. During the test, ``node.url`` leads through it."""
@@ -182,22 +212,31 @@ def actors(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Actors]
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """The servers for each kind of lock for tasks in turn. Tests for threads define their own fixture."""
+def deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors: Actors
+) -> Iterator[Deployment]:
+    """The servers for each kind of lock in turn. Its locks are those of the `actors`."""
+    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
+        yield made
+
+
+@pytest.fixture(params=LOCK_TYPES)
+def for_tasks(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
+    """Like `deployment`, for a test that runs in an event loop itself."""
     with Tasks(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
 def plain(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `deployment`, but only for a `redbolt.asyncio.Lock`."""
+    """Like `for_tasks`, but only for a `redbolt.asyncio.Lock`."""
     with Tasks("Lock", engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
 def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `deployment`, but only for a `redbolt.asyncio.ReentrantLock`."""
+    """Like `for_tasks`, but only for a `redbolt.asyncio.ReentrantLock`."""
     with Tasks("ReentrantLock", engine_kind, list(valkeys)) as made:
         yield made
 
@@ -294,19 +333,8 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _debug_mode_wakes_directly() -> None:
-    """Most tests run their loop in debug mode. Let it wake tasks as it does in production."""
-    pytest.MonkeyPatch().setattr(
-        loop_adapter, "allows_direct_wake", lambda loop: isinstance(loop, asyncio.SelectorEventLoop)
-    )
-
-
-@pytest.fixture(scope="session", autouse=True)
 def _agents_running(_five_valkeys: LocalNodes) -> None:
-    """Start both agents, so that the baseline includes their threads and descriptors. Also let the thread
-    that reports lost leases end sooner than usual.
-    """
-    pytest.MonkeyPatch().setattr(losses, "_LINGER_NS", 20_000_000)
+    """Start both agents, so that the baseline includes their threads and descriptors."""
     for engine_kind in sorted({*KINDS, "pure"}):  # some tests use the pure engine in any case
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
@@ -328,19 +356,6 @@ def _forgets_earlier_tests() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _default_timeouts_are_long(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Keep default node timeouts at their upper bound, as for distant servers. A busy machine can miss the
-    50 ms of a `RedLock`, so only `timing` tests, and the programs that they start, get the lower bound.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        if not request.node.get_closest_marker("timing"):
-            patch.setattr(options, "adaptive_ns", lambda least, most: adaptive_ns(max(least, most), most))
-            paths = [os.environ.get("PYTHONPATH"), str(LONG_TIMEOUTS)]
-            patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
-        yield
-
-
-@pytest.fixture(autouse=True)
 def _leaves_signals_alone() -> Iterator[None]:
     """Check that a test restores the signal handlers. Later tests, and their programs, would get its own."""
     before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
@@ -349,6 +364,16 @@ def _leaves_signals_alone() -> Iterator[None]:
     for number in changed:
         signal.signal(number, before[number])
     assert changed == [], "the test has changed how this process handles signals"
+
+
+@contextmanager
+def _without_lingering() -> Iterator[None]:
+    """Let the thread that reports lost leases end at once if it has no lease, and not after a second."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(losses, "_LINGER_NS", 1_000_000)
+        for each in list(losses._all.values()):
+            each.wake_event.wake()
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -374,7 +399,8 @@ def _leaves_nothing(_agents_running: None, _used_servers: dict[LocalNode, int]) 
         return True
 
     try:
-        eventually(settled, 0.05)
+        with _without_lingering():
+            eventually(settled, 0.05)
     except AssertionError:
         with _moved_clock() as move:
             move(-1)  # so that the second is still over when the clock is reset

@@ -66,8 +66,14 @@ jobs:
           path: wheelhouse/*.whl
           if-no-files-found: error
 
+  long:
+    if: github.ref_type == 'tag'
+    permissions:
+      contents: read
+    uses: ./.github/workflows/long.yml
+
   publish:
-    needs: wheels
+    needs: [wheels, long]
     if: github.ref_type == 'tag'
     runs-on: ubuntu-latest
     timeout-minutes: 15

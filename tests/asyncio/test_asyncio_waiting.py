@@ -92,22 +92,22 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
 async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
     """It is the server that sends the notifications."""
     limit = 0.2 * SLACK
-    with Tasks("RedLock", engine_kind, list(valkeys)) as deployment:
-        still = deployment.in_order()[0]
+    with Tasks("RedLock", engine_kind, list(valkeys)) as for_tasks:
+        still = for_tasks.in_order()[0]
         assert isinstance(still, LocalNode)
-        deployment.take()
-        waiting = [waiter(deployment.lock(node_timeout=limit)) for _ in range(3)]
-        await deployment.hears()
+        for_tasks.take()
+        waiting = [waiter(for_tasks.lock(node_timeout=limit)) for _ in range(3)]
+        await for_tasks.hears()
         still.pause()
-        for server in deployment.servers:
+        for server in for_tasks.servers:
             if server is not still:
                 raw(server, "DEL", NAME)
         started = time.monotonic()
         await asyncio.gather(*waiting)
         with check_of_time():
             assert time.monotonic() - started < 10 * limit + SOON
-        async with deployment.lock(node_timeout=limit) as lock:
-            waits = Hand(deployment.lock(node_timeout=limit))
+        async with for_tasks.lock(node_timeout=limit) as lock:
+            waits = Hand(for_tasks.lock(node_timeout=limit))
             await waits.in_line()
             assert lock.held
         await waits.inside()
@@ -170,11 +170,11 @@ async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -
 
 @pytest.mark.slow
 @in_tasks
-async def test_tasks_share_one_connection_to_each_node(deployment: Tasks, loop_kind: str) -> None:
-    before = [connections(server) for server in deployment.servers]
+async def test_tasks_share_one_connection_to_each_node(for_tasks: Tasks, loop_kind: str) -> None:
+    before = [connections(server) for server in for_tasks.servers]
 
     async def work(number: int) -> None:
-        async with deployment.lock(f"name {number}") as lock:
+        async with for_tasks.lock(f"name {number}") as lock:
             assert await lock.extend(5)
             assert await lock.owned()
             arrived.append(number)
@@ -186,10 +186,10 @@ async def test_tasks_share_one_connection_to_each_node(deployment: Tasks, loop_k
     everybody = asyncio.Event()
     working = [asyncio.create_task(work(number)) for number in range(100)]
     await everybody.wait()
-    found = [connections(server, there) for server, there in zip(deployment.servers, before, strict=True)]
-    assert [len(one) for one in found] == [1] * len(deployment.servers)
+    found = [connections(server, there) for server, there in zip(for_tasks.servers, before, strict=True)]
+    assert [len(one) for one in found] == [1] * len(for_tasks.servers)
     await asyncio.gather(*working)
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 class Account:
@@ -223,23 +223,23 @@ class Account:
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [True, False], ids=["line", "no line"])
 @in_tasks
-async def test_nothing_is_oversold_by_tasks_and_threads(deployment: Tasks, line: bool) -> None:
+async def test_nothing_is_oversold_by_tasks_and_threads(for_tasks: Tasks, line: bool) -> None:
     account = Account()
     options = {"timeout": 20, "sleep": 0.1, "local_queue": line}
 
     def work() -> None:
-        lock = deployment.thread_lock(**options)  # type: ignore[arg-type]
+        lock = for_tasks.thread_lock(**options)  # type: ignore[arg-type]
         for _ in range(10):
             account.add_in_thread(lock)
 
     threads = [InBackground(work) for _ in range(4)]
-    lock = deployment.lock(**options)  # type: ignore[arg-type]
+    lock = for_tasks.lock(**options)  # type: ignore[arg-type]
     for _ in range(2):
         await asyncio.gather(*[account.add(lock) for _ in range(20)])
     for thread in threads:
         await asyncio.to_thread(thread.result, 30)
     assert account.count == 80
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 def test_the_property_waiting_is_that_of_the_threads(engine_kind: str, valkeys: LocalNodes) -> None:

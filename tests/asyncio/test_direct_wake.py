@@ -10,8 +10,7 @@ import weakref
 import pytest
 
 import redbolt.asyncio
-from redbolt._engine import engine_for, loop_adapter
-from redbolt._engine.loop_adapter import allows_direct_wake
+from redbolt._engine import engine_for
 from redbolt._redis.quorum import GRANTED
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import Asker, on_loop, soon, turns
@@ -22,11 +21,6 @@ from tests.support.steps import expect, send, wait
 pytestmark = pytest.mark.every_case
 
 OPTIONS = {"engine": "native", "node_timeout": 20 * SLACK}
-
-
-@pytest.fixture(autouse=True)
-def _as_in_production(monkeypatch):
-    monkeypatch.setattr(loop_adapter, "allows_direct_wake", allows_direct_wake)
 
 
 class CountingSelector(selectors.DefaultSelector):

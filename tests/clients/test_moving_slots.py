@@ -44,7 +44,7 @@ def cluster(server):
         redbolt.close()
 
 
-class Scene(Move):
+class MoveWithLocks(Move):
     """A name with a slot of its own, and callers that use it."""
 
     def __init__(self, cluster, api, engine_kind, where):
@@ -86,7 +86,7 @@ class Scene(Move):
 @pytest.fixture(params=[(api, where) for api in WAYS for where in WHERE], ids="-".join)
 def scene(request, cluster, engine_kind):
     api, where = request.param
-    with closing(Scene(cluster, api, engine_kind, where)) as made:
+    with closing(MoveWithLocks(cluster, api, engine_kind, where)) as made:
         yield made
 
 

@@ -13,7 +13,6 @@ from redis.backoff import ConstantBackoff
 
 from redbolt.compat.redis_py import AsyncLock, Lock
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.proxy import FaultProxy
 
 SOCKET_TIMEOUT = 1.0 * SLACK
 RETRIES = 400  # more than it takes the engine to replace the connection
@@ -46,12 +45,6 @@ class InTask:
     def close(self):
         self.runner.run(self.client.aclose())
         self.runner.close()
-
-
-@pytest.fixture
-def proxy(valkey):
-    with FaultProxy(valkey) as proxy:
-        yield proxy
 
 
 @pytest.fixture(params=[InThread, InTask])

@@ -22,7 +22,8 @@ def variants_on(deployment, number, callers=CALLERS):
 
 def cases(name, needs, fits, features, lacks, kinds_of_callers):
     """A quick run has each common rule for each type; the engine and the kind of caller take turns. Of a rule
-    for a feature it has one case for each engine, as of any other test.
+    for a feature it has one case for each engine, as of any other test. The gate has each rule for each type
+    on the databases and on ZooKeeper.
     """
     for deployment, (number, lock_type) in product(DEPLOYMENTS, enumerate(TYPES)):
         if not ({lock_type.needs, needs} <= deployment.offers and fits(lock_type)):
@@ -36,6 +37,8 @@ def cases(name, needs, fits, features, lacks, kinds_of_callers):
             is_its_turn = (engine, callers) == variants[(number + len(name)) % len(variants)]
             if is_its_turn and not (markers or features or lacks):
                 markers.append("every_case")
+            if is_its_turn and "redis" not in deployment.offers:
+                markers += ["gate", "every_case"]
             yield pytest.param(
                 engine,
                 (deployment, lock_type, callers),

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 
 import redbolt
 import redbolt.compat.redis_py
-from tests.support.clients import PATIENT
 
 WATCHED = frozenset({"on_lost", "max_hold"})
 RENEWED = WATCHED | {"extend", "renewal"}
@@ -85,9 +84,9 @@ def compat(api, servers, name, **options):
 
 TYPES = [
     LockType("Lock", features=SINGLE | FENCE_OPTION),
-    LockType("RedLock", arguments={"node_timeout": PATIENT}, needs="quorum", features=SINGLE | FENCE_OPTION),
+    LockType("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
     LockType("ReentrantLock", features=REENTRANT),
-    LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum", features=REENTRANT),
+    LockType("ReentrantRedLock", needs="quorum", features=REENTRANT),
     LockType("FairLock", needs="redis", features=REENTRANT),
     LockType("FencedLock", needs="redis", features=REENTRANT | {"fence"}, permanent=(1, 1)),
     LockType("read", side("read"), needs="shared", features=REENTRANT, holders=None, rival="write"),

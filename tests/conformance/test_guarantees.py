@@ -50,20 +50,30 @@ def test_the_named_statements_and_tests_exist():
     assert set().union(*CHECKED_BY.values()) - known == set()
 
 
-def named_tests_with_a_single_attempt():
-    """The tests in the named files that have a case without the `timing` mark, as pytest collects them."""
+def named_tests_of_the_gate():
+    """The tests in the named files that have a case in the gate, as pytest collects them."""
     names = {test.partition("::")[0] for tests in CHECKED_BY.values() for test in tests}
     files = [path for path in TESTS.rglob("test_*.py") if path.name in names]
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", "not timing", *files]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "--collect-only",
+        "--verbosity=-1",
+        "--quick",
+        "--gate",
+        *files,
+    ]
     collected = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True)
     assert collected.returncode == 0, collected.stdout + collected.stderr
     return set(re.findall(r"^tests/(?:\w+/)*(test_\w+\.py::\w+)", collected.stdout, flags=re.MULTILINE))
 
 
+@pytest.mark.gate
 @pytest.mark.slow
-def test_each_statement_has_a_test_that_gets_no_second_attempt():
-    single = named_tests_with_a_single_attempt()
-    assert [words for words, tests in CHECKED_BY.items() if single.isdisjoint(tests)] == []
+def test_each_statement_has_a_test_in_the_gate():
+    in_gate = named_tests_of_the_gate()
+    assert [words for words, tests in CHECKED_BY.items() if in_gate.isdisjoint(tests)] == []
 
 
 def permanent_keys(node):

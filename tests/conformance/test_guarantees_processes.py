@@ -81,12 +81,14 @@ def running(code, node, engine_kind):
             process.kill()
 
 
+@pytest.mark.gate
 def test_the_parent_renews_after_a_fork(engine_kind, valkey):
     with running(FORK, valkey, engine_kind) as process:
         finish(process, 2 * PATIENCE)
     assert not raw(valkey, "EXISTS", "name")
 
 
+@pytest.mark.gate
 def test_an_interrupt_does_not_wait_for_the_server_and_undoes_the_attempt(engine_kind):
     with ScriptedNode(answer=lambda argv: None) as node, running(INTERRUPTED, node, engine_kind) as process:
         (attempt,) = eventually(lambda: node.received("SET"), PATIENCE)
@@ -97,6 +99,7 @@ def test_an_interrupt_does_not_wait_for_the_server_and_undoes_the_attempt(engine
         assert attempt.argv[2] in undo.argv
 
 
+@pytest.mark.gate
 def test_an_exit_waits_for_neither_the_lease_nor_a_renewal(engine_kind):
     def grant_but_never_renew(argv):
         return OK if len(node.received("SET")) == 1 else None
@@ -118,6 +121,7 @@ def test_a_python_thread_renews_in_the_pure_engine(valkey, clock):
         assert agents("pure")
 
 
+@pytest.mark.gate
 def test_holding_the_gil_for_a_lease_loses_the_lock_in_the_pure_engine(valkey):
     lock = redbolt.Lock(valkey.url, "name", 1, renew=True, node_timeout=600, engine="pure")
     assert lock.acquire(blocking_timeout=PATIENCE)

@@ -10,7 +10,7 @@ import pytest
 import redbolt.asyncio
 from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
 from tests.simulation.data import Commands
-from tests.simulation.scene import Scene
+from tests.simulation.scene import Simulation
 from tests.simulation.turns import Turns
 from tests.simulation.world import Server
 
@@ -18,7 +18,7 @@ T = 0.4
 TOLERANCE = 0.005  # for round trips and turns of the event loop
 
 
-class Servers(Scene):
+class Servers(Simulation):
     """Five independent servers, and a coroutine function that uses them."""
 
     def __init__(self):
@@ -165,6 +165,7 @@ def play_turns_with(condition, runs):
     return [Turns(seed, 0).result(seed, mutant=None) for seed in itertools.islice(seeds, runs)]
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize("outsiders", [0, 1])
 def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
@@ -175,6 +176,7 @@ def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
         assert outcome.seen["turns counted"] >= 60
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize(("lost", "runs"), [(1, 3), (30, 1)])
 def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost, runs):
@@ -185,6 +187,7 @@ def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost, runs):
         assert outcome.grants >= 60
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["lose_messages", "silence", "fail_nodes"])
 @pytest.mark.parametrize("queued", [True, False], ids=["in the queue", "outside the queue"])

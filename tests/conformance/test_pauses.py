@@ -148,7 +148,7 @@ class Contest:
 
     def resume_in_time(self):
         if self.resume_at is None and self.board.is_paused:
-            os.waitid(os.P_PID, self.processes[0].pid, os.WSTOPPED)
+            os.waitpid(self.processes[0].pid, os.WUNTRACED)
             self.resume_at = time.monotonic() + PAUSE
         elif self.resume_at is not None and time.monotonic() >= self.resume_at and not self.board.is_over:
             os.kill(self.processes[0].pid, signal.SIGCONT)

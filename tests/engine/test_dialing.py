@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from redbolt._engine import engine_for
 from redbolt._pure.dial import Dialing
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import _QUIET, SLACK, eventually, fd_count, raw
+from tests.support.clients import _QUIET, SLACK, eventually, fd_count, open_sockets, raw
 from tests.support.processes import no_asan
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error, push, reply
@@ -486,31 +487,19 @@ def test_a_fork_while_a_dial_is_under_way(valkey: LocalNode) -> None:
         eventually(lambda: dialers() == 0)
 
 
-def ours(server: ScriptedNode, inodes: set[str]) -> set[str]:
+def ours(server: ScriptedNode, inodes: set[int]) -> set[int]:
     """The descriptors of those sockets that are connected to the server."""
     found = set()
-    for fd in os.listdir("/proc/self/fd"):
-        try:
-            if os.readlink(f"/proc/self/fd/{fd}") in inodes:
-                with socket.socket(fileno=os.dup(int(fd))) as twin:
-                    if twin.getpeername()[1] == server.port:
-                        found.add(fd)
-        except OSError:
-            continue
+    for fd in (fd for fd, inode in open_sockets().items() if inode in inodes):
+        with suppress(OSError), socket.socket(fileno=os.dup(fd)) as twin:
+            if twin.getpeername()[1] == server.port:
+                found.add(fd)
     return found
 
 
-def sockets() -> set[str]:
-    """The sockets that this process has open."""
-    found = set()
-    for fd in os.listdir("/proc/self/fd"):
-        try:
-            name = os.readlink(f"/proc/self/fd/{fd}")
-        except OSError:
-            continue
-        if name.startswith("socket:"):
-            found.add(name)
-    return found
+def sockets() -> set[int]:
+    """The inodes of the sockets that this process has open."""
+    return set(open_sockets().values())
 
 
 @pytest.mark.timing

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from redbolt._engine import contract
-from tests.support.selection import LEFT_OUT
+from tests.support.selection import NOT_QUICK
 
 RULES = re.split(r"\n(?=\d+\. )", contract.__doc__ or "")[1:]
 
@@ -15,7 +15,7 @@ RULES = re.split(r"\n(?=\d+\. )", contract.__doc__ or "")[1:]
 def is_quick(source: str, name: str) -> bool:
     test = next(node for node in ast.parse(source).body if getattr(node, "name", None) == name)
     markers = {ast.unparse(node).removeprefix("pytest.mark.") for node in test.decorator_list}
-    return "every_case" in markers or markers.isdisjoint(LEFT_OUT)
+    return "every_case" in markers or markers.isdisjoint(NOT_QUICK)
 
 
 def test_each_rule_names_tests_that_exist_and_a_quick_one() -> None:

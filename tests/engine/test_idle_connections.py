@@ -13,7 +13,7 @@ import pytest
 from redbolt import Lock, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import Make
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, open_sockets, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import InBackground, attempt, by_name, said
@@ -158,13 +158,8 @@ def granted(lock: Any) -> bool:
 
 def our_sockets(port: int) -> Iterator[socket.socket]:
     """Copies of all sockets of this process that are connected to a port."""
-    for fd in os.listdir("/proc/self/fd"):
-        try:
-            if not os.readlink(f"/proc/self/fd/{fd}").startswith("socket:"):
-                continue
-        except OSError:  # closed meanwhile
-            continue
-        with socket.socket(fileno=os.dup(int(fd))) as one:
+    for fd in open_sockets():
+        with socket.socket(fileno=os.dup(fd)) as one:
             try:
                 is_ours = one.family == socket.AF_INET and one.getpeername()[1] == port
             except OSError:

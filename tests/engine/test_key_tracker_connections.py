@@ -18,7 +18,6 @@ from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.engine.renewal.test_agent_ends import only_linux
 from tests.support.clients import SLACK, agents, eventually, fd_count, raw
 from tests.support.faults import paused
 from tests.support.key_trackers import (
@@ -36,6 +35,7 @@ from tests.support.key_trackers import (
     quiet,
     watchers,
 )
+from tests.support.processes import needs_proc
 from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, causes, said
 from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
@@ -333,7 +333,7 @@ def test_credentials_database_and_name(watching, node: LocalNode) -> None:
 
 
 @pytest.mark.timing
-@only_linux
+@needs_proc
 def test_an_unread_tracker_lets_the_agent_end(watching, valkey: LocalNode, clock, engine_kind: str) -> None:
     """Its node stays silent, and a reply is pending. The next use has the node checked again."""
     engine, watch = watching(valkey.url)

@@ -11,8 +11,7 @@ from redbolt._engine import Event
 from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
 from redbolt._redis.quorum import GRANTED, OPEN, YES
-from tests.engine.loop_connections.helpers import urls
-from tests.support.clients import raw
+from tests.support.clients import raw, urls_of
 from tests.support.event_loops import (
     Asker,
     names,
@@ -83,7 +82,7 @@ async def test_an_event_may_be_answered_by_tracking_or_closing(engine_of, valkey
 async def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(listening()) for _ in range(5)]
-        engine = engine_of(*urls(nodes))
+        engine = engine_of(*urls_of(nodes))
         votes = await Asker(engine).attempt(nodes=0b01010, quorum=2)
         assert said(votes) == [OPEN, YES, OPEN, YES, OPEN]
         assert (votes.verdict, votes.maybe_written) == (GRANTED, 0b01010)

@@ -302,6 +302,7 @@ def test_a_refused_handshake_is_the_nodes_fault_and_nothing_is_sent(
             assert {one.name for one in node.received()} <= {"AUTH", "SELECT"}
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 def test_both_engines_make_the_same_of_anything() -> None:
     """The replies and the pieces are random. `make sanitize` runs more of them."""

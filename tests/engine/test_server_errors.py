@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -90,7 +92,9 @@ def unable_to_save(server: LocalNode) -> Iterator[None]:
     folder = raw(server, "CONFIG", "GET", "dir")[1].decode()
     set_(server, save="3600 1")
     try:
-        with setting(server, "dir", "/proc", folder):
+        gone = tempfile.mkdtemp()
+        with setting(server, "dir", gone, folder):
+            os.rmdir(gone)
             eventually(lambda: not raw(server, "INFO", "persistence")["rdb_bgsave_in_progress"])
             raw(server, "BGSAVE")
             eventually(lambda: raw(server, "INFO", "persistence")["rdb_last_bgsave_status"] == "err")

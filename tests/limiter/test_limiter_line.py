@@ -141,6 +141,7 @@ def test_after_a_reset_the_line_moves_in_order_and_in_groups(new_limiter, valkey
     asyncio.run(main())
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 def test_a_thread_passes_a_stopped_loop_whose_task_then_books_again(new_limiter):
     with stopped_loop_with_waiter(new_limiter("1/s")) as (loop, task):

@@ -14,14 +14,10 @@ from redis import Redis
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
-from tests.support.clients import eventually, raw
+from tests.support.clients import eventually, raw, urls_of
 from tests.support.requests import InBackground
 
 COUNTER = "redbolt_fence:{lock}"
-
-
-def urls(valkeys: LocalNodes) -> list[str]:
-    return [server.url for server in valkeys]
 
 
 @pytest.fixture(params=["Lock", "RedLock"])
@@ -30,7 +26,7 @@ def make(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) 
         if request.param == "Lock":
             return module.Lock(valkeys[0].url, "lock", timeout=10, engine=engine_kind, fence=True, **options)
         options.setdefault("node_timeout", 1)
-        return module.RedLock(urls(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, **options)
+        return module.RedLock(urls_of(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, **options)
 
     return lock
 
@@ -124,14 +120,14 @@ def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalN
     for number, server in enumerate(valkeys[:3]):
         raw(server, "SET", COUNTER, 5 * 10**15 + number)
     options: dict[str, Any] = {"timeout": 10, "engine": engine_kind, "fence": True, "node_timeout": 0.5}
-    with redbolt.RedLock(urls(valkeys), "lock", **options) as lock:
+    with redbolt.RedLock(urls_of(valkeys), "lock", **options) as lock:
         first = lock.fence
     assert first > 5 * 10**15
     ahead = [server for server in valkeys if int(raw(server, "GET", COUNTER)) >= first]
     assert len(ahead) >= 3
     valkeys[0].kill()
     try:
-        with redbolt.RedLock(urls(valkeys), "lock", **options) as lock:
+        with redbolt.RedLock(urls_of(valkeys), "lock", **options) as lock:
             assert lock.fence > first
     finally:
         valkeys[0].start(empty=True)
@@ -140,7 +136,7 @@ def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalN
 def test_without_a_quorum_for_the_number_the_lock_is_not_held(engine_kind: str, valkeys: LocalNodes) -> None:
     """Three of five servers have a counter that cannot be raised."""
     lock = redbolt.RedLock(
-        urls(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, node_timeout=1, blocking=False
+        urls_of(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, node_timeout=1, blocking=False
     )
     for server in valkeys[:3]:
         raw(server, "HSET", COUNTER, "field", 1)

@@ -31,16 +31,7 @@ from tests.support.renewing import (
 )
 from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, tokens_on
-from tests.support.waiting import LOCK_TYPES, NAME, Deployment
-
-
-@pytest.fixture(params=LOCK_TYPES)
-def deployment(
-    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
-) -> Iterator[Deployment]:
-    """Each lock class in turn, with its servers."""
-    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
-        yield made
+from tests.support.waiting import NAME, Deployment
 
 
 @pytest.fixture

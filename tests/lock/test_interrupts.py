@@ -253,12 +253,6 @@ def some(
     return outside + random.sample(inside, min(most, len(inside)))
 
 
-@pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
-def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
-    """The URLs of one server, or of five."""
-    return [node.url for node in valkeys][: request.param]
-
-
 def no_token_is_left(urls: list[str]) -> None:
     eventually(lambda: [raw(url, "KEYS", "*") for url in urls] == [[]] * len(urls), 3, "no token is left")
 

@@ -65,15 +65,6 @@ from tests.support.waiters import (
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, settled
 
 
-@pytest.fixture(params=LOCK_TYPES)
-def deployment(
-    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
-) -> Iterator[Deployment]:
-    """Each lock class in turn, with its servers."""
-    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
-        yield made
-
-
 @pytest.fixture
 def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
     with witnesses(deployment) as make:

@@ -10,14 +10,11 @@ import redbolt.asyncio
 from redbolt import LockLost, ReleaseUnconfirmed
 from redbolt.asyncio import multi
 from tests.support.clients import PATIENT, eventually, raw
-from tests.support.proxy import FaultProxy
 
 
-@pytest.fixture
-def proxy(valkey, engine_kind, monkeypatch):
+@pytest.fixture(autouse=True)
+def _each_engine(engine_kind, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    with FaultProxy(valkey) as made:
-        yield made
 
 
 def pair(module, url):

@@ -71,15 +71,6 @@ def c(engine_kind: str, node: LocalNode) -> Client:
 
 
 @pytest.fixture
-def proxy(node: LocalNode) -> Iterator[FaultProxy]:
-    """A proxy between a client and the server."""
-    with FaultProxy(node) as between:
-        yield between
-        between.heal()
-        redbolt.close()
-
-
-@pytest.fixture
 def background() -> Iterator[ThreadPoolExecutor]:
     with ThreadPoolExecutor(2) as pool:
         yield pool
@@ -93,19 +84,24 @@ def value(lock: Lock) -> bytes:
 
 # redis/redis-py PR 1031
 def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
-    engine_kind: str, node: LocalNode, proxy: FaultProxy, b: Client, c: Client, background: ThreadPoolExecutor
+    engine_kind: str,
+    node: LocalNode,
+    node_proxy: FaultProxy,
+    b: Client,
+    c: Client,
+    background: ThreadPoolExecutor,
 ) -> None:
-    mine = Lock(proxy.url, "name", 10, node_timeout=5, thread_local=False, engine=engine_kind)
+    mine = Lock(node_proxy.url, "name", 10, node_timeout=5, thread_local=False, engine=engine_kind)
     mine.acquire()
-    proxy.hold("up")
-    before = proxy.bytes_up
+    node_proxy.hold("up")
+    before = node_proxy.bytes_up
     releasing = background.submit(mine.release)
     eventually(lambda: not mine.held, what="the release has begun")
     raw(node, "DEL", "name")  # the lease expires
     theirs = b()
     theirs.acquire()
-    assert proxy.bytes_up == before
-    proxy.heal()
+    assert node_proxy.bytes_up == before
+    node_proxy.heal()
     with pytest.raises(LockLost):
         releasing.result(5 * SLACK)
     assert raw(node, "GET", "name") == value(theirs)
@@ -134,19 +130,19 @@ def test_the_first_threads_release_freed_the_second_threads_hold(
 def test_the_lease_was_lengthened_without_asking_whose_it_is(
     engine_kind: str,
     node: LocalNode,
-    proxy: FaultProxy,
+    node_proxy: FaultProxy,
     b: Client,
     clock: Callable[[float], None],
     late: bool,
 ) -> None:
-    mine = Lock(proxy.url, "name", 1, engine=engine_kind)
+    mine = Lock(node_proxy.url, "name", 1, engine=engine_kind)
     mine.acquire()
-    proxy.hold()
+    node_proxy.hold()
     raw(node, "DEL", "name")  # the lease expires on the server
     if late:
         clock(1)  # and in the client
     b(5).acquire()
-    proxy.heal()
+    node_proxy.heal()
     with pytest.raises(LockLost):
         mine.extend(60)
     assert not mine.held
@@ -230,11 +226,13 @@ def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client
 def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: LocalNodes) -> None:
     proxies = [FaultProxy(node) for node in nodes]
     try:
-        lock = RedLock([proxy.url for proxy in proxies], "name", 10, node_timeout=2, engine=engine_kind)
+        lock = RedLock(
+            [node_proxy.url for node_proxy in proxies], "name", 10, node_timeout=2, engine=engine_kind
+        )
         lock.acquire()
         lock.release()
-        for proxy in proxies:
-            proxy.delay(up=0.05, down=0.05)
+        for node_proxy in proxies:
+            node_proxy.delay(up=0.05, down=0.05)
         started = time.monotonic()
         lock.acquire()
         left, elapsed = lock.left(), time.monotonic() - started
@@ -242,29 +240,29 @@ def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: 
         assert left <= 10 - 0.1 - 0.002 - 0.1
         with check_of_time():
             assert left > 10 - 0.102 - elapsed - E
-        for proxy in proxies:
-            proxy.heal()
+        for node_proxy in proxies:
+            node_proxy.heal()
         lock.release()
     finally:
         redbolt.close()
-        for proxy in proxies:
-            proxy.close()
+        for node_proxy in proxies:
+            node_proxy.close()
 
 
 # redisson/redisson 1606, joanvila/aioredlock 59
 def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
-    engine_kind: str, nodes: LocalNodes, proxy: FaultProxy
+    engine_kind: str, nodes: LocalNodes, node_proxy: FaultProxy
 ) -> None:
     lock = RedLock(
-        [proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=engine_kind, node_timeout=PATIENT
+        [node_proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=engine_kind, node_timeout=PATIENT
     )
     with lock:
         pass
     raw(nodes[1], "SET", "name", "somebody else's", "PX", 60_000)
-    proxy.drop_reply("SET", then="silence")
+    node_proxy.drop_reply("SET", then="silence")
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
-    assert proxy.replies_lost == 1
+    assert node_proxy.replies_lost == 1
     eventually(lambda: raw(nodes[0], "GET", "name") is None, 2, "the node whose reply was lost is free")
     assert raw(nodes[1], "GET", "name") == b"somebody else's"
     eventually(lambda: raw(nodes[2], "GET", "name") is None, 1, "the node that said yes is free")
@@ -289,14 +287,14 @@ def test_one_unreachable_node_made_the_acquire_fail(engine_kind: str, nodes: Loc
 @pytest.mark.timing
 @pytest.mark.parametrize("how", ["swallow", "pause", "kill"])
 def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
-    engine_kind: str, nodes: LocalNodes, proxy: FaultProxy, how: str
+    engine_kind: str, nodes: LocalNodes, node_proxy: FaultProxy, how: str
 ) -> None:
-    urls = [proxy.url, *[node.url for node in nodes][1:]]
+    urls = [node_proxy.url, *[node.url for node in nodes][1:]]
     lock = RedLock(urls, "name", 10, node_timeout=0.5, engine=engine_kind)
     with lock:
         pass
     if how == "swallow":
-        proxy.swallow()
+        node_proxy.swallow()
     else:
         getattr(nodes[0], how)()
     took = []
@@ -376,16 +374,16 @@ def test_a_missing_script_was_known_by_its_sentence(engine_kind: str, text: str)
 # redis/redis 4850
 @pytest.mark.slow
 def test_a_connection_cut_in_the_middle_of_an_acquire_left_the_lock_for_ever(
-    engine_kind: str, node: LocalNode, proxy: FaultProxy, b: Client
+    engine_kind: str, node: LocalNode, node_proxy: FaultProxy, b: Client
 ) -> None:
     names = [f"name {i}" for i in range(100)]
-    other = Lock(proxy.url, "other", engine=engine_kind)
+    other = Lock(node_proxy.url, "other", engine=engine_kind)
     for name in names:
         eventually(lambda: _quietly(lambda: not other.locked()), what="there is a connection")
-        proxy.drop_reply("SET", then="reset")
+        node_proxy.drop_reply("SET", then="reset")
         with pytest.raises(NodesUnavailable):
-            Lock(proxy.url, name, 60, engine=engine_kind).acquire(blocking=False)
-    assert proxy.replies_lost == 100
+            Lock(node_proxy.url, name, 60, engine=engine_kind).acquire(blocking=False)
+    assert node_proxy.replies_lost == 100
     eventually(lambda: raw(node, "DBSIZE") == 0, 1, "every token is taken back")
     for name in names:
         with b(10, name, blocking_timeout=0):
@@ -540,12 +538,12 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, 
 @pytest.mark.timing
 def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     engine_kind: str,
-    proxy: FaultProxy,
+    node_proxy: FaultProxy,
     node: LocalNode,
     clock: Callable[[float], None],
     background: ThreadPoolExecutor,
 ) -> None:
-    lock = Lock(proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=engine_kind)
+    lock = Lock(node_proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=engine_kind)
     lock.acquire()
     with check_of_time(LockLost):
         assert lock.extend(1, replace_ttl=True)
@@ -553,12 +551,12 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     assert left <= 1 - 0.01 - 0.002
     with check_of_time():
         assert left > 0.9 - E
-    up = proxy.bytes_up
-    proxy.hold("down")
+    up = node_proxy.bytes_up
+    node_proxy.hold("down")
     extending = background.submit(lock.extend, 1, True)
-    eventually(lambda: proxy.bytes_up > up, what="the extension has been sent")
+    eventually(lambda: node_proxy.bytes_up > up, what="the extension has been sent")
     clock(1.2)  # the delay of its reply
-    proxy.heal()
+    node_proxy.heal()
     with pytest.raises(LockLost):
         extending.result(5 * SLACK)
     assert not lock.held

@@ -18,7 +18,6 @@ from redbolt._base import events
 from redbolt._lock.call_reports import CallReport
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
-from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
 
@@ -54,12 +53,6 @@ def new(actors, valkey):
         return getattr(actors.classes, kind)(url, *arguments, **defaults | options)
 
     return make
-
-
-@pytest.fixture
-def proxy(valkey):
-    with FaultProxy(valkey) as made:
-        yield made
 
 
 def outcomes(calls):

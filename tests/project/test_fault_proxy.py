@@ -23,47 +23,45 @@ def node() -> Iterator[LocalNode]:
         yield nodes[0]
 
 
-@pytest.fixture
-def proxy(node: LocalNode) -> Iterator[FaultProxy]:
+@pytest.fixture(autouse=True)
+def _empty(node: LocalNode) -> None:
     raw(node, "FLUSHALL")
-    with FaultProxy(node) as proxy:
-        yield proxy
 
 
 @pytest.fixture
-def client(proxy: FaultProxy) -> Iterator[Client]:
-    with Client(proxy) as client:
+def client(node_proxy: FaultProxy) -> Iterator[Client]:
+    with Client(node_proxy) as client:
         assert client.ask("PING") == PONG
         yield client
 
 
-def test_healthy_proxy_passes_everything(proxy: FaultProxy, client: Client, node: LocalNode) -> None:
+def test_healthy_proxy_passes_everything(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
     big = b"x" * 3_000_000
-    assert raw(proxy, "SET", "name", big) in (True, b"OK")
-    assert raw(proxy, "GET", "name") == big
+    assert raw(node_proxy, "SET", "name", big) in (True, b"OK")
+    assert raw(node_proxy, "GET", "name") == big
     assert raw(node, "STRLEN", "name") == len(big)
-    assert proxy.connections == 3
-    assert min(proxy.bytes_up, proxy.bytes_down) > len(big)
-    eventually(lambda: proxy.open_connections == 1)
+    assert node_proxy.connections == 3
+    assert min(node_proxy.bytes_up, node_proxy.bytes_down) > len(big)
+    eventually(lambda: node_proxy.open_connections == 1)
     client.socket.shutdown(socket.SHUT_WR)
     assert client.read() == b""
-    eventually(lambda: proxy.open_connections == 0)
+    eventually(lambda: node_proxy.open_connections == 0)
 
 
 def test_proxy_before_a_unix_socket_and_an_address(node: LocalNode) -> None:
     for upstream in (node.unix_path, (node.host, node.port)):
-        with FaultProxy(upstream) as proxy:
-            assert raw(proxy, "ECHO", "hello") == b"hello"
+        with FaultProxy(upstream) as node_proxy:
+            assert raw(node_proxy, "ECHO", "hello") == b"hello"
 
 
 def test_proxy_has_the_password_of_its_node() -> None:
-    with LocalNodes(password="a:b@c") as nodes, FaultProxy(nodes[0]) as proxy:
-        assert raw(proxy, "PING")
+    with LocalNodes(password="a:b@c") as nodes, FaultProxy(nodes[0]) as node_proxy:
+        assert raw(node_proxy, "PING")
 
 
 def test_proxy_before_something_that_is_not_resp() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        with FaultProxy(server.getsockname()) as proxy, Client(proxy) as client:
+        with FaultProxy(server.getsockname()) as node_proxy, Client(node_proxy) as client:
             connection, _ = server.accept()
             with connection:
                 client.socket.sendall(b"\x16\x03 hello")
@@ -73,9 +71,9 @@ def test_proxy_before_something_that_is_not_resp() -> None:
 
 
 @pytest.mark.timing
-def test_delay_in_each_direction(proxy: FaultProxy, client: Client, node: LocalNode) -> None:
+def test_delay_in_each_direction(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
     for way in ({"up": 0.05}, {"down": 0.05}):
-        proxy.delay(**way)
+        node_proxy.delay(**way)
         start = time.monotonic()
         assert client.ask("PING") == PONG
         took = time.monotonic() - start
@@ -91,97 +89,97 @@ def test_delay_in_each_direction(proxy: FaultProxy, client: Client, node: LocalN
         got += client.read()
     with check_of_time():
         assert time.monotonic() - start < 0.07 + 0.3 * SLACK
-    proxy.heal()
+    node_proxy.heal()
     start = time.monotonic()
     assert client.ask("PING") == PONG
     with check_of_time():
         assert time.monotonic() - start < 0.05 * SLACK
 
 
-def test_slices(proxy: FaultProxy, client: Client) -> None:
-    proxy.slice(2, 0.02 * SLACK, "down")
+def test_slices(node_proxy: FaultProxy, client: Client) -> None:
+    node_proxy.slice(2, 0.02 * SLACK, "down")
     assert client.ask("PING") == b"+P"
     assert [client.read() for _ in range(3)] == [b"ON", b"G\r", b"\n"]
-    proxy.slice(3, 0.001, "up")
+    node_proxy.slice(3, 0.001, "up")
     client.socket.sendall(command("ECHO", "hello"))
     got = b""
     while not got.endswith(b"hello\r\n"):
         got += client.read()
-    proxy.heal()
+    node_proxy.heal()
     assert client.ask("PING") == PONG
 
 
 @pytest.mark.parametrize("direction", ["up", "down", "both"])
 def test_held_bytes_come_when_healed(
-    proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
+    node_proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
 ) -> None:
-    proxy.hold(direction)
+    node_proxy.hold(direction)
     client.socket.sendall(command("SET", "name", "value"))
     assert client.is_silent()
     assert raw(node, "EXISTS", "name") == (direction == "down")
-    proxy.heal()
+    node_proxy.heal()
     assert client.read() == OK
     assert client.ask("GET", "name") == reply("value")
 
 
 @pytest.mark.parametrize("direction", ["up", "down", "both"])
 def test_swallowed_bytes_never_come(
-    proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
+    node_proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
 ) -> None:
-    proxy.swallow(direction)
+    node_proxy.swallow(direction)
     client.socket.sendall(command("SET", "name", "value"))
-    with Client(proxy) as other:
+    with Client(node_proxy) as other:
         other.socket.sendall(PING)
         assert client.is_silent()
         assert other.is_silent(0.01)
     assert raw(node, "EXISTS", "name") == (direction == "down")
-    assert proxy.open_connections == 2
-    proxy.heal()
+    assert node_proxy.open_connections == 2
+    node_proxy.heal()
     assert client.is_reset()
-    assert raw(proxy, "PING")
-    eventually(lambda: proxy.open_connections == 0)
+    assert raw(node_proxy, "PING")
+    eventually(lambda: node_proxy.open_connections == 0)
 
 
 def test_drop_reply_executes_the_command_but_loses_its_reply(
-    proxy: FaultProxy, client: Client, node: LocalNode
+    node_proxy: FaultProxy, client: Client, node: LocalNode
 ) -> None:
-    proxy.drop_reply("set")
+    node_proxy.drop_reply("set")
     assert client.ask("PING") == PONG
     client.socket.sendall(command("SET", "name", "value") + PING)
     assert client.is_silent()
-    assert raw(proxy, "GET", "name") == b"value"
-    assert proxy.replies_lost == 1
-    proxy.heal()
+    assert raw(node_proxy, "GET", "name") == b"value"
+    assert node_proxy.replies_lost == 1
+    node_proxy.heal()
     assert client.is_reset()
 
 
-def test_an_error_replaces_the_reply_of_an_executed_command(proxy: FaultProxy, client: Client) -> None:
-    proxy.replace_reply("ERR Connection timed out", containing=b"OK")
+def test_an_error_replaces_the_reply_of_an_executed_command(node_proxy: FaultProxy, client: Client) -> None:
+    node_proxy.replace_reply("ERR Connection timed out", containing=b"OK")
     assert client.ask("PING") == PONG
     assert client.ask("SET", "name", "value") == b"-ERR Connection timed out\r\n"
     assert client.ask("GET", "name") == b"$5\r\nvalue\r\n"
     assert client.ask("LLEN", "name").startswith(b"-WRONGTYPE")
-    assert (proxy.replies_lost, proxy.errors) == (1, {b"WRONGTYPE": 1})
+    assert (node_proxy.replies_lost, node_proxy.errors) == (1, {b"WRONGTYPE": 1})
 
 
 def test_after_a_dropped_reply_the_connection_can_continue_or_be_reset(
-    proxy: FaultProxy, client: Client, node: LocalNode
+    node_proxy: FaultProxy, client: Client, node: LocalNode
 ) -> None:
-    proxy.drop_reply(then="pass")
+    node_proxy.drop_reply(then="pass")
     client.socket.sendall(command("SET", "name", "value"))
     assert client.ask("GET", "name") == reply("value")
-    proxy.drop_reply(then="reset")
+    node_proxy.drop_reply(then="reset")
     client.socket.sendall(command("SET", "name", "other"))
     assert client.is_reset()
     assert raw(node, "GET", "name") == b"other"
 
 
-def test_drop_reply_does_not_drop_push_messages(proxy: FaultProxy, node: LocalNode) -> None:
-    with Client(proxy) as client:
+def test_drop_reply_does_not_drop_push_messages(node_proxy: FaultProxy, node: LocalNode) -> None:
+    with Client(node_proxy) as client:
         client.ask("HELLO", 3)
         client.ask("CLIENT", "TRACKING", "ON")
         client.ask("GET", "name")
-        proxy.drop_reply()
+        node_proxy.drop_reply()
         raw(node, "SET", "name", "value")
         assert client.read() == push("invalidate", ["name"])
         client.socket.sendall(PING)
@@ -189,38 +187,40 @@ def test_drop_reply_does_not_drop_push_messages(proxy: FaultProxy, node: LocalNo
 
 
 @pytest.mark.parametrize("keep", range(1, len(b"$5\r\nvalue\r\n")))
-def test_reset_in_mid_reply(proxy: FaultProxy, client: Client, keep: int) -> None:
+def test_reset_in_mid_reply(node_proxy: FaultProxy, client: Client, keep: int) -> None:
     client.ask("SET", "name", "value")
-    proxy.cut_reply(keep, "GET")
+    node_proxy.cut_reply(keep, "GET")
     assert client.ask("GET", "name") == b"$5\r\nvalue\r\n"[:keep]
     assert client.is_reset()
 
 
-def test_reset_of_all_connections(proxy: FaultProxy, client: Client, node: LocalNode) -> None:
-    proxy.reset_connections()
+def test_reset_of_all_connections(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
+    node_proxy.reset_connections()
     assert client.is_reset()
-    assert proxy.open_connections == 0
-    assert raw(proxy, "PING")
+    assert node_proxy.open_connections == 0
+    assert raw(node_proxy, "PING")
 
 
 @pytest.mark.parametrize("again", [FaultProxy.accept, FaultProxy.heal])
-def test_refused_connections(proxy: FaultProxy, client: Client, again: Callable[[FaultProxy], None]) -> None:
-    url = proxy.url
-    proxy.refuse()
-    proxy.refuse()
+def test_refused_connections(
+    node_proxy: FaultProxy, client: Client, again: Callable[[FaultProxy], None]
+) -> None:
+    url = node_proxy.url
+    node_proxy.refuse()
+    node_proxy.refuse()
     with pytest.raises(ConnectionRefusedError):
-        Client(proxy)
+        Client(node_proxy)
     assert client.ask("PING") == PONG
-    again(proxy)
+    again(node_proxy)
     assert raw(url, "PING")
 
 
 def test_killed_server_behind_the_proxy() -> None:
-    with LocalNodes() as nodes, FaultProxy(nodes[0]) as proxy:
-        with Client(proxy) as client:
+    with LocalNodes() as nodes, FaultProxy(nodes[0]) as node_proxy:
+        with Client(node_proxy) as client:
             assert client.ask("PING") == PONG
             nodes[0].kill()
-            with pytest.raises(OSError), Client(proxy) as other:
+            with pytest.raises(OSError), Client(node_proxy) as other:
                 other.socket.sendall(PING)
                 assert other.read()
             try:
@@ -228,22 +228,22 @@ def test_killed_server_behind_the_proxy() -> None:
             except ConnectionResetError:
                 pass
         nodes[0].start()
-        assert raw(proxy, "PING")
+        assert raw(node_proxy, "PING")
 
 
 def test_a_closed_proxy_leaves_no_threads_or_file_descriptors(node: LocalNode) -> None:
     fds, threads = fd_count(), thread_count()
-    with FaultProxy(node) as proxy:
-        clients = [Client(proxy) for _ in range(5)]
+    with FaultProxy(node) as node_proxy:
+        clients = [Client(node_proxy) for _ in range(5)]
         assert clients[0].ask("PING") == PONG
-        proxy.swallow()
+        node_proxy.swallow()
         clients[1].socket.sendall(PING)
         clients[2].socket.close()
-        proxy.refuse()
+        node_proxy.refuse()
         raw(node, "PING")
     for client in clients:
         client.socket.close()
     with pytest.raises(RuntimeError, match="closed"):
-        proxy.heal()
+        node_proxy.heal()
     assert fd_count() == fds
     eventually(lambda: thread_count() <= threads, what="the threads have ended")

@@ -27,11 +27,12 @@ def test_the_tests_that_mutants_name_exist() -> None:
         assert f"def {function}(" in (ROOT / file).read_text(), test
 
 
+@pytest.mark.gate
 @pytest.mark.slow
-def test_no_mutant_relies_on_a_test_of_real_time() -> None:
-    tests = sorted({test for mutant in MUTANTS for test in mutant.tests})
-    collected = run_pytest(ROOT, "--collect-only", "-m", "timing", *tests)
-    assert collected.status == pytest.ExitCode.NO_TESTS_COLLECTED, collected.output
+def test_each_test_that_a_mutant_names_is_a_quick_one() -> None:
+    tests = {test for mutant in MUTANTS for test in mutant.tests}
+    collected = run_pytest(ROOT, "--collect-only", "--quick", *sorted(tests))
+    assert tests - {line.partition("[")[0] for line in collected.output.splitlines()} == set()
 
 
 SAMPLE = """

@@ -1,5 +1,6 @@
 """The suite's own pytest plugins: which cases run, and how often."""
 
+import json
 import os
 import re
 import subprocess
@@ -28,7 +29,14 @@ def test_table(number): pass
 @pytest.mark.every_case
 def test_whole(engine_kind, number): pass
 @pytest.mark.timing
+@pytest.mark.gate
 def test_timed(): pass
+@engines
+@numbers
+@pytest.mark.parametrize("release", "ab")
+@pytest.mark.slow
+@pytest.mark.gate
+def test_gated(engine_kind, number, release): pass
 """
 
 PROGRAMS = """
@@ -66,6 +74,7 @@ FAILURES = """
 import redbolt
 from tests.support.clients import eventually
 from tests.support.time_checks import check_of_time
+pytestmark = pytest.mark.slow
 def late():
     with check_of_time():
         assert 2 < 1
@@ -171,6 +180,25 @@ def test_sensitive():
 """
 
 
+STALLED = """
+from redbolt.local import LocalNodes
+from tests.support.clients import Client
+def seconds(call, *arguments):
+    began = time.monotonic()
+    call(*arguments)
+    return time.monotonic() - began
+def test_stalled():
+    with LocalNodes(2) as (running, paused), Client(running) as client, Client(paused) as other:
+        paused.pause()
+        other.socket.sendall(b"PING\\r\\n")
+        end = time.monotonic() + 120
+        for call, argument in ((time.sleep, 0.01), (client.ask, "PING")):
+            while seconds(call, argument) < 0.3:
+                assert time.monotonic() < end
+        assert other.is_silent()
+"""
+
+
 def run(folder, source, *options):
     path = folder / "test_it.py"
     path.write_text(f"import time, pytest\n{source}")
@@ -183,11 +211,16 @@ def cases(outcome, output):
     return sorted(re.findall(rf"^{outcome} \S*::test_(\S+)", output, re.MULTILINE))
 
 
-def test_quick_and_rest_run_each_case_once(tmp_path):
-    quick, rest = (cases("PASSED", run(tmp_path, CASES, option)) for option in ("--quick", "--rest"))
-    assert sorted(quick + rest) == cases("PASSED", run(tmp_path, CASES))
+def test_the_tiers_run_each_case_once(tmp_path):
+    quick, gate, long = (
+        cases("PASSED", run(tmp_path, CASES, tier)) for tier in ("--quick", "--gate", "--long")
+    )
+    assert sorted(quick + gate + long) == cases("PASSED", run(tmp_path, CASES))
     assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
     assert {"pure" in case for case in quick[:2]} == {True, False}
+    assert sorted(re.sub(r"-\d", "", case) for case in gate) == [
+        f"gated[{release}-{engine}]" for release in "ab" for engine in ("native", "pure")
+    ]
 
 
 def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
@@ -196,7 +229,7 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
 
     everything = cases("PASSED", run(tmp_path, TABLES))
     ran = cases("PASSED", run(tmp_path, TABLES, "--quick"))
-    ran += cases("PASSED", run(tmp_path, TABLES, "--rest", "--pairwise"))
+    ran += cases("PASSED", run(tmp_path, TABLES, "--long", "--pairwise"))
     assert len(set(ran)) == len(ran)
 
     thinned = [name for name in ran if name.startswith("thinned")]
@@ -205,8 +238,8 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
     assert set(ran) - set(thinned) == {name for name in everything if not name.startswith("thinned")}
 
 
-def test_cases_that_need_an_optional_program_are_left_to_the_rest(tmp_path):
-    quick, rest = (cases("PASSED", run(tmp_path, PROGRAMS, option)) for option in ("--quick", "--rest"))
+def test_cases_that_need_an_optional_program_are_not_quick(tmp_path):
+    quick, rest = (cases("PASSED", run(tmp_path, PROGRAMS, option)) for option in ("--quick", "--long"))
     assert sorted(quick + rest) == cases("PASSED", run(tmp_path, PROGRAMS))
     assert [case.partition("[")[0] for case in quick] == ["sampled", "whole"]
     assert all("valkey" in case for case in quick)
@@ -227,12 +260,36 @@ def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, i
 
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers):
-    output = run(tmp_path, FAILURES, "-n", workers)
+    output = run(tmp_path, FAILURES, "--long", "-n", workers, f"--failures={tmp_path}/failures")
     of_time = ["late", "deadline", "unavailable", "lost_as_foreseen", "late_then_lost"]
     excused = [f"{test}[{failure}]" for test in ("timed", "forward", "back") for failure in of_time]
     assert cases("PASSED", output) == sorted([*excused, "forward[lost]"])
     assert "skipped" not in output
     assert re.search(r"tried a second time =+\n(.*\n)*.*test_always_late - ", output)
+
+    listed = map(json.loads, (tmp_path / "failures").read_text().splitlines())
+    kinds = {failure["case"].partition("::test_")[2]: failure["kind"] for failure in listed}
+    assert [kinds[name] for name in ("timed[late]", "always_late", "plain[late]")] == [
+        "time, once",
+        "time",
+        "time",
+    ]
+    assert {kinds[name] for name in ("timed[unsafe]", "timed[late_then_unsafe]", "unsafe_teardown")} == {
+        "safety"
+    }
+
+
+@pytest.mark.parametrize("tier", ["--quick", "--gate"])
+def test_the_gate_gives_no_second_attempt(tmp_path, tier):
+    marks = "[pytest.mark.slow, pytest.mark.gate, pytest.mark.every_case, pytest.mark.optional]"
+    output = run(tmp_path, f"{FAILURES}\npytestmark = {marks if tier == '--gate' else []}", tier)
+    assert "forward[late]" in cases("FAILED", output)
+    assert cases("PASSED", output) == []
+
+
+def test_stalls_stop_the_test_and_its_servers(tmp_path):
+    output = run(tmp_path, STALLED, "-p", "tests.support.stalls", "-n", "1", "--stalls=1")
+    assert cases("PASSED", output) == ["stalled"], output
 
 
 def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(tmp_path, monkeypatch):
@@ -245,7 +302,7 @@ def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(t
         "pytest",
         "-p",
         "rare_fault",
-        "--quick",
+        "--long",
         "-k",
         "valkeys",
         "--tb=line",
@@ -260,6 +317,6 @@ def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(t
 
 
 def test_a_second_attempt_runs_alone(tmp_path):
-    output = run(tmp_path, NEIGHBOURS, "-n", "2")
+    output = run(tmp_path, NEIGHBOURS, "--long", "-n", "2")
     assert cases("PASSED", output) == ["noisy", "sensitive"]
     assert "tried a second time" in output

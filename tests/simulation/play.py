@@ -25,7 +25,7 @@ from redbolt.lease import Lease
 from redbolt.node import Node
 
 from .data import Commands
-from .scene import LIMIT, Outcome, Scene
+from .scene import LIMIT, Outcome, Simulation
 from .world import MS, Server, Violation
 
 __all__ = ["Play", "play"]
@@ -37,7 +37,7 @@ MOST_COMMANDS = 60  # per call and node
 MOST_IN_WAITING = 250  # per waiter, second and node: some retry after 50 ms at the latest
 
 
-class Play(Scene):
+class Play(Simulation):
     """The state of one run."""
 
     node_counts: Sequence[int] = range(1, 8)

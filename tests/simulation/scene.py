@@ -12,7 +12,7 @@ from .loop import inside
 from .mutants import mutated
 from .world import MS, Server, World
 
-__all__ = ["LIMIT", "Outcome", "Scene"]
+__all__ = ["LIMIT", "Outcome", "Simulation"]
 
 LIMIT = 0.05  # seconds: the node timeout
 
@@ -27,7 +27,7 @@ class Outcome(NamedTuple):
     seen: Counter[str]
 
 
-class Scene:
+class Simulation:
     """A run. Its subclasses say what the clients do, and what must hold.
 
     Attributes:

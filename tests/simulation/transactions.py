@@ -32,7 +32,7 @@ from redbolt.asyncio import Lock
 from redbolt.node import Node
 
 from .data import NEVER_MS, Commands
-from .scene import LIMIT, Outcome, Scene
+from .scene import LIMIT, Outcome, Simulation
 from .world import MS, Server, Violation
 
 __all__ = ["play_transactions"]
@@ -102,7 +102,7 @@ class Sale:
         return view
 
 
-class Ledger(Scene):
+class Ledger(Simulation):
     """The state of one run."""
 
     clients, tasks = (2, 3), (1, 7)  # at least and at most; the tasks are those of each client

@@ -26,7 +26,7 @@ from redbolt.node import Node
 
 from .data import Commands, Failure
 from .hot_lock import FOREIGN, NAME, QUEUE, only_while, set_event
-from .scene import LIMIT, Outcome, Scene
+from .scene import LIMIT, Outcome, Simulation
 from .sockets import Socket
 from .world import MS, Server, Violation
 
@@ -39,7 +39,7 @@ QUIET = 10.0  # seconds in which requests are counted
 EXPIRED_NS = 4500 * MS  # a place has expired, and the next waiter has found that out
 
 
-class Turns(Scene):
+class Turns(Simulation):
     """The state of one run.
 
     Attributes:

@@ -92,6 +92,7 @@ def test_a_standby_is_refused_until_it_is_promoted(standby):
         assert lock.locked()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("rivals_stay", [True, False], ids=["rivals stay", "rivals have left"])
 def test_a_block_reports_a_lease_that_the_promoted_standby_never_received(standby, rivals_stay):
     url = url_of_both(standby)
@@ -114,6 +115,7 @@ def test_a_block_reports_a_lease_that_the_promoted_standby_never_received(standb
     assert all(rival.locked() for rival in rivals)
 
 
+@pytest.mark.gate
 def test_a_lease_survives_a_failover_with_synchronous_replication(standby, clock):
     url = url_of_both(standby)
     standby.become_synchronous()

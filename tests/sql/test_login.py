@@ -52,6 +52,7 @@ def visitor(database):
 # ---- engines ----
 
 
+@pytest.mark.gate
 @on(ON_POSTGRESQL)
 def test_the_role_and_schema_of_a_hook_count(database, driver, visitor):
     visitor("secret")

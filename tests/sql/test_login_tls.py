@@ -49,6 +49,7 @@ def strict_arguments(driver, certificate):
     return {"ssl": trusting(certificate)}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg", "pymysql", "aiomysql", "mysqldb"]
 )

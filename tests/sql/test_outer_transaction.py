@@ -44,6 +44,7 @@ def rival_enters(database, name="chair", wait=0):
         return pool.submit(enter).result()
 
 
+@pytest.mark.gate
 def test_only_the_caller_enters_again_until_the_commit(database, connection):
     fence = sell(database, connection)
     url = database.url

@@ -149,6 +149,7 @@ def test_an_attempt_whose_commit_fails_is_no_grant(database):
         lock.acquire()
 
 
+@pytest.mark.gate
 def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
     with Lock(database.url, "job") as lock:
         if (child := os.fork()) == 0:
@@ -223,6 +224,7 @@ def test_each_call_ends_on_a_silent_server(database, proxy):
     eventually(lambda: not Lock(database.url, "held").locked(), 5, "the release is repeated")
 
 
+@pytest.mark.gate
 def test_waiting_threads_share_two_connections_and_enter_in_order(database):
     def wait(number):
         with Lock(database.url, "job"):

@@ -129,6 +129,7 @@ def test_a_release_in_a_stall_is_not_taken_for_done(database):
     eventually(lambda: not Lock(database.url, "job").locked(), 20)
 
 
+@pytest.mark.gate
 @only_postgresql
 @pytest.mark.parametrize("obeys", [True, False])
 def test_connections_stay_few_if_no_request_to_cancel_arrives(database, monkeypatch, obeys):

@@ -268,6 +268,7 @@ def test_the_recipe_keeps_alembic_from_dropping_the_table(database):
 # ---- durability ----
 
 
+@pytest.mark.gate
 @on_postgresql
 def test_leases_and_jobs_survive_a_crash_without_synchronous_commit(database):
     with PostgreSQL(options=["--synchronous_commit=off", "--wal_writer_delay=10s"]) as server:

@@ -50,6 +50,7 @@ def test_no_successor_enters_before_the_commit(database):
             assert not is_kept_out(database)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
 def test_a_holder_with_a_successor_is_refused_even_if_its_snapshot_is_older(database, level):
     lock = Lock(database.url, "stock")
@@ -64,6 +65,7 @@ def test_a_holder_with_a_successor_is_refused_even_if_its_snapshot_is_older(data
         assert lock.lost.is_set()
 
 
+@pytest.mark.gate
 def test_a_release_before_the_commit_takes_effect_with_it(database):
     with closing(database.connect()) as connection:
         with MultiLock(Lock(database.url, "stock"), Lock(database.url, "lamp")) as both:

@@ -103,6 +103,7 @@ def configured(node, name, value, usual_value=0):
 # ---- lost replies ----
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @each_way
 def test_a_lost_reply_changes_nothing_twice(new_stock, actors, proxy, valkey):

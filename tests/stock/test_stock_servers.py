@@ -68,6 +68,7 @@ def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
     assert raw(replica, "GET", "stock:chair") == b"4"
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 def test_each_change_waits_for_the_replicas(new_stock, servers, replica):  # noqa: F811
     primary = servers[0]

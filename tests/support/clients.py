@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 import os
 import socket
+import stat
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -33,7 +34,7 @@ _QUIET: dict[str, Any] = (
 SLACK = float(os.environ.get("REDBOLT_SLACK", "1"))
 """Factor for all time limits of the tests; raise it on slow machines and in sanitizer runs."""
 PATIENT = 1.0 * SLACK
-"""A node timeout for tests that are not about timeouts: a busy machine can miss the 50 ms of a `RedLock`."""
+"""A fixed node timeout for tests that are not about timeouts."""
 BRIEF = 0.25 * SLACK
 """A node timeout for tests that wait for it to pass, but also need other requests to succeed."""
 
@@ -47,6 +48,10 @@ class HasAddress(Protocol):
     def host(self) -> str: ...
     @property
     def port(self) -> int: ...
+
+
+def urls_of(targets: Iterable[HasAddress]) -> list[str]:
+    return [target.url for target in targets]
 
 
 def raw(target: HasAddress | str, *argv: str | bytes | int | float) -> Any:
@@ -108,7 +113,21 @@ class Client:
 
 def fd_count() -> int:
     """The number of open file descriptors of this process."""
-    return len(os.listdir("/proc/self/fd" if os.path.isdir("/proc/self/fd") else "/dev/fd"))
+    return len(os.listdir("/dev/fd"))
+
+
+def open_descriptors() -> dict[int, os.stat_result]:
+    """The open file descriptors of this process."""
+    found = {}
+    for fd in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # that of the listing itself, or one that was closed meanwhile
+            found[fd] = os.fstat(fd)
+    return found
+
+
+def open_sockets() -> dict[int, int]:
+    """The inode of each socket of this process, by descriptor."""
+    return {fd: status.st_ino for fd, status in open_descriptors().items() if stat.S_ISSOCK(status.st_mode)}
 
 
 def describe_process() -> str:
@@ -139,7 +158,7 @@ def agents(engine_kind: str) -> set[int]:
     """The ids of the background threads of an engine."""
     if engine_kind == "pure":
         return {thread.native_id or 0 for thread in threading.enumerate() if thread.name == "redbolt-agent"}
-    found = set()
+    found = set()  # stays empty without /proc
     for task in Path("/proc/self/task").glob("*"):
         try:
             if (task / "comm").read_text() == "redbolt-agent\n":

@@ -46,10 +46,17 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts
 _askers: list[Asker] = []
 
 
+class _CheckingLoop(asyncio.SelectorEventLoop):
+    """Makes the checks of debug mode, but does not say so: the library treats it as in production."""
+
+    def get_debug(self) -> bool:
+        return False
+
+
 def new_loop(loop_kind: str) -> AbstractEventLoop:
     """A new event loop of that kind, not running; skips the test if uvloop is needed but not installed."""
     if loop_kind == "asyncio":
-        return asyncio.new_event_loop()
+        return _CheckingLoop()
     if uvloop is None:
         pytest.skip("uvloop is not installed")
     return uvloop.new_event_loop()

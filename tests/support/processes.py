@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import select
 from pathlib import Path
 
 import pytest
 
+needs_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="only Linux has /proc")
+needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="locks under eventlet need epoll")
 no_asan = pytest.mark.skipif(
     "asan" in os.environ.get("LD_PRELOAD", ""),
     reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",

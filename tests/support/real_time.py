@@ -1,11 +1,13 @@
 """A pytest plugin for failures that the machine may cause: a missed time limit, a wall clock that was set.
 
-Only these get a second attempt. Any other failure is final, in every test: a rare race fails just once too.
+With ``--long``, these get a second attempt. Any other failure is final, in every test: a rare race fails just
+once too. ``--failures FILE`` lists both kinds for `make test-long`.
 """
 
 from __future__ import annotations
 
 import fcntl
+import json
 import queue
 import subprocess
 import time
@@ -36,6 +38,10 @@ TIME_LIMITS = (
 FAILED_CHECKS = (AssertionError, pytest.fail.Exception)
 
 ERRORS = pytest.StashKey[list[BaseException]]()  # of the set-up, the call and the teardown of an attempt
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--failures", type=Path, metavar="FILE", help="append a line of JSON for each failure")
 
 
 def _ahead() -> float:
@@ -82,19 +88,21 @@ def _is_excused(error: BaseException, excuses: tuple[type[BaseException], ...]) 
     return isinstance(error, excuses) or any(isinstance(link, Late) for link in chain)
 
 
-def _deserves_second_attempt(item: pytest.Item, clock_step: float) -> bool:
-    """When a virtual machine is migrated, it stops for seconds, and then its wall clock is set. That can make
-    any test miss a time limit. A step forward also ends leases early on the servers.
-    """
-    if clock_step > CLOCK_SET:
-        excuses = (*TIME_LIMITS, redbolt.LockLost)
-    elif clock_step < -CLOCK_SET or item.get_closest_marker("timing"):
-        excuses = TIME_LIMITS
-    else:
-        return False
-
+def _is_of_time(item: pytest.Item, clock_step: float) -> bool:
+    """Whether only checks of time have failed. A wall clock that is set forward ends leases early."""
+    excuses = (*TIME_LIMITS, redbolt.LockLost) if clock_step > CLOCK_SET else TIME_LIMITS
     errors = item.stash[ERRORS]
     return bool(errors) and all(_is_excused(error, excuses) for error in errors)
+
+
+def _deserves_second_attempt(item: pytest.Item, clock_step: float) -> bool:
+    """When a virtual machine is migrated, it stops for seconds, and then its wall clock is set. That can make
+    any test miss a time limit.
+    """
+    options = item.config.option
+    if not options.long or options.quick or options.gate:
+        return False
+    return abs(clock_step) > CLOCK_SET or item.get_closest_marker("timing") is not None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -108,27 +116,35 @@ def pytest_runtest_makereport(
 
 
 def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> tuple[list[pytest.TestReport], bool]:
-    """Run a test. Returns its reports, and whether the machine may have made it fail."""
+    """Run a test. Returns its reports, and whether it has failed in a way that deserves a second attempt."""
     item.stash[ERRORS] = []
     before = _ahead()
     reports = runtestprotocol(item, nextitem=nextitem, log=False)
-    is_excused = _deserves_second_attempt(item, _ahead() - before)
+    clock_step = _ahead() - before
+    is_of_time = _is_of_time(item, clock_step)
     del item.stash[ERRORS]  # their frames would keep the test's connections open
-    return reports, is_excused
+
+    for report in reports:
+        report.is_of_time = is_of_time
+    return reports, is_of_time and _deserves_second_attempt(item, clock_step)
+
+
+def _message(report: pytest.TestReport | pytest.CollectReport) -> str:
+    crash = getattr(report.longrepr, "reprcrash", report.longrepr)
+    return str(crash).partition("\n")[0]
 
 
 def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool:
-    """Run a test, and once more if only checks of time have failed. Other `timing` tests wait meanwhile."""
+    """Run a test, and once more if it deserves that. Other `timing` tests wait meanwhile."""
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     with _machine(item, fcntl.LOCK_SH):
         reports, is_excused = _attempt(item, nextitem)
 
     if is_excused:
-        failure = next(report for report in reports if report.failed)
-        crash = getattr(failure.longrepr, "reprcrash", failure.longrepr)
+        first_failure = _message(next(report for report in reports if report.failed))
         with _machine(item, fcntl.LOCK_EX):
             reports, _ = _attempt(item, nextitem)
-        reports[0].first_failure = str(crash).partition("\n")[0]
+        reports[0].first_failure = first_failure
 
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
@@ -136,10 +152,24 @@ def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None)
     return True
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     reports = [report for group in terminalreporter.stats.values() for report in group]
     retried = [report for report in reports if hasattr(report, "first_failure")]
     if retried:
         terminalreporter.section("tests that were tried a second time", yellow=True)
         for report in retried:
             terminalreporter.line(f"{report.nodeid} - {report.first_failure}")
+
+    if config.option.failures:
+        _list_failures([report for report in reports if getattr(report, "failed", False)], retried, config)
+
+
+def _list_failures(
+    failed: list[pytest.TestReport], retried: list[pytest.TestReport], config: pytest.Config
+) -> None:
+    found = {report.nodeid: ("time, once", report.first_failure) for report in retried}
+    for report in reversed(failed):
+        found[report.nodeid] = "time" if getattr(report, "is_of_time", False) else "safety", _message(report)
+    with config.option.failures.open("a") as file:
+        for case, (kind, message) in found.items():
+            print(json.dumps({"case": case, "kind": kind, "message": message}), file=file)

@@ -1,8 +1,11 @@
-"""A pytest plugin that splits the suite in two: ``--quick`` for `make test`, ``--rest`` for all other cases.
+"""A pytest plugin that splits the suite in three: ``--quick`` for `make test`, ``--gate`` for the further
+cases of `.ci/run`, and ``--long`` for all others.
 
 A quick run has one case of each test function for each engine. A hash of the cases' names picks the other
 parameters, so they vary from function to function and every run is the same. It has no case that needs an
-optional program, installed or not, so the two halves fit together also if they run on different machines.
+optional program, installed or not, so the parts fit together also if they run on different machines.
+
+The gate adds the tests that are marked `gate`, with one case for each engine, backend and earlier release.
 
 ``--pairwise`` thins out the tests that have three or more parameters: each value of one parameter still meets
 each value of every other, but not in all combinations of the remaining ones.
@@ -16,25 +19,34 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable
 from itertools import combinations
+from pathlib import Path
 
 import pytest
 
-LEFT_OUT = ("slow", "timing")
+TIERS = ("quick", "gate", "long")
+LONG_FOLDER = "tests/long/"
+NOT_QUICK = ("slow", "timing")
 NEEDS_A_PROGRAM = ("peers", "optional")
 SERVER_FIXTURES = {"server", "valkeys"}
 PEER_FIXTURES = {"_npm", "java_peer"}
+EACH_IN_THE_GATE = ("engine_kind", "server", "database", "release")  # parameters
 SLOW = 1.0  # seconds
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run one case of each fast test for each engine")
-    parser.addoption("--rest", action="store_true", help="run the cases that --quick leaves out")
+    parser.addoption("--gate", action="store_true", help="run the cases that the gate adds to --quick")
+    parser.addoption("--long", action="store_true", help="run the cases that --quick and --gate leave out")
     parser.addoption("--pairwise", action="store_true", help="cover only each pair of parameter values")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    if config.option.quick and config.option.rest:
-        raise pytest.UsageError("--quick and --rest exclude each other; leave both out to run every case")
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_long = collection_path == config.rootpath / LONG_FOLDER
+    return True if is_long and _tiers(config) == {"quick"} else None
+
+
+def _tiers(config: pytest.Config) -> set[str]:
+    return {tier for tier in TIERS if config.getoption(tier)}
 
 
 def _parameter(item: pytest.Function, name: str) -> object:
@@ -56,17 +68,29 @@ def _quick_cases(items: list[pytest.Function]) -> set[pytest.Function]:
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
         engine = _parameter(item, "engine_kind")
-        if not markers.isdisjoint(NEEDS_A_PROGRAM):
+        if not markers.isdisjoint(NEEDS_A_PROGRAM) or item.nodeid.startswith(LONG_FOLDER):
             continue
-        if "every_case" in markers:
+        if "every_case" in markers and "timing" not in markers:
             chosen.add(item)
-        elif not markers.isdisjoint(LEFT_OUT):
+        elif not markers.isdisjoint(NOT_QUICK):
             continue
         elif engine is None and SERVER_FIXTURES.isdisjoint(item.fixturenames):
             chosen.add(item)  # a table that needs neither an engine nor a server is cheap
         else:
             candidates[item.parent, item.originalname, str(engine)].append(item)
     return chosen | {min(cases, key=_hash) for cases in candidates.values()}
+
+
+def _gate_cases(items: list[pytest.Function], quick: set[pytest.Function]) -> set[pytest.Function]:
+    candidates = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("gate") and not item.get_closest_marker("timing"):
+            if item.get_closest_marker("every_case"):
+                kind: object = item.name
+            else:
+                kind = tuple(str(_parameter(item, name)) for name in EACH_IN_THE_GATE)
+            candidates[item.parent, item.originalname, kind].append(item)
+    return {min(cases, key=_hash) for cases in candidates.values() if quick.isdisjoint(cases)}
 
 
 def _hash(item: pytest.Item) -> bytes:
@@ -112,19 +136,16 @@ def _pairwise_cases(items: list[pytest.Function], quick: set[pytest.Function]) -
 
 @pytest.hookimpl(tryfirst=True)  # before -k and -m, which must not change the choice
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    options = config.option
-    if not (options.quick or options.rest or options.pairwise):
+    tiers = _tiers(config)
+    if not tiers and not config.option.pairwise:
         return
 
     quick = _quick_cases(items)
-    if options.quick:
-        kept = quick
-    elif options.pairwise:
-        kept = _pairwise_cases(items, quick)
-    else:
-        kept = set(items)
-    if options.rest:
-        kept -= quick
+    gate = _gate_cases(items, quick)
+    cases = {"quick": quick, "gate": gate, "long": set(items) - quick - gate}
+    kept = set().union(*(cases[tier] for tier in tiers or TIERS))
+    if config.option.pairwise:
+        kept &= _pairwise_cases(items, quick | gate)
 
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
@@ -137,11 +158,12 @@ def _reason(skipped: pytest.TestReport | pytest.CollectReport) -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """In CI, fail a quick case that misses a program. Programs are hidden there, so it would never run."""
+    """In CI, fail a case of the gate that misses a program, since it would never run."""
     report = yield
     skipped = report.skipped and not hasattr(report, "wasxfail")
-    if skipped and item.config.option.quick and os.environ.get("CI") and "installed" in _reason(report):
-        report.longrepr = f"{_reason(report)}; mark the test `optional`, so that --rest runs it"
+    is_in_gate = item.config.option.quick or item.config.option.gate
+    if skipped and is_in_gate and os.environ.get("CI") and "installed" in _reason(report):
+        report.longrepr = f"{_reason(report)}; add it to .ci/install, and mark the test `optional`"
         report.outcome = "failed"
     return report
 
@@ -164,7 +186,7 @@ def _list_slow_cases(terminalreporter: pytest.TerminalReporter) -> None:
     """List the cases that slow a quick run down. Set-up does not count, since it may start shared servers."""
     seconds: dict[str, float] = defaultdict(float)
     for report in terminalreporter.getreports("passed") + terminalreporter.getreports(""):
-        if report.when != "setup" and "every_case" not in report.keywords:
+        if report.when != "setup" and {"every_case", "gate"}.isdisjoint(report.keywords):
             seconds[report.nodeid] += report.duration
     slow = sorted(((took, case) for case, took in seconds.items() if took > SLOW), reverse=True)
     if slow:

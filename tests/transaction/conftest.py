@@ -6,7 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
+import redbolt
 from redbolt.local import LocalNode
+from tests.support.proxy import FaultProxy
 from tests.support.transactions import LOCK_TYPES, Data, Queued
 
 
@@ -29,3 +31,12 @@ def queue(data: Data) -> Iterator[Queued]:
     made = Queued(data)
     yield made
     made.close()
+
+
+@pytest.fixture
+def proxy(data: Data) -> Iterator[FaultProxy]:
+    """A proxy between the locks of `data` and their server."""
+    with FaultProxy(data.server) as made:
+        data.url = made.url
+        yield made
+        redbolt.close()

@@ -11,7 +11,6 @@ from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
 from redbolt.lease import State
 from tests.support.clients import eventually
-from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.transactions import NAME, Queued, SoldOut, in_both, outcomes, sell, user
 
@@ -63,13 +62,6 @@ def decide(answers, age_ns=0):
         for text in answers
     ]
     return {WRITTEN: True, NOT_WRITTEN: False, IN_DOUBT: None}[proven_state(copies, copies[-1], age_ns)]
-
-
-@pytest.fixture
-def proxy(data):
-    with FaultProxy(data.server) as made:
-        data.url = made.url
-        yield made
 
 
 def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):

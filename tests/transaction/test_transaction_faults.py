@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-import redbolt
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._transaction.changes import Changes
 from redbolt.local import LocalNode
@@ -19,15 +17,6 @@ from tests.support.transactions import NAME, Data, Queued, commit_by_hand, free,
 
 SOON = 0.15 * SLACK
 """Time limit per node in seconds, for tests that wait until it has passed."""
-
-
-@pytest.fixture
-def proxy(data: Data) -> Iterator[FaultProxy]:
-    """A proxy between the locks of `data` and their server."""
-    with FaultProxy(data.server) as made:
-        data.url = made.url
-        yield made
-        redbolt.close()
 
 
 @pytest.mark.timing

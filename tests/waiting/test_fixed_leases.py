@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
-from redbolt.local import LocalNodes
 from tests.support.clients import eventually
 from tests.support.monitor import Monitor
 from tests.support.waiters import Holder, Stay, Waiters, nothing_left, writes
-from tests.support.waiting import LOCK_TYPES, Deployment
-
-
-@pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
-    """A `Deployment` for each kind of lock."""
-    with Deployment(request.param, engine_kind, list(valkeys)) as made:
-        yield made
+from tests.support.waiting import Deployment
 
 
 def handed_off(deployment: Deployment, line: Waiters, clock, after: float) -> tuple[Holder, Stay, int]:

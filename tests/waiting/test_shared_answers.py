@@ -23,7 +23,7 @@ class UnconnectedBoard(Board):
         """Send nothing: the test answers."""
 
 
-class Scene:
+class SharedBoard:
     """Waiters for one key that have a channel each, as those of a `FairLock` have."""
 
     def __init__(self, lock):
@@ -62,7 +62,7 @@ def tries(watch):
 
 @pytest.fixture
 def scene(valkey, engine_kind):
-    return Scene(redbolt.FairLock(valkey.url, "name", engine=engine_kind))
+    return SharedBoard(redbolt.FairLock(valkey.url, "name", engine=engine_kind))
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
@@ -100,7 +100,7 @@ def test_a_later_waiter_costs_no_attempt_while_the_lock_is_held(scene):
 
 
 def test_a_waiter_for_a_reentrant_lock_also_gets_its_own_answer(valkey, engine_kind):
-    scene = Scene(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
+    scene = SharedBoard(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
     scene.waiter(b"of another type of lock")
     watch = scene.waiter(b"own")
 

@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -52,53 +52,47 @@ def lock_type(request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.fixture
-def deployment(lock_type: str, engine_kind: str, nodes: LocalNodes, actors) -> Iterator[Deployment]:
-    """A `Deployment` for that kind of lock, on each kind of server."""
-    with Deployment(lock_type, engine_kind, list(nodes), classes=actors.classes) as made:
-        yield made
-
-
 only = pytest.mark.parametrize
 
 
 # ---- the methods of waiting ----
 
 
+@pytest.mark.gate
 @each_way_and_loop
-def test_a_waiter_is_notified_of_a_release(deployment: Deployment) -> None:
-    lock = deployment.lock()
+def test_a_waiter_is_notified_of_a_release(anywhere: Deployment) -> None:
+    lock = anywhere.lock()
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "not waited yet")
     for number in range(8):
-        deployment.take(token=f"token {number}")
-        waiting = deployment.waiter(lock)
-        freed = deployment.free(publish=False)
+        anywhere.take(token=f"token {number}")
+        waiting = anywhere.waiter(lock)
+        freed = anywhere.free(publish=False)
         outcome = waiting.result()
         assert outcome.granted
         assert outcome.at - freed < SOON
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "the best that there is")
 
 
-def test_a_lock_that_changes_hands_is_got_in_the_end(deployment: Deployment) -> None:
+def test_a_lock_that_changes_hands_is_got_in_the_end(anywhere: Deployment) -> None:
     """Other clients acquire it first a few times."""
-    deployment.take()
-    waiting = deployment.waiter()
+    anywhere.take()
+    waiting = anywhere.waiter()
     for number in range(5):
-        looks = deployment.looks()
-        deployment.take(token=f"token {number}")
-        eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
-    freed = deployment.free(publish=False)
+        looks = anywhere.looks()
+        anywhere.take(token=f"token {number}")
+        eventually(lambda looks=looks: anywhere.looks() > looks, what="it listens again")  # type: ignore[misc]
+    freed = anywhere.free(publish=False)
     assert waiting.result().at - freed < SOON
 
 
 @each_way_and_loop
 @only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_release_is_published(deployment: Deployment) -> None:
-    deployment.take()
-    lock = deployment.lock(waiting="channel")
-    waiting = deployment.waiter(lock)
-    deployment.renew()  # nothing is published for that
-    freed = deployment.free()
+def test_a_release_is_published(anywhere: Deployment) -> None:
+    anywhere.take()
+    lock = anywhere.lock(waiting="channel")
+    waiting = anywhere.waiter(lock)
+    anywhere.renew()  # nothing is published for that
+    freed = anywhere.free()
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.at - freed < SOON
@@ -107,10 +101,10 @@ def test_a_release_is_published(deployment: Deployment) -> None:
 
 @pytest.mark.timing
 @only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(deployment: Deployment) -> None:
-    deployment.take(ttl_ms=400)
-    waiting = deployment.waiter(deployment.lock(waiting="channel"))
-    deployment.free(publish=False)
+def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(anywhere: Deployment) -> None:
+    anywhere.take(ttl_ms=400)
+    waiting = anywhere.waiter(anywhere.lock(waiting="channel"))
+    anywhere.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
     with check_of_time():
@@ -118,35 +112,35 @@ def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(deplo
 
 
 @each_way
-def test_polling(deployment: Deployment) -> None:
-    deployment.take()
-    lock = deployment.lock(waiting="polling", sleep=0.03)
+def test_polling(anywhere: Deployment) -> None:
+    anywhere.take()
+    lock = anywhere.lock(waiting="polling", sleep=0.03)
     waiting = InBackground(lambda: take_and_release(lock))
     tries = ("SET", "EVALSHA", "EVAL")
-    first = deployment.in_order()[0]
+    first = anywhere.in_order()[0]
     before = calls(first, *tries)
     eventually(lambda: calls(first, *tries) >= before + 5)
     assert calls(first, "SUBSCRIBE", "CLIENT|TRACKING") == 0
     assert lock.waiting == "polling"
-    freed = deployment.free()
+    freed = anywhere.free()
     assert waiting.result().at - freed < 0.03 + SOON
 
 
-def test_polling_keeps_its_pace(deployment: Deployment) -> None:
-    deployment.take()
+def test_polling_keeps_its_pace(anywhere: Deployment) -> None:
+    anywhere.take()
     started = time.monotonic()
-    assert not deployment.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
+    assert not anywhere.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
     most = 2 * (time.monotonic() - started) / 0.05 + 12  # each pause is random, between 0 and ``sleep``
-    for server in deployment.servers:
-        assert calls(server, "SET", "EVALSHA") - deployment.writes <= most
+    for server in anywhere.servers:
+        assert calls(server, "SET", "EVALSHA") - anywhere.writes <= most
         assert calls(server, "SUBSCRIBE", "CLIENT|TRACKING") == 0
 
 
-def test_tracking_that_was_asked_for(deployment: Deployment) -> None:
-    deployment.take()
-    lock = deployment.lock(waiting="tracking")
-    waiting = deployment.waiter(lock)
-    freed = deployment.free(publish=False)
+def test_tracking_that_was_asked_for(anywhere: Deployment) -> None:
+    anywhere.take()
+    lock = anywhere.lock(waiting="tracking")
+    waiting = anywhere.waiter(lock)
+    freed = anywhere.free(publish=False)
     assert waiting.result().at - freed < SOON
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "it was asked for")
 
@@ -283,22 +277,22 @@ ACL = {
 def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, rights: str) -> None:
     raw(node, "ACL", "SETUSER", "amy", "reset", "on", ">hers", "~*", "&*", "+@all", *rights.split())
     way = ACL[rights][lock_type == "ReentrantLock"]
-    with Deployment(lock_type, engine_kind, [node], [node.url.replace("//", "//amy:hers@")]) as deployment:
-        deployment.take()
-        lock = deployment.lock(sleep=0.02 if way == "polling" else 60)
+    with Deployment(lock_type, engine_kind, [node], [node.url.replace("//", "//amy:hers@")]) as anywhere:
+        anywhere.take()
+        lock = anywhere.lock(sleep=0.02 if way == "polling" else 60)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == way)
         if way == "channel":
-            eventually(lambda: deployment.looks() > 0)
+            eventually(lambda: anywhere.looks() > 0)
         assert "does not know or permit" in lock.waiting.reason
-        freed = deployment.free()
+        freed = anywhere.free()
         outcome = waiting.result()
         assert outcome.granted
         assert outcome.at - freed < SOON
         if "client" in rights:
-            deployment.take()
-            forced = deployment.lock("forced", waiting="tracking")
-            deployment.take(name="forced")
+            anywhere.take()
+            forced = anywhere.lock("forced", waiting="tracking")
+            anywhere.take(name="forced")
             with pytest.raises(SetupError):
                 InBackground(forced.acquire).result()
 
@@ -308,23 +302,23 @@ def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, r
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_waits_does_little(deployment: Deployment) -> None:
-    deployment.take(ttl_ms=60_000)
+def test_who_waits_does_little(anywhere: Deployment) -> None:
+    anywhere.take(ttl_ms=60_000)
     with (
         program(
             "waits",
             "work",
-            lock_type=deployment.lock_type,
-            urls=deployment.urls,
-            engine_kind=deployment.engine_kind,
+            lock_type=anywhere.lock_type,
+            urls=anywhere.urls,
+            engine_kind=anywhere.engine_kind,
         ) as process,
         ExitStack() as all_,
     ):
         assert process.stdout is not None
         expect(process, "waiting")
-        eventually(lambda: deployment.looks() > 0, 10)
-        eventually(lambda: all(calls(server, "TYPE") for server in deployment.servers[-1:]))
-        monitors = [all_.enter_context(Monitor(server)) for server in deployment.servers]
+        eventually(lambda: anywhere.looks() > 0, 10)
+        eventually(lambda: all(calls(server, "TYPE") for server in anywhere.servers[-1:]))
+        monitors = [all_.enter_context(Monitor(server)) for server in anywhere.servers]
         tell(process)
         before, _ = json.loads(process.stdout.readline())
         time.sleep(2)
@@ -335,7 +329,7 @@ def test_who_waits_does_little(deployment: Deployment) -> None:
             for monitor in monitors:
                 assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
             assert after - before < 0.02 * SLACK
-        deployment.free()
+        anywhere.free()
 
         def is_done() -> bool:
             tell(process)
@@ -352,56 +346,56 @@ RENEWALS: dict[str, list[str | int]] = {
 }
 
 
-def test_a_rare_renewal_costs_one_query(deployment, clock):
-    deployment.take()
-    waiting = deployment.waiter()
+def test_a_rare_renewal_costs_one_query(anywhere, clock):
+    anywhere.take()
+    waiting = anywhere.waiter()
     for number in range(4):
         clock(0.11)
-        looks, tries = settled(deployment.looks), attempts(deployment)
-        deployment.renew()
-        eventually(lambda looks=looks: deployment.looks() > looks)
-        assert number < 2 or attempts(deployment) == tries
-    freed = deployment.free()
+        looks, tries = settled(anywhere.looks), attempts(anywhere)
+        anywhere.renew()
+        eventually(lambda looks=looks: anywhere.looks() > looks)
+        assert number < 2 or attempts(anywhere) == tries
+    freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
 
 @only("renewal", RENEWALS)
-def test_attempts_are_rate_limited_during_frequent_renewals(deployment: Deployment, renewal: str) -> None:
+def test_attempts_are_rate_limited_during_frequent_renewals(anywhere: Deployment, renewal: str) -> None:
     """After a change that is not a release, the next attempt and query come 2 ms later at the earliest."""
-    deployment.take()
-    if deployment.lock_type == "ReentrantLock" and renewal != "life":
+    anywhere.take()
+    if anywhere.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("this lock has no such renewal")
-    if b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]:
+    if b"-" in anywhere.stranger.ask(RENEWALS[renewal])[0][:1]:
         pytest.skip("this server has no such renewal")
-    waiting = deployment.waiter(deployment.lock(waiting="tracking"))
+    waiting = anywhere.waiter(anywhere.lock(waiting="tracking"))
     time.sleep(0.1)
-    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
+    anywhere.stranger.ask(["CONFIG", "RESETSTAT"])
     started, count = time.monotonic(), 0
     while time.monotonic() < started + 0.5:
-        deployment.stranger.ask(*[RENEWALS[renewal]] * 20)
+        anywhere.stranger.ask(*[RENEWALS[renewal]] * 20)
         count += 20
     took = time.monotonic() - started
-    for server in deployment.servers:
+    for server in anywhere.servers:
         sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
         assert sent < 2 * took / 0.002 * 1.1 + 20
-    freed = deployment.free()
+    freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
 
-def attempts(deployment):
+def attempts(anywhere):
     """How many attempts each server has received."""
-    names = ("EXISTS",) if deployment.lock_type == "ReentrantLock" else ("SET",)
-    return [calls(server, *names) for server in deployment.servers]
+    names = ("EXISTS",) if anywhere.lock_type == "ReentrantLock" else ("SET",)
+    return [calls(server, *names) for server in anywhere.servers]
 
 
 # ---- the arguments of `acquire`, and the deadline ----
 
 
-def test_acquire_arguments_set_the_sleep_and_the_token(deployment: Deployment) -> None:
-    deployment.take()
-    lock = deployment.lock(waiting="polling", sleep=60)
+def test_acquire_arguments_set_the_sleep_and_the_token(anywhere: Deployment) -> None:
+    anywhere.take()
+    lock = anywhere.lock(waiting="polling", sleep=60)
     tries = ("SET", "EVALSHA")
-    first = deployment.servers[0]
+    first = anywhere.servers[0]
 
     def use() -> bool:
         assert lock.acquire(sleep=0.02, token="mine")
@@ -413,25 +407,25 @@ def test_acquire_arguments_set_the_sleep_and_the_token(deployment: Deployment) -
     waiting = InBackground(use)
     before = calls(first, *tries)
     eventually(lambda: calls(first, *tries) > before + 4)
-    deployment.free()
+    anywhere.free()
     assert waiting.result()
 
 
 NOISES: dict[str, Callable[[Deployment, int], object]] = {
-    "renewals": lambda deployment, number: deployment.renew(20_000 + number),
-    "new holders": lambda deployment, number: deployment.take(token=f"token {number}"),
-    "quiet": lambda deployment, number: time.sleep(0.05),
+    "renewals": lambda anywhere, number: anywhere.renew(20_000 + number),
+    "new holders": lambda anywhere, number: anywhere.take(token=f"token {number}"),
+    "quiet": lambda anywhere, number: time.sleep(0.05),
 }
 
 
 @pytest.mark.timing
 @only("noise", NOISES)
-def test_wake_ups_move_no_deadline(deployment: Deployment, noise: str) -> None:
-    deployment.take()
-    waiting = deployment.waiter(blocking_timeout=0.5)
+def test_wake_ups_move_no_deadline(anywhere: Deployment, noise: str) -> None:
+    anywhere.take()
+    waiting = anywhere.waiter(blocking_timeout=0.5)
     number = 0
     while waiting.is_alive() and number < 20_000:
-        NOISES[noise](deployment, number)
+        NOISES[noise](anywhere, number)
         time.sleep(0.001)
         number += 1
     outcome = waiting.result()
@@ -443,12 +437,12 @@ def test_wake_ups_move_no_deadline(deployment: Deployment, noise: str) -> None:
 
 @each_way_and_loop
 @pytest.mark.timing
-def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
-    deployment.take()
-    first = deployment.waiter(blocking_timeout=0.2)
+def test_each_waiter_has_its_own_deadline(anywhere: Deployment) -> None:
+    anywhere.take()
+    first = anywhere.waiter(blocking_timeout=0.2)
     limits = (0.1, 0.3, 0.15, 0.4)
     others = [
-        InBackground(lambda limit=limit: take_and_release(deployment.lock(), blocking_timeout=limit))  # type: ignore[misc]
+        InBackground(lambda limit=limit: take_and_release(anywhere.lock(), blocking_timeout=limit))  # type: ignore[misc]
         for limit in limits
     ]
     late = []
@@ -461,18 +455,18 @@ def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
         late.append(outcome.took - limit)
     with check_of_time():
         assert min(late) < 0.05 * SLACK  # the machine does not stall every time
-    assert not deployment.lock()._wait_queue.waiters
+    assert not anywhere.lock()._wait_queue.waiters
 
 
 @each_way
-def test_a_moved_clock_ends_the_waiting(deployment: Deployment, clock: Callable[[float], None]) -> None:
+def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[float], None]) -> None:
     """Also that of a waiter that polls."""
-    new = partial(deployment.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
+    new = partial(anywhere.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
     for name in (NAME, "polled"):
-        deployment.take(ttl_ms=10_000_000, name=name)
+        anywhere.take(ttl_ms=10_000_000, name=name)
     polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
-    waiting = deployment.waiter(new(), blocking_timeout=3600)
-    looks = deployment.looks()
+    waiting = anywhere.waiter(new(), blocking_timeout=3600)
+    looks = anywhere.looks()
     clock(1800)
     waiting.join(0.05)
     assert waiting.is_alive()
@@ -480,21 +474,21 @@ def test_a_moved_clock_ends_the_waiting(deployment: Deployment, clock: Callable[
     clock(1801)
     assert not waiting.result(1).granted
     assert polling.result(1) is False
-    assert deployment.looks() < looks + 20
+    assert anywhere.looks() < looks + 20
 
 
 @each_way
 @pytest.mark.timing
-def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> None:
-    deployment.take()
-    lock = deployment.lock(retry=redbolt.Retry(3, 0.05))
-    before = max(attempts(deployment))
+def test_with_a_number_of_tries_it_ends_after_them(anywhere: Deployment) -> None:
+    anywhere.take()
+    lock = anywhere.lock(retry=redbolt.Retry(3, 0.05))
+    before = max(attempts(anywhere))
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert outcome.took > 0.095
     with check_of_time():
         assert outcome.took < 0.1 + E
-    eventually(lambda: max(attempts(deployment)) - before == 3)
+    eventually(lambda: max(attempts(anywhere)) - before == 3)
 
 
 # ---- many waiters ----
@@ -625,20 +619,20 @@ def is_asleep(thread):
 
 
 @pytest.mark.slow
-def test_a_child_waits_anew(deployment: Deployment) -> None:
-    deployment.take()
+def test_a_child_waits_anew(anywhere: Deployment) -> None:
+    anywhere.take()
     with program(
         "waits",
         "in_a_child",
-        lock_type=deployment.lock_type,
-        urls=deployment.urls,
-        engine_kind=deployment.engine_kind,
+        lock_type=anywhere.lock_type,
+        urls=anywhere.urls,
+        engine_kind=anywhere.engine_kind,
     ) as process:
         expect(process, "waiting")
-        eventually(lambda: deployment.looks() > 0, 10)
-        looks = deployment.looks()
+        eventually(lambda: anywhere.looks() > 0, 10)
+        looks = anywhere.looks()
         tell(process)
         expect(process, "forked")
-        eventually(lambda: deployment.looks() > looks)
-        deployment.free(publish=False)
+        eventually(lambda: anywhere.looks() > looks)
+        anywhere.free(publish=False)
         finish(process)

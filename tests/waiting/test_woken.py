@@ -64,16 +64,16 @@ def cancelled_when_granted(victim, engine):
 @pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
 @in_tasks
 async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
-    deployment: Tasks, line: bool, loop_kind: str
+    for_tasks: Tasks, line: bool, loop_kind: str
 ) -> None:
-    deployment.take()
+    for_tasks.take()
     waiting: list[Task[bool]] = []
     for _ in range(4):
-        looks, lock = deployment.looks(), deployment.lock(timeout=LEASE, local_queue=line)
+        looks, lock = for_tasks.looks(), for_tasks.lock(timeout=LEASE, local_queue=line)
         waiting.append(asyncio.create_task(take_and_release(lock)))
-        await (deployment.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
+        await (for_tasks.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
     with cancelled_when_granted(waiting[0], lock._lock_engine) as hit:
-        deployment.free()
+        for_tasks.free()
         _, late = await asyncio.wait(waiting, timeout=SOON)
     for task in late:
         task.cancel()
@@ -82,7 +82,7 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
     assert waiting[0].cancelled()
     assert not late
     assert all(task.result() for task in waiting[1:])
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 @pytest.mark.timing
@@ -92,39 +92,39 @@ async def test_a_try_that_was_answered_too_late(
     engine_kind: str, valkeys: LocalNodes, lock_type: str, loop_kind: str
 ) -> None:
     """It acquires the lock after its time limit, and another waiter is refused before the undo."""
-    with Cut(lock_type, engine_kind, list(valkeys)) as deployment:
-        deployment.take()
-        hasty = deployment.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
-        patient = deployment.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
+    with Cut(lock_type, engine_kind, list(valkeys)) as for_tasks:
+        for_tasks.take()
+        hasty = for_tasks.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
+        patient = for_tasks.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
         tasks = []
         for lock, wait in ((hasty, 0.6 * SLACK), (patient, None)):
-            looks = deployment.looks()
+            looks = for_tasks.looks()
             tasks.append(asyncio.create_task(take_and_release(lock, blocking_timeout=wait)))
-            await deployment.hears(looks)
-        deployment.hold("up")
-        deployment.free()
+            await for_tasks.hears(looks)
+        for_tasks.hold("up")
+        for_tasks.free()
         with suppress(redbolt.NodesUnavailable):
             assert not await tasks[0]
-        deployment.heal()
+        for_tasks.heal()
         async with asyncio.timeout(SOON):
             assert await tasks[1]
-        nothing_left(deployment.servers)
+        nothing_left(for_tasks.servers)
 
 
 @pytest.fixture(params=[0, 4], ids=["alone", "another thread reads"])
-def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
+def taken(request: pytest.FixtureRequest, for_tasks: Tasks) -> Iterator[Tasks]:
     """A place whose lock another client holds. So many threads wait there for locks with other names."""
     names = [f"other {number}" for number in range(request.param)]
     others = []
     for name in names:
-        deployment.take(name=name)
-        lock = deployment.thread_lock(name)
+        for_tasks.take(name=name)
+        lock = for_tasks.thread_lock(name)
         others.append(InBackground(lambda lock=lock: lock.acquire() and lock.release()))  # type: ignore[misc]
         eventually(lambda lock=lock: lock._wait_queue.waiters and lock._wait_queue.waiters[0].listener)  # type: ignore[misc]
-    deployment.take()
-    yield deployment
+    for_tasks.take()
+    yield for_tasks
     for name in names:
-        deployment.free(name)
+        for_tasks.free(name)
     for one in others:
         one.result()
 

@@ -60,6 +60,7 @@ def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
         zookeeper.close()
 
 
+@pytest.mark.gate
 def test_hundreds_of_calls_end_in_an_outage(server):
     with FaultProxy((server.host, server.port)) as proxy, ThreadPoolExecutor(350) as pool:
         lock = zookeeper.Lock(f"zk://127.0.0.1:{proxy.port}", "outage", blocking=False)

@@ -30,6 +30,7 @@ def held(holder, locks):
     return holder.do(lambda: [lock.held for lock in locks])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", ["follower", "leader"])
 def test_a_server_that_is_cut_off_keeps_no_lock_valid(mode):
     require()
@@ -53,6 +54,7 @@ def test_a_server_that_is_cut_off_keeps_no_lock_valid(mode):
         assert not any(any(held(*one)) for one in holders)
 
 
+@pytest.mark.gate
 def test_deleted_nodes_are_reported(people, operator):
     holder, locks = hold_each_type(people)
     operator.delete(f"/{people.api}", recursive=True)

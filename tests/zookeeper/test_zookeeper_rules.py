@@ -86,6 +86,7 @@ def test_max_hold_frees_the_lock_and_reports_it(people):
         one.do(lock.release)
 
 
+@pytest.mark.gate
 def test_a_normal_exit_frees_the_lock(url):
     code = f"import redbolt; assert redbolt.connect({url!r}).lock('job').acquire()"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

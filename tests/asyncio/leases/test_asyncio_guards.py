@@ -47,8 +47,8 @@ async def for_ever() -> None:
 
 
 @in_tasks
-async def test_a_guard_of_what_is_held(deployment: Tasks) -> None:
-    lock = deployment.lock()
+async def test_a_guard_of_what_is_held(for_tasks: Tasks) -> None:
+    lock = for_tasks.lock()
     async with lock:
         async with lock.guard() as lease:
             assert lease is lock.lease
@@ -62,7 +62,7 @@ async def test_a_guard_of_what_is_held(deployment: Tasks) -> None:
             async with lock.guard():
                 1 / 0
         assert lock.held
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 @in_tasks
@@ -92,11 +92,11 @@ async def test_a_guard_that_cannot_begin(plain: Tasks, clock: Clock) -> None:
 WAYS = {"deleted": GONE, "ran out": RAN_OUT}
 
 
-async def lose(deployment: Tasks, way: str, clock: Clock) -> None:
+async def lose(for_tasks: Tasks, way: str, clock: Clock) -> None:
     """Make a lease be lost: its key is deleted, or it runs out."""
     await turns()
     if way == "deleted":
-        await delete(deployment)
+        await delete(for_tasks)
         clock(DUE)
     else:
         clock(30)
@@ -110,16 +110,16 @@ def timeout_for(way: str) -> float | None:
 @pytest.mark.parametrize("way", WAYS)
 @in_tasks
 async def test_the_body_is_cancelled_when_the_lease_is_lost(
-    deployment: Tasks, clock: Clock, way: str, held: bool, loop_kind: str
+    for_tasks: Tasks, clock: Clock, way: str, held: bool, loop_kind: str
 ) -> None:
-    lock = deployment.lock(timeout=timeout_for(way))
+    lock = for_tasks.lock(timeout=timeout_for(way))
     if held:
         await lock.acquire()
     seen: list[str] = []
     with pytest.raises(LockLost, match=f"was lost while its block ran: {WAYS[way]}") as caught:
         async with lock.guard():
             await all_answered(lock)
-            losing = asyncio.create_task(lose(deployment, way, clock))
+            losing = asyncio.create_task(lose(for_tasks, way, clock))
             try:
                 await for_ever()
             except CancelledError:
@@ -131,11 +131,11 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
     await no_cancel_is_left()
     await losing
     if held:
-        await delete(deployment)
+        await delete(for_tasks)
         with pytest.raises(LockLost):
             await lock.release()
     assert lock.lease is None
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
@@ -166,9 +166,9 @@ async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
-async def test_a_lease_that_is_lost_in_the_last_moment(deployment: Tasks, clock: Clock, held: bool) -> None:
+async def test_a_lease_that_is_lost_in_the_last_moment(for_tasks: Tasks, clock: Clock, held: bool) -> None:
     """The body ends before it can be cancelled."""
-    lock = deployment.lock(timeout=30)
+    lock = for_tasks.lock(timeout=30)
     if held:
         await lock.acquire()
     with pytest.raises(LockLost, match=f"was lost while its block ran: {RAN_OUT}"):
@@ -176,14 +176,14 @@ async def test_a_lease_that_is_lost_in_the_last_moment(deployment: Tasks, clock:
             await asyncio.sleep(0)
             clock(30)
     await no_cancel_is_left()
-    await delete(deployment)
+    await delete(for_tasks)
 
 
 @in_tasks
-async def test_a_lease_that_is_extended_is_not_lost(deployment: Tasks, clock: Clock) -> None:
-    async with deployment.lock(timeout=10).guard(), deployment.lock("other", timeout=None):
+async def test_a_lease_that_is_extended_is_not_lost(for_tasks: Tasks, clock: Clock) -> None:
+    async with for_tasks.lock(timeout=10).guard(), for_tasks.lock("other", timeout=None):
         pass
-    lock = deployment.lock(timeout=10)
+    lock = for_tasks.lock(timeout=10)
     async with lock.guard():
         await lock.extend(30, replace_ttl=True)
         clock(12)

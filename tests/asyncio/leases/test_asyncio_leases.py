@@ -21,9 +21,9 @@ from tests.support.waiting import NAME
 
 @pytest.mark.parametrize("keeps", [True, False], ids=["kept", "forgotten"])
 @in_tasks
-async def test_it_ends_with_the_task(deployment: Tasks, clock: Clock, keeps: bool, loop_kind: str) -> None:
+async def test_it_ends_with_the_task(for_tasks: Tasks, clock: Clock, keeps: bool, loop_kind: str) -> None:
     """Also if the finished task is still referenced. The lock object exists all the time."""
-    lock = deployment.lock(timeout=None)
+    lock = for_tasks.lock(timeout=None)
 
     async def work() -> Lease:
         await lock.acquire()
@@ -36,13 +36,13 @@ async def test_it_ends_with_the_task(deployment: Tasks, clock: Clock, keeps: boo
         tasks.clear()
         gc.collect()
     await turns()
-    age(deployment)
-    async with deployment.lock("witness", timeout=None) as witness:
+    age(for_tasks)
+    async with for_tasks.lock("witness", timeout=None) as witness:
         for number in (1, 2):
             clock(DUE)
             await asyncio.to_thread(once_more, lease_of(witness), number)
     assert count(lease) == 0
-    assert max(lives(deployment)) <= 12_000
+    assert max(lives(for_tasks)) <= 12_000
     assert lock.lease is None
 
 
@@ -79,20 +79,20 @@ class Told:
 @pytest.mark.parametrize("way", ["deleted", "ran out"])
 @in_tasks
 async def test_on_lost_is_called_once_in_the_event_loop(
-    deployment: Tasks, clock: Clock, form: str, way: str, loop_kind: str
+    for_tasks: Tasks, clock: Clock, form: str, way: str, loop_kind: str
 ) -> None:
     told = Told()
-    lock = deployment.lock(timeout=None if way == "deleted" else 30, on_lost=getattr(told, form))
+    lock = for_tasks.lock(timeout=None if way == "deleted" else 30, on_lost=getattr(told, form))
     await lock.acquire()
     lease = lease_of(lock)
     if way == "deleted":
-        await delete(deployment)
+        await delete(for_tasks)
         clock(DUE)
     else:
         clock(30)
     assert await told.once() == (lease, GONE if way == "deleted" else RAN_OUT)
     assert not lock.held
-    await delete(deployment)
+    await delete(for_tasks)
     with pytest.raises(LockLost):
         await lock.release()
     async with lock:

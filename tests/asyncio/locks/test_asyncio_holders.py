@@ -24,9 +24,9 @@ from tests.support.waiting import NAME
 
 
 @in_tasks
-async def test_the_lock_belongs_to_the_task_that_calls_acquire(deployment: Tasks, loop_kind: str) -> None:
+async def test_the_lock_belongs_to_the_task_that_calls_acquire(for_tasks: Tasks, loop_kind: str) -> None:
     """Whichever task runs the call."""
-    lock = deployment.lock()
+    lock = for_tasks.lock()
 
     async def by_timeout() -> bool:
         async with asyncio.timeout(LIMIT):
@@ -58,14 +58,14 @@ async def test_the_lock_belongs_to_the_task_that_calls_acquire(deployment: Tasks
     assert lock.held
     releasing = lock.release()
     await otherwise(lambda: releasing)
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 @in_tasks
 async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits_it(
-    deployment: Tasks,
+    for_tasks: Tasks,
 ) -> None:
-    lock = deployment.lock()
+    lock = for_tasks.lock()
     loop = asyncio.get_running_loop()
     calls: list[Any] = []
 
@@ -77,7 +77,7 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
             lock.adopt(lease)
         calls.extend([lock.acquire(), lock.owned(), lock.extend(5), lock.release(), lock.release()])
 
-    other = deployment.lock("other")
+    other = for_tasks.lock("other")
     await other.acquire()
     lease = lease_of(other)
     loop.call_soon(call)
@@ -92,11 +92,11 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
     await releasing
     assert not lock.held
     await other.release()
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
-def test_calls_without_a_loop(deployment: Tasks, loop_kind: str) -> None:
-    lock = deployment.lock()
+def test_calls_without_a_loop(for_tasks: Tasks, loop_kind: str) -> None:
+    lock = for_tasks.lock()
     assert (lock.lease, lock.held) == (None, False)
     for make in (lock.acquire, lock.release, lock.owned, lambda: lock.extend(1), lock.locked):
         calling = make()
@@ -111,13 +111,13 @@ def test_calls_without_a_loop(deployment: Tasks, loop_kind: str) -> None:
         await redbolt.asyncio.close()
 
     run(main, loop_kind)
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 @in_tasks
-async def test_tasks_and_threads_exclude_one_another(deployment: Tasks, loop_kind: str) -> None:
+async def test_tasks_and_threads_exclude_one_another(for_tasks: Tasks, loop_kind: str) -> None:
     """Also if both are in one thread."""
-    mine, theirs = deployment.lock(), deployment.thread_lock()
+    mine, theirs = for_tasks.lock(), for_tasks.thread_lock()
     await mine.acquire()
     assert not theirs.acquire(blocking=False)
     assert not await asyncio.to_thread(theirs.acquire, blocking=False)
@@ -130,7 +130,7 @@ async def test_tasks_and_threads_exclude_one_another(deployment: Tasks, loop_kin
     with pytest.raises(LockNotOwned):
         await mine.release()
     theirs.release()
-    nothing_left(deployment.servers)
+    nothing_left(for_tasks.servers)
 
 
 # ---- reentrant ----

@@ -145,8 +145,8 @@ async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: Loc
     for lock_type in LOCK_TYPES:
         servers = list(valkeys)[: LOCK_TYPES[lock_type]]
         urls = [server.url.replace("//", "//:wrong@") for server in servers]
-        with Tasks(lock_type, engine_kind, servers, urls) as deployment:
-            lock = deployment.lock()
+        with Tasks(lock_type, engine_kind, servers, urls) as for_tasks:
+            lock = for_tasks.lock()
             for call in (lock.acquire, lock.locked):
                 with pytest.raises(SetupError, match="not set up for it"):
                     await call()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import Any
 
 from tests.support.event_loops import (
     Asker,
@@ -17,10 +16,6 @@ from tests.support.steps import (
 
 OOM = error("OOM no room")
 WRONG = error("WRONGTYPE Operation against a key holding the wrong kind of value")
-
-
-def urls(nodes: Any) -> list[str]:
-    return [node.url for node in nodes]
 
 
 def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:

@@ -11,8 +11,8 @@ from redbolt._redis.commands import (
     RELEASE,
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from tests.engine.loop_connections.helpers import OOM, retire, urls
-from tests.support.clients import eventually, raw
+from tests.engine.loop_connections.helpers import OOM, retire
+from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
     Asked,
     Asker,
@@ -45,7 +45,7 @@ async def test_a_cancelled_attempt_on_a_loop_leaves_no_token(
 ) -> None:
     """The future is not changed, and the lock can be acquired at once."""
     servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
+    engine = engine_of(*urls_of(servers))
     asker = Asker(engine)
     if warm:
         await asker.ask(EXISTS, quorum=3)

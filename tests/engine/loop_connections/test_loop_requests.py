@@ -41,9 +41,8 @@ from tests.engine.loop_connections.helpers import (
     is_delete,
     nodes_saying,
     retire,
-    urls,
 )
-from tests.support.clients import SLACK, raw
+from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
     Asked,
     Asker,
@@ -122,9 +121,9 @@ async def test_its_votes_are_those_of_a_thread(engine_of, situation: str) -> Non
     replies, arguments = SITUATIONS[situation]
     decided = situation in ("one of three", "a majority of five", "a majority of five says no")
     with ExitStack() as stack:
-        engine = engine_of(*urls(nodes_saying(stack, replies)))
+        engine = engine_of(*urls_of(nodes_saying(stack, replies)))
         by_thread = facts(await asyncio.to_thread(thread_try, engine, **arguments), decided)
-        engine = engine_of(*urls(nodes_saying(stack, replies)))
+        engine = engine_of(*urls_of(nodes_saying(stack, replies)))
         asker = Asker(engine)
         votes = await asker.attempt(**arguments)
         by_line = facts(votes, decided)
@@ -226,7 +225,7 @@ async def test_a_round_waits_for_no_more_than_it_needs(engine_of) -> None:
     with ExitStack() as stack:
         others = nodes_saying(stack, [OK, OK])
         late = stack.enter_context(ScriptedNode([expect("SET"), wait(go), send(OK), serve(by_name(SET=NIL))]))
-        asker = Asker(engine_of(*urls(others), late.url))
+        asker = Asker(engine_of(*urls_of(others), late.url))
         votes = await asker.attempt()
         assert (votes.verdict, said(votes)) == (GRANTED, [YES, YES, OPEN])
         assert votes.maybe_written == 0b111
@@ -275,7 +274,7 @@ async def test_a_late_reply_is_not_counted_or_matched_to_another_request(engine_
 async def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=by_name(DELIFEQ=b":1\r\n"))) for _ in range(3)]
-        asker = Asker(engine_of(*urls(nodes)))
+        asker = Asker(engine_of(*urls_of(nodes)))
         votes = await asker.ask(RELEASE, TOKEN, quorum=3, maybe_written=0b101)
         assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 2)
         asker.line.undo(KEY, b"other", 0b010)

@@ -27,9 +27,8 @@ from tests.engine.loop_connections.helpers import (
     is_delete,
     nodes_saying,
     retire,
-    urls,
 )
-from tests.support.clients import eventually, raw
+from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
     Asker,
     gone,
@@ -67,7 +66,7 @@ from tests.support.time_checks import check_of_time
 async def test_what_is_asked_in_one_turn_is_one_packet_for_each_node(engine_of, loop_kind: str) -> None:
     with ExitStack() as stack:
         nodes = nodes_saying(stack, [OK] * 3)
-        asker = Asker(engine_of(*urls(nodes)))
+        asker = Asker(engine_of(*urls_of(nodes)))
         await asker.attempt(quorum=3)
         await asker.attempt(quorum=3)
         peers = [node.peers[0] for node in nodes]
@@ -365,7 +364,7 @@ async def test_an_undo_succeeds_even_if_the_server_has_closed_the_idle_connectio
 async def test_a_loop_and_threads_undo_each_others_attempts_in_order(engine_of, valkeys: LocalNodes) -> None:
     """While servers are paused, the loop and threads undo each other's attempts. No key remains."""
     servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
+    engine = engine_of(*urls_of(servers))
     asker = Asker(engine)
     await asker.attempt(b"warm up", quorum=3)
     await asker.ask(RELEASE, TOKEN, key=b"warm up", quorum=3)

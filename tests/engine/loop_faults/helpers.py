@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from itertools import pairwise
-from typing import Any
 
 from tests.support.event_loops import (
     Asker,
@@ -13,10 +12,6 @@ from tests.support.machine_stalls import Moment, Stalls
 from tests.support.time_checks import check_of_time
 
 LONG = 20.0  # seconds: a timeout that expires only if the test moves the clock
-
-
-def urls(nodes: Any) -> list[str]:
-    return [node.url for node in nodes]
 
 
 class Beat:

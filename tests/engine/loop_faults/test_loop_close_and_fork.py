@@ -12,8 +12,8 @@ from contextlib import ExitStack
 
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
-from tests.engine.loop_faults.helpers import LONG, urls
-from tests.support.clients import SLACK, eventually, raw
+from tests.engine.loop_faults.helpers import LONG
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.event_loops import (
     Asked,
     Asker,
@@ -32,7 +32,7 @@ from tests.support.requests import KEY, TOKEN, InBackground, causes, said
 @on_loop
 async def test_closing_loop_connections_ends_running_requests(engine_of, valkeys, loop_kind: str) -> None:
     servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
+    engine = engine_of(*urls_of(servers))
     asker = Asker(engine)
     await asker.ask(EXISTS, quorum=3)
     with paused(*servers):

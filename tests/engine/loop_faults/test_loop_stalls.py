@@ -13,8 +13,8 @@ import pytest
 
 from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, Beat, retire, urls
-from tests.support.clients import SLACK, raw
+from tests.engine.loop_faults.helpers import LONG, Beat, retire
+from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
     Asker,
     gone,
@@ -53,7 +53,7 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
     engine_of, valkeys, loop_kind: str
 ) -> None:
     """Requests that reach their quorum without the node do not wait; those that need all nodes wait once."""
-    engine = engine_of(*urls(valkeys))
+    engine = engine_of(*urls_of(valkeys))
     asker = Asker(engine)
     await asker.ask(EXISTS, quorum=5)
     with paused(valkeys[1]):
@@ -119,7 +119,7 @@ async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, l
     """Replies that arrived while the loop was blocked count, even if it reads them after the timeout."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
-        engine = engine_of(*urls(nodes))
+        engine = engine_of(*urls_of(nodes))
         asker = Asker(engine)
         await asker.attempt(quorum=3)
         for number in range(3):
@@ -139,7 +139,7 @@ async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, l
 @pytest.mark.timing
 @on_loop
 async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_of, valkeys) -> None:
-    engine = engine_of(*urls(valkeys))
+    engine = engine_of(*urls_of(valkeys))
     asker = Asker(engine)
     for _ in range(2):
         asked = asker.attempt(token=None, quorum=5, limit=0.2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import threading
 import time
 
@@ -12,10 +11,9 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, agents, eventually, raw
+from tests.support.processes import needs_proc
 from tests.support.programs import finish, program
 from tests.support.time_checks import check_of_time
-
-only_linux = pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="only Linux tells")
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +25,7 @@ def _nothing_is_left(engine_kind: str) -> None:
 
 @pytest.mark.every_case
 @pytest.mark.slow
-@only_linux
+@needs_proc
 def test_it_ends_a_second_after_the_last_lease(engine_kind: str, valkey: LocalNode) -> None:
     for _ in range(2):
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
@@ -38,7 +36,7 @@ def test_it_ends_a_second_after_the_last_lease(engine_kind: str, valkey: LocalNo
 
 
 @pytest.mark.slow
-@only_linux
+@needs_proc
 def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) -> None:
     seen: set[int] = set()
     end = time.monotonic() + 1.5
@@ -49,7 +47,7 @@ def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) ->
 
 
 @pytest.mark.timing
-@only_linux
+@needs_proc
 def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: LocalNode) -> None:
     told = threading.Event()
     lock = redbolt.Lock(
@@ -69,7 +67,7 @@ def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: Local
 
 
 @pytest.mark.timing
-@only_linux
+@needs_proc
 def test_the_agent_sends_pending_undos_before_it_ends(engine_kind: str, valkey: LocalNode) -> None:
     """The release was not answered in time. The delete is still sent, although all engines were closed."""
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, node_timeout=0.1)
@@ -85,7 +83,7 @@ def test_the_agent_sends_pending_undos_before_it_ends(engine_kind: str, valkey: 
     eventually(lambda: not agents(engine_kind), 20, "it ends")
 
 
-@only_linux
+@needs_proc
 def test_a_fork_after_the_last_lease_causes_no_warning_about_threads(
     engine_kind: str, valkey: LocalNode
 ) -> None:

@@ -30,7 +30,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import DUE, LEASE, NEVER, Kept, keep, tokens
 from tests.support.monitor import Monitor
-from tests.support.processes import no_asan
+from tests.support.processes import needs_proc, no_asan
 from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name
 from tests.support.resp import OK
 from tests.support.scripted import Received, ScriptedNode
@@ -39,7 +39,6 @@ from tests.support.steps import Argv, handshake
 _core: Any = importlib.import_module("redbolt._core")
 Clock = Callable[[float], None]
 S = 1_000_000_000
-only_linux = pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="only Linux tells")
 
 
 def engine_of(*targets: Any) -> Engine:
@@ -88,6 +87,7 @@ print(json.dumps([over, renewal.lost, renewal.renewed, kept.left() > 0]))
 """
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> None:
     lease, seconds = 0.8 * SLACK, 2.8 * SLACK
@@ -140,7 +140,7 @@ def switches(thread: str) -> int:
         return next(int(line.split()[1]) for line in status if line.startswith("voluntary"))
 
 
-@only_linux
+@needs_proc
 def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> None:
     engine = engine_of(*valkeys)
     first = keep(engine)
@@ -170,7 +170,7 @@ def timers() -> dict[int, int]:
     return found
 
 
-@only_linux
+@needs_proc
 def test_the_agent_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
     """Its timer expires then, while the timeout of its poll goes on. Each run sets the timer again."""
     kept = keep(engine_of(valkey))
@@ -240,7 +240,7 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
 
 
 @pytest.mark.slow
-@only_linux
+@needs_proc
 @no_asan
 def test_a_child_has_no_connections(valkey: LocalNode) -> None:
     with command(FORKS, valkey.url, LOOK) as process:
@@ -262,7 +262,7 @@ def resident() -> int:
 
 
 @pytest.mark.slow
-@only_linux
+@needs_proc
 def test_the_memory_of_many_leases(valkey: LocalNode) -> None:
     engine = engine_of(valkey)
     many = 10_000

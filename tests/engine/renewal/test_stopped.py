@@ -45,7 +45,7 @@ def line(process: subprocess.Popen[str]) -> str:
 def stop(process: subprocess.Popen[str]) -> None:
     """Stop all threads of a process."""
     os.kill(process.pid, signal.SIGSTOP)
-    assert os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT) is not None
+    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
 
 
 class Rival:

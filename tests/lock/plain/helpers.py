@@ -17,7 +17,7 @@ E = 0.15 * SLACK
 
 
 @dataclass
-class Deployment:
+class Place:
     """The servers of a lock: one for a Lock, several for a RedLock."""
 
     nodes: Sequence[LocalNode]

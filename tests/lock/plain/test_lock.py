@@ -17,7 +17,7 @@ import redis.lock
 import redbolt
 import redbolt.retry
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Deployment, E
+from tests.lock.plain.helpers import E, Place
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
@@ -36,7 +36,7 @@ def agreeable(argv: Argv) -> bytes | None:
 
 
 @each_way_and_loop
-def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(any_place: Deployment) -> None:
+def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(any_place: Place) -> None:
     lock = any_place.lock(timeout=50)
     assert lock.acquire() is True
     token = any_place.token(lock)
@@ -56,25 +56,25 @@ def test_the_first_tokens_of_two_threads_differ(engine_kind: str, valkey: LocalN
     assert one != two
 
 
-def test_every_acquire_has_another_token(deployment: Deployment) -> None:
-    lock = deployment.lock()
+def test_every_acquire_has_another_token(place: Place) -> None:
+    lock = place.lock()
     seen = set()
     for _ in range(10):
         with lock:
-            seen.add(deployment.token(lock))
+            seen.add(place.token(lock))
     assert len(seen) == 10
 
 
-def test_the_key_is_the_prefix_and_the_name(deployment: Deployment) -> None:
-    with deployment.lock("orders", prefix="locks:"):
-        deployment.all(1, "EXISTS", "locks:orders")
-        deployment.all(1, "DBSIZE")
-    deployment.all(0, "DBSIZE")
+def test_the_key_is_the_prefix_and_the_name(place: Place) -> None:
+    with place.lock("orders", prefix="locks:"):
+        place.all(1, "EXISTS", "locks:orders")
+        place.all(1, "DBSIZE")
+    place.all(0, "DBSIZE")
 
 
-def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(deployment: Deployment) -> None:
-    with deployment.lock(timeout=None) as lock:
-        deployment.ttl_is(29.5, 30)
+def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(place: Place) -> None:
+    with place.lock(timeout=None) as lock:
+        place.ttl_is(29.5, 30)
         assert 29.2 < lock.left() <= 30 * 0.99 - 0.002
 
 
@@ -118,33 +118,33 @@ def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> Non
 
 
 @each_way
-def test_a_second_lock_object_cannot_acquire_a_held_lock(deployment: Deployment) -> None:
-    with deployment.lock() as lock:
-        token = deployment.token(lock)
-        other = deployment.lock()
+def test_a_second_lock_object_cannot_acquire_a_held_lock(place: Place) -> None:
+    with place.lock() as lock:
+        token = place.token(lock)
+        other = place.lock()
         assert other.acquire(blocking=False) is False
         assert other.acquire(blocking_timeout=0) is False
-        assert deployment.lock(blocking=False).acquire() is False
+        assert place.lock(blocking=False).acquire() is False
         assert not other.held
         assert other.lease is None
-        deployment.key_is(token)
+        place.key_is(token)
 
 
 def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
-    deployment: Deployment, clock: Callable[[float], None]
+    place: Place, clock: Callable[[float], None]
 ) -> None:
-    lock = deployment.lock(timeout=5)
+    lock = place.lock(timeout=5)
     lock.acquire()
-    deployment.token(lock)
+    place.token(lock)
     clock(5)
     assert (
         lock.acquire(blocking=False) is False
     )  # the servers' clocks have not moved, so the key is still there
-    deployment.ask("DEL", "name")
+    place.ask("DEL", "name")
     assert lock.acquire(blocking=False) is True
     assert 4 < lock.left() < 5
     lock.release()
-    deployment.key_is(None)
+    place.key_is(None)
 
 
 # ---- the arguments of acquire, and of the constructor ----
@@ -164,10 +164,10 @@ def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
 def test_an_acquire_that_does_not_wait(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
-    deployment = Deployment([valkey], engine_kind)
-    with deployment.lock():
+    place = Place([valkey], engine_kind)
+    with place.lock():
         started = time.monotonic()
-        assert deployment.lock(**options).acquire(**arguments) is False
+        assert place.lock(**options).acquire(**arguments) is False
         with check_of_time():
             assert time.monotonic() - started < E
 
@@ -186,10 +186,10 @@ def test_an_acquire_that_does_not_wait(
 def test_an_acquire_that_waits_for_a_while(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
-    deployment = Deployment([valkey], engine_kind)
-    with deployment.lock():
+    place = Place([valkey], engine_kind)
+    with place.lock():
         started = time.monotonic()
-        assert deployment.lock(sleep=0.03, **options).acquire(**arguments) is False
+        assert place.lock(sleep=0.03, **options).acquire(**arguments) is False
         took = time.monotonic() - started
         assert took >= 0.1
         with check_of_time():
@@ -197,7 +197,7 @@ def test_an_acquire_that_waits_for_a_while(
 
 
 @each_way
-def test_a_token_of_the_callers_own(any_place: Deployment) -> None:
+def test_a_token_of_the_callers_own(any_place: Place) -> None:
     lock = any_place.lock()
     for token in (
         "mine",
@@ -214,11 +214,11 @@ def test_a_token_of_the_callers_own(any_place: Deployment) -> None:
 
 
 def test_a_key_with_the_callers_own_token_counts_as_locked(engine_kind: str, valkey: LocalNode) -> None:
-    deployment = Deployment([valkey], engine_kind)
+    place = Place([valkey], engine_kind)
     raw(valkey, "SET", "name", "mine", "PX", 60_000)
-    assert deployment.lock().acquire(blocking=False, token="mine") is False
-    deployment.key_is(b"mine")
-    deployment.ttl_is(50, 60)
+    assert place.lock().acquire(blocking=False, token="mine") is False
+    place.key_is(b"mine")
+    place.ttl_is(50, 60)
 
 
 def test_redis_pys_lock_and_this_one_exclude_each_other(engine_kind: str, node: LocalNode) -> None:

@@ -12,7 +12,7 @@ import redbolt
 import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Deployment
+from tests.lock.plain.helpers import Place
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import BRIEF, SLACK, eventually
 from tests.support.faults import paused
@@ -40,13 +40,13 @@ def test_before_the_first_acquire_nothing_is_held(engine_kind: str, actors: Acto
         assert node.peers == []  # not even a connection
 
 
-def test_a_lease_exposes_its_key_token_and_length(deployment: Deployment) -> None:
-    with deployment.lock("orders", timeout=10, prefix="p:") as lock:
+def test_a_lease_exposes_its_key_token_and_length(place: Place) -> None:
+    with place.lock("orders", timeout=10, prefix="p:") as lock:
         lease = lock.lease
         assert isinstance(lease, redbolt.Lease)
         assert lease.key == b"p:orders"
         assert lease.length_ms == 10_000
-        assert deployment.token(lock) == lease.token
+        assert place.token(lock) == lease.token
         assert lease.held
         assert lease.token.decode() not in repr(lease)
     assert lock.lease is None
@@ -54,7 +54,7 @@ def test_a_lease_exposes_its_key_token_and_length(deployment: Deployment) -> Non
 
 
 @each_way
-def test_locked_reports_whether_any_client_holds_the_lock(any_place: Deployment) -> None:
+def test_locked_reports_whether_any_client_holds_the_lock(any_place: Place) -> None:
     lock, other = any_place.lock(), any_place.lock()
     assert lock.locked() is False
     lock.acquire()
@@ -65,7 +65,7 @@ def test_locked_reports_whether_any_client_holds_the_lock(any_place: Deployment)
 
 
 @each_way
-def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Deployment) -> None:
+def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Place) -> None:
     lock = any_place.lock()
     assert lock.owned() is False
     lock.acquire()
@@ -82,20 +82,18 @@ def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Deployme
 
 
 @each_way
-def test_owned_is_false_after_the_end_of_validity(
-    deployment: Deployment, clock: Callable[[float], None]
-) -> None:
-    lock = deployment.lock()
+def test_owned_is_false_after_the_end_of_validity(place: Place, clock: Callable[[float], None]) -> None:
+    lock = place.lock()
     lock.acquire()
     clock(10)
     assert lock.owned() is False
 
 
 @each_way
-def test_a_repr_names_the_lock_and_its_nodes(deployment: Deployment) -> None:
-    text = repr(deployment.lock("a name"))
-    assert text.startswith(f"<{'Lock' if len(deployment.nodes) == 1 else 'RedLock'} b'a name' on ")
-    for node in deployment.nodes:
+def test_a_repr_names_the_lock_and_its_nodes(place: Place) -> None:
+    text = repr(place.lock("a name"))
+    assert text.startswith(f"<{'Lock' if len(place.nodes) == 1 else 'RedLock'} b'a name' on ")
+    for node in place.nodes:
         assert f"127.0.0.1:{node.port}" in text
 
 
@@ -103,7 +101,7 @@ def test_a_repr_names_the_lock_and_its_nodes(deployment: Deployment) -> None:
 
 
 @each_way
-def test_releasing_a_deleted_key_raises_lock_lost(any_place: Deployment) -> None:
+def test_releasing_a_deleted_key_raises_lock_lost(any_place: Place) -> None:
     lock = any_place.lock()
     lock.acquire()
     any_place.token(lock)
@@ -116,7 +114,7 @@ def test_releasing_a_deleted_key_raises_lock_lost(any_place: Deployment) -> None
     assert type(caught.value) is LockNotOwned  # not LockLost: the loss was already reported
 
 
-def test_a_release_does_not_delete_the_token_of_another_client(any_place: Deployment) -> None:
+def test_a_release_does_not_delete_the_token_of_another_client(any_place: Place) -> None:
     lock = any_place.lock()
     lock.acquire()
     any_place.token(lock)
@@ -128,24 +126,24 @@ def test_a_release_does_not_delete_the_token_of_another_client(any_place: Deploy
 
 
 @pytest.mark.timing
-def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None:
-    lock = deployment.lock(node_timeout=BRIEF)
+def test_an_acquire_after_an_unconfirmed_release(place: Place) -> None:
+    lock = place.lock(node_timeout=BRIEF)
     lock.acquire()
-    with paused(*deployment.nodes):
+    with paused(*place.nodes):
         with pytest.raises(ReleaseUnconfirmed):
             lock.release()
     with check_of_time():
         assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK) is True
     assert lock.owned()
     lock.release()
-    deployment.key_is(None)
+    place.key_is(None)
 
 
 # ---- extend and reacquire ----
 
 
 @each_way
-def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[float], None]) -> None:
+def test_extend_adds_to_what_is_left(any_place: Place, clock: Callable[[float], None]) -> None:
     lock = any_place.lock(timeout=100)
     lock.acquire()
     token = any_place.token(lock)
@@ -160,7 +158,7 @@ def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[flo
 
 
 @each_way
-def test_reacquire_gives_the_full_lease_again(any_place: Deployment, clock: Callable[[float], None]) -> None:
+def test_reacquire_gives_the_full_lease_again(any_place: Place, clock: Callable[[float], None]) -> None:
     with any_place.lock(timeout=100) as lock:
         token = any_place.token(lock)
         any_place.ask("PEXPIRE", "name", 40_000)
@@ -173,17 +171,17 @@ def test_reacquire_gives_the_full_lease_again(any_place: Deployment, clock: Call
 
 
 @each_way
-def test_nothing_revives_a_lease_that_ran_out(deployment: Deployment, clock: Callable[[float], None]) -> None:
-    lock = deployment.lock(timeout=2)
+def test_nothing_revives_a_lease_that_ran_out(place: Place, clock: Callable[[float], None]) -> None:
+    lock = place.lock(timeout=2)
     lock.acquire()
-    deployment.token(lock)
+    place.token(lock)
     clock(2)  # only the local clock moves: the key is still there
     for verb in (lock.reacquire, lambda: lock.extend(60), lambda: lock.extend(60, replace_ttl=True)):
         with pytest.raises(LockLost):
             verb()
         assert not lock.held
         assert lock.left() == 0.0
-    deployment.ttl_is(-0.002, 2)
+    place.ttl_is(-0.002, 2)
 
 
 @pytest.mark.parametrize(("seconds", "least", "most"), [(2, 1.5, 2), (60, 9, 10)])
@@ -216,10 +214,10 @@ REFUSED = "lock 'name' was not acquired in the time given"
 LOSSES = {"deleted": "lost", "ran out": "lost", "released": "not held by this caller"}
 
 
-def lose(deployment: Deployment, lock: redbolt.Lock, how: str, clock: Callable[[float], None]) -> None:
-    deployment.token(lock)
+def lose(place: Place, lock: redbolt.Lock, how: str, clock: Callable[[float], None]) -> None:
+    place.token(lock)
     if how == "deleted":
-        deployment.ask("DEL", "name")
+        place.ask("DEL", "name")
     elif how == "ran out":
         clock(11)
     else:
@@ -227,35 +225,35 @@ def lose(deployment: Deployment, lock: redbolt.Lock, how: str, clock: Callable[[
 
 
 @each_way_and_loop
-def test_with_holds_the_lock_for_its_block(deployment: Deployment) -> None:
-    lock = deployment.lock()
+def test_with_holds_the_lock_for_its_block(place: Place) -> None:
+    lock = place.lock()
     with lock as entered:
         assert entered is lock
         assert lock.held
-        deployment.token(lock)
+        place.token(lock)
     assert not lock.held
-    deployment.key_is(None)
+    place.key_is(None)
 
 
 @each_way
-def test_the_block_does_not_run_unless_held(deployment: Deployment) -> None:
-    with deployment.lock() as lock:
-        token = deployment.token(lock)
-        for other in (deployment.lock(blocking_timeout=0.05), deployment.lock(blocking=False)):
+def test_the_block_does_not_run_unless_held(place: Place) -> None:
+    with place.lock() as lock:
+        token = place.token(lock)
+        for other in (place.lock(blocking_timeout=0.05), place.lock(blocking=False)):
             with pytest.raises(LockTimeout, match=f"^{REFUSED}: somebody else holds it: ") as caught, other:
                 pytest.fail("this block must not run")
             assert caught.value.lock_name == "name"
-        deployment.key_is(token)
-    deployment.ask("RPUSH", "list", "data")
-    with pytest.raises(LockTimeout, match="its key holds a list"), deployment.lock("list", blocking=False):
+        place.key_is(token)
+    place.ask("RPUSH", "list", "data")
+    with pytest.raises(LockTimeout, match="its key holds a list"), place.lock("list", blocking=False):
         pytest.fail("this block must not run")
 
 
-def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None:
-    for node in deployment.nodes:
+def test_the_block_does_not_run_without_a_quorum(place: Place) -> None:
+    for node in place.nodes:
         node.kill()
     with pytest.raises(NodesUnavailable):
-        with deployment.lock(blocking=False):
+        with place.lock(blocking=False):
             pytest.fail("this block must not run")
 
 
@@ -263,11 +261,11 @@ def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None
 @pytest.mark.parametrize("raise_on_release_error", [True, False])
 @pytest.mark.parametrize("how", LOSSES)
 def test_the_exception_of_the_block_wins_over_that_of_the_release(
-    deployment: Deployment, clock, how: str, raise_on_release_error: bool
+    place: Place, clock, how: str, raise_on_release_error: bool
 ) -> None:
     with pytest.raises(KeyError, match="own") as caught:
-        with deployment.lock(raise_on_release_error=raise_on_release_error) as lock:
-            lose(deployment, lock, how, clock)
+        with place.lock(raise_on_release_error=raise_on_release_error) as lock:
+            lose(place, lock, how, clock)
             raise KeyError("the body's own")
     (note,) = caught.value.__notes__
     assert note.startswith("and the lock was not released cleanly: ")
@@ -276,31 +274,31 @@ def test_the_exception_of_the_block_wins_over_that_of_the_release(
 
 @each_way
 def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
-    deployment: Deployment, clock: Callable[[float], None]
+    place: Place, clock: Callable[[float], None]
 ) -> None:
-    lock = deployment.lock(timeout=5)
+    lock = place.lock(timeout=5)
     with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
         with lock:
-            deployment.token(lock)
+            place.token(lock)
             clock(5)  # only the local clock moves: the key is still there, but the lease is over
-    deployment.key_is(None)
+    place.key_is(None)
     with pytest.raises(LockLost, match="lost before it was released: its token is gone from the servers"):
         with lock:
-            deployment.token(lock)
-            deployment.ask("DEL", "name")
+            place.token(lock)
+            place.ask("DEL", "name")
 
 
 @each_way
 @pytest.mark.parametrize("how", LOSSES)
 def test_a_release_error_can_be_logged_instead(
-    deployment: Deployment, clock, how: str, caplog: pytest.LogCaptureFixture
+    place: Place, clock, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "redbolt"):
-        with deployment.lock(raise_on_release_error=False):
+        with place.lock(raise_on_release_error=False):
             pass
         assert caplog.records == []
-        with deployment.lock(raise_on_release_error=False) as lock:
-            lose(deployment, lock, how, clock)
+        with place.lock(raise_on_release_error=False) as lock:
+            lose(place, lock, how, clock)
     (record,) = caplog.records
     assert (record.name, record.levelno) == ("redbolt", logging.WARNING)
     assert "was not released cleanly" in record.getMessage()
@@ -309,11 +307,11 @@ def test_a_release_error_can_be_logged_instead(
 
 
 @each_way
-def test_a_second_with_by_the_holder_does_not_release_the_first(deployment: Deployment) -> None:
-    with deployment.lock() as lock:
-        token = deployment.token(lock)
+def test_a_second_with_by_the_holder_does_not_release_the_first(place: Place) -> None:
+    with place.lock() as lock:
+        token = place.token(lock)
         with pytest.raises(LockError, match="held by this caller already"):
             with lock:
                 pytest.fail("this block must not run")
         assert lock.held
-        assert deployment.token(lock) == token
+        assert place.token(lock) == token

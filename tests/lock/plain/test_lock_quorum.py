@@ -10,19 +10,19 @@ import redbolt
 import redbolt.retry
 from redbolt import LockLost, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.plain.helpers import Deployment, E
+from tests.lock.plain.helpers import E, Place
 from tests.support.clients import raw
 from tests.support.faults import paused
 from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture
-def five(engine_kind: str, valkeys: LocalNodes) -> Deployment:
+def five(engine_kind: str, valkeys: LocalNodes) -> Place:
     """Five servers, for tests of RedLock only."""
-    return Deployment(list(valkeys), engine_kind)
+    return Place(list(valkeys), engine_kind)
 
 
-def test_a_quorum_of_the_configured_nodes_is_enough(five: Deployment) -> None:
+def test_a_quorum_of_the_configured_nodes_is_enough(five: Place) -> None:
     for node in five.nodes[:2]:
         node.kill()
     lock = five.lock()
@@ -32,11 +32,11 @@ def test_a_quorum_of_the_configured_nodes_is_enough(five: Deployment) -> None:
     assert lock.owned()
     assert lock.locked()
     lock.release()
-    Deployment(five.nodes[2:], five.engine_kind).key_is(None)
+    Place(five.nodes[2:], five.engine_kind).key_is(None)
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
-def test_a_quorum_above_the_majority(five: Deployment, dead: int, granted: bool) -> None:
+def test_a_quorum_above_the_majority(five: Place, dead: int, granted: bool) -> None:
     lock = five.lock(quorum=4)
     for node in five.nodes[:dead]:
         node.kill()
@@ -48,9 +48,7 @@ def test_a_quorum_above_the_majority(five: Deployment, dead: int, granted: bool)
 
 
 @pytest.mark.parametrize(("taken", "granted"), [(2, True), (3, False)])
-def test_a_lock_is_acquired_only_with_a_majority_of_nodes(
-    five: Deployment, taken: int, granted: bool
-) -> None:
+def test_a_lock_is_acquired_only_with_a_majority_of_nodes(five: Place, taken: int, granted: bool) -> None:
     for node in five.nodes[:taken]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
     lock = five.lock()
@@ -58,12 +56,12 @@ def test_a_lock_is_acquired_only_with_a_majority_of_nodes(
     assert lock.acquire(blocking=False) is granted
     if granted:
         lock.release()
-    Deployment(five.nodes[:taken], five.engine_kind).key_is(b"somebody else's")
-    Deployment(five.nodes[taken:], five.engine_kind).key_is(None)
+    Place(five.nodes[:taken], five.engine_kind).key_is(b"somebody else's")
+    Place(five.nodes[taken:], five.engine_kind).key_is(None)
 
 
 @pytest.mark.parametrize(("gone", "lost"), [(2, False), (3, True)])
-def test_the_majority_decides_whether_it_is_lost(five: Deployment, gone: int, lost: bool) -> None:
+def test_the_majority_decides_whether_it_is_lost(five: Place, gone: int, lost: bool) -> None:
     lock = five.lock()
     lock.acquire()
     five.token(lock)
@@ -77,13 +75,13 @@ def test_the_majority_decides_whether_it_is_lost(five: Deployment, gone: int, lo
         five.key_is(None)  # the remaining tokens are deleted, too
     else:
         assert lock.extend(60)
-        Deployment(five.nodes[:gone], five.engine_kind).key_is(None)  # an extend does not restore a key
-        Deployment(five.nodes[gone:], five.engine_kind).ttl_is(65, 70.1)
+        Place(five.nodes[:gone], five.engine_kind).key_is(None)  # an extend does not restore a key
+        Place(five.nodes[gone:], five.engine_kind).ttl_is(65, 70.1)
         lock.release()
         five.key_is(None)
 
 
-def test_the_clock_drift_is_subtracted_from_the_validity(five: Deployment) -> None:
+def test_the_clock_drift_is_subtracted_from_the_validity(five: Place) -> None:
     lock = five.lock(timeout=10, clock_drift_factor=0.5)
     lock.acquire()
     assert 4.5 < lock.left() <= 5 - 0.002
@@ -108,12 +106,12 @@ def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
 
 
 @pytest.mark.timing
-def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(deployment: Deployment) -> None:
-    for node in deployment.nodes:
+def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(place: Place) -> None:
+    for node in place.nodes:
         node.kill()
     started = time.monotonic()
     with pytest.raises(NodesUnavailable):
-        deployment.lock(timeout=0.1, sleep=0.02).acquire()
+        place.lock(timeout=0.1, sleep=0.02).acquire()
     took = time.monotonic() - started
     assert took >= 0.1
     with check_of_time():

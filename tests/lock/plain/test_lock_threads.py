@@ -14,7 +14,7 @@ import redbolt
 import redbolt.retry
 from redbolt import LockError, LockNotOwned, LockTimeout
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Deployment
+from tests.lock.plain.helpers import Place
 from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
@@ -31,11 +31,11 @@ def elsewhere(call: Callable[[], T]) -> T:
 
 
 @each_way_and_loop
-def test_a_lease_belongs_to_its_thread(deployment: Deployment) -> None:
-    lock = deployment.lock()
+def test_a_lease_belongs_to_its_thread(place: Place) -> None:
+    lock = place.lock()
     lock.acquire()
-    deployment.token(lock)
-    with Monitor(deployment.nodes[0]) as monitor:
+    place.token(lock)
+    with Monitor(place.nodes[0]) as monitor:
         for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned, match=r"held by (another|this caller)") as caught:
                 elsewhere(verb)
@@ -63,7 +63,7 @@ def test_a_lease_belongs_to_its_thread(deployment: Deployment) -> None:
 def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
     engine_kind: str, valkey: LocalNode, thread_local: bool
 ) -> None:
-    lock = Deployment([valkey], engine_kind).lock(thread_local=thread_local)
+    lock = Place([valkey], engine_kind).lock(thread_local=thread_local)
     seen: list[tuple[int, bool]] = []
 
     def body() -> None:
@@ -77,8 +77,8 @@ def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
 
 
 @each_way_and_loop
-def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> None:
-    lock = deployment.lock(thread_local=False)
+def test_without_thread_local_any_thread_may_go_on(place: Place) -> None:
+    lock = place.lock(thread_local=False)
     lock.acquire()
     assert elsewhere(lambda: lock.held) is True
     assert elsewhere(lock.owned) is True
@@ -94,7 +94,7 @@ def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> No
     assert not lock.held
     with pytest.raises(LockNotOwned):
         lock.release()
-    deployment.key_is(None)
+    place.key_is(None)
 
 
 @pytest.mark.timing
@@ -102,9 +102,9 @@ def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> No
 def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread(
     engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str
 ) -> None:
-    deployment = Deployment([valkey], engine_kind)
+    place = Place([valkey], engine_kind)
     retry = redbolt.Retry(delay=60)  # the waiter tries too late, and no thread hands it the lock
-    lock = deployment.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
+    lock = place.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")
     patience = 0.2 * SLACK
@@ -119,18 +119,18 @@ def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread
 
     started = time.monotonic()
     waiting = background.submit(wait)
-    eventually(lambda: deployment.refusals(), what="it was refused once")
+    eventually(lambda: place.refusals(), what="it was refused once")
     lock.release()
     lock.acquire(blocking=False)  # not the lease for which the other thread began to wait
     with check_of_time():  # else the waiter's last try may have found the lock free
         assert time.monotonic() - started < patience
 
-    token = deployment.token(lock)
+    token = place.token(lock)
     if verb == "acquire":
         waiting.result(2 * SLACK)
     else:
         with pytest.raises(LockTimeout):
             waiting.result(2 * SLACK)
     assert lock.owned()
-    deployment.key_is(token)
+    place.key_is(token)
     lock.release()

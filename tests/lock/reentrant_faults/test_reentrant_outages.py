@@ -27,15 +27,6 @@ CHANNEL = "redisson_lock__channel:{name}"
 
 
 @pytest.fixture
-def proxy(valkey: LocalNode) -> Iterator[FaultProxy]:
-    """A proxy in front of the server."""
-    with FaultProxy(valkey) as proxy:
-        yield proxy
-        proxy.heal()
-        redbolt.close()
-
-
-@pytest.fixture
 def ear(valkey: LocalNode) -> Iterator[Ear]:
     """A subscriber to the channel of the lock "name"."""
     listening = Ear(valkey, CHANNEL)

@@ -166,6 +166,7 @@ def test_the_driver_has_other_objects(client: JavaRedisson) -> None:
     assert waiting.result(10) is True
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", NAMES)
 def test_what_one_side_holds_is_refused_to_the_other(make: Make, client: JavaRedisson, name: str) -> None:
     ours, theirs = make(name, 20), client.lock(name)

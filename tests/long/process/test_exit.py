@@ -38,6 +38,7 @@ def end(
         return process.returncode, errors
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "how",
     [
@@ -83,6 +84,7 @@ def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: Local
     gone(urls)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("where", ["", " on new connections"])
 def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
     engine_kind: str, valkeys: LocalNodes, where: str

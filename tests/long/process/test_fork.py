@@ -32,12 +32,6 @@ def gone(urls: list[str], within: float = 2) -> None:
     eventually(is_empty, within, "nothing is left")
 
 
-@pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
-def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
-    """The servers of the lock: one or five."""
-    return [node.url for node in valkeys][: request.param]
-
-
 def urls_for(lock_type: str, nodes: LocalNodes) -> list[str]:
     """The servers for a lock of this class."""
     return [node.url for node in nodes][: 5 if lock_type == "RedLock" else 1]
@@ -46,6 +40,7 @@ def urls_for(lock_type: str, nodes: LocalNodes) -> list[str]:
 # ---- forks ----
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_lock_stays_the_parents(engine_kind: str, urls: list[str], thread_local: bool) -> None:

@@ -20,12 +20,13 @@ import pytest
 from redbolt._base import process as _process
 from redbolt.local import LocalCluster, LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
+from tests.support.processes import needs_epoll
 from tests.support.programs import finish, program
 from tests.support.programs.greenlets import FIRST, IMPORTED, MADE, before_all
 from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES
 
-LIBRARIES = ("gevent", "eventlet")
+LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
 MOMENTS = (FIRST, IMPORTED, MADE)
 
 libraries = pytest.mark.parametrize("library", LIBRARIES)
@@ -55,7 +56,7 @@ def told(scenario: str, library: str, when: str, **arguments: Any) -> Any:
         return json.loads(finish(process))
 
 
-def urls(nodes: LocalNodes) -> list[str]:
+def three_urls(nodes: LocalNodes) -> list[str]:
     return [node.url for node in nodes][:3]
 
 
@@ -112,7 +113,7 @@ def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(libr
 @libraries
 @moments
 def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str, valkeys: LocalNodes) -> None:
-    seen = told("waits", library, when, urls=urls(valkeys), forced=None)
+    seen = told("waits", library, when, urls=three_urls(valkeys), forced=None)
     assert len(seen) == 4 * len(LOCK_TYPES)
     assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
 
@@ -125,7 +126,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
     library: str, when: str, valkeys: LocalNodes
 ) -> None:
     tried, heard, held, calls = False, True, False, 1
-    seen = told("losses", library, when, urls=urls(valkeys))
+    seen = told("losses", library, when, urls=three_urls(valkeys))
     assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
 
 
@@ -134,7 +135,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
 @libraries
 def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
     require(library)
-    with program("greenlets", "releases", library=library, urls=urls(valkeys)) as process:
+    with program("greenlets", "releases", library=library, urls=three_urls(valkeys)) as process:
         others_ran = json.loads(finish(process))
         with check_of_time():
             assert others_ran == dict.fromkeys(LOCK_TYPES, True)
@@ -145,7 +146,7 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
 @moments
 def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
     waiters, free, again = 0, True, True
-    seen = told("leaves", library, when, urls=urls(valkeys))
+    seen = told("leaves", library, when, urls=three_urls(valkeys))
     assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
 
 
@@ -158,7 +159,7 @@ def test_local_servers_start_without_a_complaint(library: str) -> None:
 @pytest.mark.slow
 @moments
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
-    assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
+    assert told("crowd", "gevent", when, urls=three_urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
 
 
 @pytest.mark.slow
@@ -172,8 +173,9 @@ def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: Loca
 
 
 @pytest.mark.slow
+@needs_epoll
 def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
-    said = told("refused", "eventlet", FIRST, urls=urls(valkeys), forced=None)
+    said = told("refused", "eventlet", FIRST, urls=three_urls(valkeys), forced=None)
     text = (
         "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use the lock"
         " in a green thread"
@@ -184,7 +186,7 @@ def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
 @pytest.mark.slow
 @libraries
 def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkeys: LocalNodes) -> None:
-    said = told("refused", library, MADE, urls=urls(valkeys), forced="pure")
+    said = told("refused", library, MADE, urls=three_urls(valkeys), forced="pure")
     assert said["Lock"].startswith(
         f"SetupError: {library} has patched threads after locks of the pure engine"
     )

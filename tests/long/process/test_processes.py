@@ -19,12 +19,6 @@ def gone(urls: list[str]) -> None:
     eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * len(urls), 1, "nothing is left")
 
 
-@pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
-def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
-    """The servers of the lock: one or five."""
-    return [node.url for node in valkeys][: request.param]
-
-
 # ---- threads at work ----
 
 

@@ -22,7 +22,7 @@ from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 
 
-class Scene:
+class HotLock:
     """A hot lock that a rival holds. It records each `Ticket` and each `Turn` of this process."""
 
     def __init__(self, server, name, monkeypatch):
@@ -79,7 +79,7 @@ def scene(valkey, request, monkeypatch):
     monkeypatch.setattr(hot_turn, "STALE_NS", 60_000_000_000)
     monkeypatch.setattr(server_queue, "BEHIND_MS", (60_000, 120_000))
     monkeypatch.setattr(server_queue, "_RESERVED_MS", 10_000)
-    made = Scene(valkey, request.node.name, monkeypatch)
+    made = HotLock(valkey, request.node.name, monkeypatch)
     yield made
     made.turns.clear()  # they keep the connection of the mailbox open
 

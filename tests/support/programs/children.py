@@ -22,7 +22,7 @@ import redbolt
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
-from tests.support.clients import SLACK, eventually, fd_count, thread_count
+from tests.support.clients import SLACK, eventually, fd_count, open_descriptors, open_sockets, thread_count
 from tests.support.monitor import Monitor
 from tests.support.programs import main
 from tests.support.programs.forks import check_exit, clients, fork, result
@@ -53,13 +53,7 @@ def a_lock(lock_type: str, urls: list[str], engine_kind: str, name: str = "name"
 
 def descriptors() -> set[str]:
     """The open file descriptors of this process, each as its number and its target."""
-    found = set()
-    for fd in os.listdir("/proc/self/fd"):
-        try:
-            found.add(f"{fd} {os.readlink(f'/proc/self/fd/{fd}')}")
-        except FileNotFoundError:
-            pass  # the descriptor of the listing itself
-    return found
+    return {f"{fd} {status.st_dev}:{status.st_ino}" for fd, status in open_descriptors().items()}
 
 
 def renewals(lock: Any) -> int:
@@ -245,7 +239,7 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     with check_of_time(LockLost), a_lock("", urls, engine_kind) as first:
         eventually(lambda: renewals(first))
     redbolt.close()
-    eventually(lambda: not any("socket:" in name for name in descriptors()))
+    eventually(lambda: not open_sockets())
     before = fd_count(), thread_count()
     stop = threading.Event()
     problems: list[str] = []

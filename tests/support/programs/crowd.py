@@ -59,7 +59,7 @@ def without_descriptors(urls: list[str], engine_kind: str) -> None:
     baseline = fd_count(), thread_count()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     fillers = []
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))) + 1, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/dev/fd"))) + 1, hard))
     try:
         while True:
             fillers.append(os.dup(0))

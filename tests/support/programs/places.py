@@ -16,5 +16,4 @@ def lock_on(
     """Return a `Lock` for one address, a `RedLock` for several."""
     if len(urls) == 1:
         return Lock(urls[0], name, timeout, engine=engine_kind, **options)
-    options.setdefault("node_timeout", 1.0)  # as for a Lock: a busy machine can miss the default of 50 ms
     return RedLock(urls, name, timeout, engine=engine_kind, **options)

@@ -32,7 +32,6 @@ def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) ->
 
 def work(lock_type: str, urls: list[str], engine_kind: str, waiting: str | None = None) -> None:
     """Wait for the lock. For each input line print the CPU time so far, until the lock is acquired."""
-    # A stall beyond RedLock's default of 50 ms counts as an outage, after which a waiter sends more.
     lock = a_lock(lock_type, urls, engine_kind, node_timeout=2 * SLACK, waiting=waiting)
     done = threading.Event()
 

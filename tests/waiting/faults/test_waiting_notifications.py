@@ -36,14 +36,14 @@ def front(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Front
 
 @only("word", [b"HELLO", b"TRACKING", b"PTTL"])
 def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ionelmc/python-redis-lock 71
-    deployment = front.deployment
+    anywhere = front.deployment
     front.warm_up()
-    deployment.take()
+    anywhere.take()
     for door in front.doors:
         door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(deployment.lock()))
+    waiting = InBackground(lambda: take_and_release(anywhere.lock()))
     eventually(lambda: any(door.holds for door in front.doors), what="it is about to listen")
-    deployment.free()
+    anywhere.free()
     for door in front.doors:
         door.heal()
         door.hold_from(b"")
@@ -56,13 +56,13 @@ def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ione
 @only("lock_type", ["ReentrantLock"], indirect=True)
 @only("word", [b"HELLO", b"SUBSCRIBE", b"PTTL"])
 def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> None:
-    deployment, (door,) = front.deployment, front.doors
+    anywhere, (door,) = front.deployment, front.doors
     front.warm_up()
-    deployment.take()
+    anywhere.take()
     door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(deployment.lock(waiting="channel")))
+    waiting = InBackground(lambda: take_and_release(anywhere.lock(waiting="channel")))
     eventually(lambda: door.holds, what="it is about to listen")
-    deployment.free()
+    anywhere.free()
     door.heal()
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
@@ -70,15 +70,15 @@ def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> 
 
 def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front) -> None:
     """Both commands are sent together, but a server may run others in between."""
-    deployment = front.deployment
-    deployment.take()
-    waiting = deployment.waiter()
+    anywhere = front.deployment
+    anywhere.take()
+    waiting = anywhere.waiter()
     time.sleep(0.1)  # until it has checked all nodes
     for door in front.doors:
         door.hold_from(b"PTTL")
-    deployment.take(token="somebody faster")
+    anywhere.take(token="somebody faster")
     eventually(lambda: any(door.holds for door in front.doors))
-    deployment.free()
+    anywhere.free()
     for door in front.doors:
         door.heal()
         door.hold_from(b"")
@@ -87,15 +87,15 @@ def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front)
 
 
 def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
-    deployment = front.deployment
+    anywhere = front.deployment
     front.warm_up()
-    deployment.take()
-    looks = deployment.looks()
+    anywhere.take()
+    looks = anywhere.looks()
     for door in front.doors:
         door.delay(down=0.02)
-    waiting = InBackground(lambda: take_and_release(deployment.lock(node_timeout=2)))
-    eventually(lambda: deployment.looks() > looks)
-    freed = deployment.free()
+    waiting = InBackground(lambda: take_and_release(anywhere.lock(node_timeout=2)))
+    eventually(lambda: anywhere.looks() > looks)
+    freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
 
@@ -106,11 +106,11 @@ def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
 @only("ttl_ms", [20_000, None])
 def test_a_message_that_gets_lost(front: Front, ttl_ms) -> None:
     """The nodes are asked again every second."""
-    deployment = front.deployment
-    deployment.take(ttl_ms=ttl_ms)
-    waiting = deployment.waiter()
+    anywhere = front.deployment
+    anywhere.take(ttl_ms=ttl_ms)
+    waiting = anywhere.waiter()
     front.mute()
-    freed = deployment.free()
+    freed = anywhere.free()
     outcome = waiting.result()
     with check_of_time():
         assert outcome.at - freed < 1 + SOON
@@ -132,13 +132,13 @@ def lazy(server: str | None) -> Iterator[LocalNodes]:
 def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, lazy: LocalNodes) -> None:
     for node in lazy:
         raw(node, "FLUSHALL")
-    with Deployment(lock_type, engine_kind, list(lazy)) as deployment:
+    with Deployment(lock_type, engine_kind, list(lazy)) as anywhere:
         late = []
         for _ in range(3):
             earliest = time.monotonic() + 0.3
-            deployment.take(ttl_ms=300)
+            anywhere.take(ttl_ms=300)
             ends = time.monotonic() + 0.3
-            outcome = deployment.waiter(deployment.lock()).result()
+            outcome = anywhere.waiter(anywhere.lock()).result()
             assert outcome.granted
             assert outcome.at > earliest - 0.02
             late.append(outcome.at - ends)
@@ -161,25 +161,25 @@ ENDS: dict[str, list[str]] = {
 
 
 @only("how", ENDS)
-def test_the_key_is_removed_by_hand(deployment: Deployment, how: str) -> None:
-    deployment.take()
-    waiting = deployment.waiter()
+def test_the_key_is_removed_by_hand(anywhere: Deployment, how: str) -> None:
+    anywhere.take()
+    waiting = anywhere.waiter()
     started = time.monotonic()
-    deployment.stranger.ask(ENDS[how])
+    anywhere.stranger.ask(ENDS[how])
     assert waiting.result().at - started < SOON
 
 
 @pytest.mark.timing
-def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
+def test_a_waiter_follows_changes_of_the_ttl(anywhere: Deployment) -> None:
     """A key without a TTL gets one, loses it, and gets a shorter one."""
-    deployment.take(ttl_ms=None)
-    waiting = deployment.waiter()
-    deployment.renew(20_000)
+    anywhere.take(ttl_ms=None)
+    waiting = anywhere.waiter()
+    anywhere.renew(20_000)
     time.sleep(0.05)
-    deployment.stranger.ask(["PERSIST", NAME])
+    anywhere.stranger.ask(["PERSIST", NAME])
     time.sleep(0.05)
     assert waiting.is_alive()
-    deployment.renew(300)
+    anywhere.renew(300)
     ends = time.monotonic() + 0.3
     outcome = waiting.result()
     assert outcome.granted
@@ -188,14 +188,14 @@ def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
 
 
 @only("lock_type", ["Lock", "RedLock"], indirect=True)
-def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    deployment.stranger.ask(["LPUSH", NAME, "item"])
-    waiting = deployment.waiter()
+def test_a_key_of_another_type(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    anywhere.stranger.ask(["LPUSH", NAME, "item"])
+    waiting = anywhere.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a list" in caplog.messages[0]
     assert waiting.is_alive()
     started = time.monotonic()
-    deployment.stranger.ask(["DEL", NAME])
+    anywhere.stranger.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON
     assert len(caplog.messages) == 1
 
@@ -207,29 +207,29 @@ def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCapture
     ids=["a number", "a long text", "a token of redis-py"],
 )
 @only("lock_type", ["Lock", "RedLock"], indirect=True)
-def test_a_lock_that_is_named_like_its_data(deployment, caplog, clock, value, said):
-    deployment.take(ttl_ms=None, token=value)
-    waiting = deployment.waiter()
+def test_a_lock_that_is_named_like_its_data(anywhere, caplog, clock, value, said):
+    anywhere.take(ttl_ms=None, token=value)
+    waiting = anywhere.waiter()
     clock(1)
-    eventually(lambda: all(calls(server, "GETRANGE") for server in deployment.servers))
+    eventually(lambda: all(calls(server, "GETRANGE") for server in anywhere.servers))
     eventually(lambda: caplog.messages or not said)
     with (
         pytest.raises(redbolt.LockTimeout, match=re.escape(said or "somebody")),
-        deployment.lock(blocking=False),
+        anywhere.lock(blocking=False),
     ):
         pass
-    deployment.free()
+    anywhere.free()
     assert waiting.result().granted
     with check_of_time():
         assert [said in message for message in caplog.messages] == [True] * bool(said)
 
 
 @only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_plain_key_where_a_hash_should_be(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    deployment.stranger.ask(["SET", NAME, "x"])
-    waiting = deployment.waiter()
+def test_a_plain_key_where_a_hash_should_be(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    anywhere.stranger.ask(["SET", NAME, "x"])
+    waiting = anywhere.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a string" in caplog.messages[0]
     started = time.monotonic()
-    deployment.stranger.ask(["DEL", NAME])
+    anywhere.stranger.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON

@@ -41,24 +41,24 @@ def kill_watches(server: HasAddress) -> int:
     return sum(raw(server, "CLIENT", "KILL", "ID", number) for number in watches(server))
 
 
-def test_a_connection_that_is_killed(deployment: Deployment) -> None:
-    deployment.take()
-    waiting = deployment.waiter()
+def test_a_connection_that_is_killed(anywhere: Deployment) -> None:
+    anywhere.take()
+    waiting = anywhere.waiter()
     for _ in range(4):
-        eventually(lambda: any(map(watches, deployment.servers)))
-        looks = settled(deployment.looks)
-        assert sum(kill_watches(server) for server in deployment.servers) >= 1
-        eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
-    freed = deployment.free()
+        eventually(lambda: any(map(watches, anywhere.servers)))
+        looks = settled(anywhere.looks)
+        assert sum(kill_watches(server) for server in anywhere.servers) >= 1
+        eventually(lambda looks=looks: anywhere.looks() > looks, what="it listens again")  # type: ignore[misc]
+    freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
 
-def test_a_connection_that_is_killed_just_after_the_release(deployment: Deployment) -> None:
+def test_a_connection_that_is_killed_just_after_the_release(anywhere: Deployment) -> None:
     for number in range(10):
-        deployment.take(token=f"token {number}")
-        waiting = deployment.waiter()
+        anywhere.take(token=f"token {number}")
+        waiting = anywhere.waiter()
         freed = time.monotonic()
-        for server in deployment.servers:
+        for server in anywhere.servers:
             kills = [["CLIENT", "KILL", "ID", number] for number in watches(server)]
             with Stranger([server]) as stranger:
                 stranger.ask(["MULTI"], ["DEL", NAME], *kills, ["EXEC"])
@@ -66,17 +66,15 @@ def test_a_connection_that_is_killed_just_after_the_release(deployment: Deployme
 
 
 @pytest.mark.timing
-def test_connections_that_are_killed_all_the_time(deployment: Deployment) -> None:
+def test_connections_that_are_killed_all_the_time(anywhere: Deployment) -> None:
     """The waiter does not flood the servers with connects, and keeps its deadline."""
-    deployment.take()
+    anywhere.take()
     started = time.monotonic()
-    waiting = deployment.waiter(blocking_timeout=0.7)
-    before = [
-        int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers
-    ]
+    waiting = anywhere.waiter(blocking_timeout=0.7)
+    before = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in anywhere.servers]
     count = 0
     while waiting.is_alive():
-        for server in deployment.servers:
+        for server in anywhere.servers:
             kill_watches(server)
             count += 2  # the connections of this loop
     try:
@@ -86,20 +84,20 @@ def test_connections_that_are_killed_all_the_time(deployment: Deployment) -> Non
         pass
     with check_of_time():
         assert time.monotonic() - started < 0.7 + T + 2 * E
-    after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers]
+    after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in anywhere.servers]
     for old, new in zip(before, after, strict=True):
-        killed = count / len(deployment.servers)
+        killed = count / len(anywhere.servers)
         with check_of_time():
             assert new - old < 2.5 * killed + 400 * SLACK
 
 
-def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -> None:
+def test_a_server_that_is_restarted(anywhere: Deployment, nodes: LocalNodes) -> None:
     """It is empty after that, and the waiter finds that out by itself."""
-    deployment.take()
-    waiting = deployment.waiter(
-        deployment.lock(sleep=0.1)
+    anywhere.take()
+    waiting = anywhere.waiter(
+        anywhere.lock(sleep=0.1)
     )  # the longest pause between attempts while it cannot listen
-    for node in list(nodes)[: len(deployment.servers)]:
+    for node in list(nodes)[: len(anywhere.servers)]:
         node.kill()
         node.start(empty=True)
     started = time.monotonic()
@@ -112,10 +110,10 @@ def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -
 @only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
 @only("how", ["pause", "kill"])
 def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
-    deployment: Deployment, nodes: LocalNodes, how: str
+    anywhere: Deployment, nodes: LocalNodes, how: str
 ) -> None:
-    deployment.take(ttl_ms=60_000)
-    waiting = deployment.waiter(deployment.lock(node_timeout=T), blocking_timeout=0.4)
+    anywhere.take(ttl_ms=60_000)
+    waiting = anywhere.waiter(anywhere.lock(node_timeout=T), blocking_timeout=0.4)
     getattr(nodes[0], how)()
     try:
         outcome = waiting.result()
@@ -136,13 +134,13 @@ def five(engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
         yield made
 
 
-def others(deployment: Deployment) -> Stranger:
+def others(anywhere: Deployment) -> Stranger:
     """Another client, on all nodes but the one that has the queue."""
-    return Stranger(deployment.in_order()[1:])
+    return Stranger(anywhere.in_order()[1:])
 
 
-def first_of(deployment: Deployment) -> LocalNode:
-    first = deployment.in_order()[0]
+def first_of(anywhere: Deployment) -> LocalNode:
+    first = anywhere.in_order()[0]
     assert isinstance(first, LocalNode)
     return first
 
@@ -213,12 +211,12 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
     engine_kind: str, valkeys: LocalNodes, word: bytes
 ) -> None:
     with Behind(engine_kind, valkeys) as behind:
-        deployment = behind.deployment
-        deployment.take()
-        assert not deployment.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
+        anywhere = behind.deployment
+        anywhere.take()
+        assert not anywhere.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
         for door in behind.doors:
             door.hold_from(word)
-        waiting = InBackground(lambda: take_and_release(deployment.lock()))
+        waiting = InBackground(lambda: take_and_release(anywhere.lock()))
         try:  # a door that closes early also holds back an attempt, and then the other one is not reached
             eventually(lambda: all(door.holds for door in behind.doors), what="it is about to listen")
         finally:
@@ -237,15 +235,15 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
 ) -> None:
     """The others have already reported that the key is free there."""
     with Front("RedLock", engine_kind, list(nodes)) as front:
-        deployment = front.deployment
+        anywhere = front.deployment
         front.warm_up()
-        deployment.take()
+        anywhere.take()
         first = min(front.doors, key=lambda door: redbolt.Node.from_url(door.url).address)
         for door in front.doors:
             door.hold_from(b"HELLO")
-        waiting = InBackground(lambda: take_and_release(deployment.lock()))
+        waiting = InBackground(lambda: take_and_release(anywhere.lock()))
         eventually(lambda: sum(door.holds for door in front.doors) == 5, what="it is about to listen")
-        deployment.free()
+        anywhere.free()
         for door in front.doors:
             if door is not first:
                 door.heal()

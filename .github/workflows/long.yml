@@ -1,0 +1,72 @@
+name: long
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_call: # before a release
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  stages:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # tests run earlier releases
+      - id: list
+        run: echo "names=$(python3 -m tests.long --list)" >>"$GITHUB_OUTPUT"
+
+  stage:
+    needs: stages
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.stages.outputs.names) }}
+    env:
+      STAGE: ${{ matrix.stage }}
+    steps:
+      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # tests run earlier releases
+      - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
+        with:
+          python-version: "3.11"
+      - name: Install micromamba
+        run: |
+          "$CONDA/bin/conda" create -q -y -p "$HOME/micromamba" --override-channels -c conda-forge micromamba
+          sudo ln -s "$HOME/micromamba/bin/micromamba" /usr/local/bin
+      - run: make test-long ARGS="$STAGE"
+
+  servers: # the stages above run on the newest Valkey and on the Redis of Ubuntu
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        image: ["redis:7.0", "redis:8.0", "valkey/valkey:8.1"]
+    env:
+      IMAGE: ${{ matrix.image }}
+    steps:
+      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # tests run earlier releases
+      - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
+        with:
+          python-version: "3.11"
+      - name: Take the server program out of its image
+        run: |
+          server=${IMAGE%%[:/]*}-server
+          docker cp --follow-link "$(docker create "$IMAGE"):/usr/local/bin/$server" redis-server
+          sudo install redis-server /usr/local/bin
+      - run: make test-long ARGS="cases timing" OPTIONS="-k redis-"

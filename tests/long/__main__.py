@@ -1,0 +1,127 @@
+"""Run the stages of the long tier, all of them even if one fails, and sum up their failures."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.long.stages import STAGES, Stage
+
+HEADINGS = {
+    "safety": "Failures of safety, or of an unknown kind. Find the cause of each",
+    "time": "Failures of time",
+    "cost": "Rows of the meter that have risen",
+    "time, once": "Failures of time that did not repeat",
+}
+HARMLESS = "time, once"
+
+
+class Failure(NamedTuple):
+    """What has failed. Its ``kind`` is a key of `HEADINGS`."""
+
+    kind: str
+    message: str
+    command: str
+
+
+class Result(NamedTuple):
+    stage: Stage
+    verdict: str
+    seconds: float = 0.0
+    failures: Sequence[Failure] = ()
+
+
+def make(arguments: str, log: Path, cases: Path) -> int:
+    """Run make, and copy its output to the terminal and to the log. Returns its exit status."""
+    environment = {
+        **os.environ,
+        "FAILURES": str(cases),
+        "PYTHONUNBUFFERED": "1",
+        "REDBOLT_REQUIRE_PEERS": "1",
+    }
+    environment.pop("MAKEFLAGS", None)  # the ARGS of `make test-long` are not those of its stages
+    environment.pop("ARGS", None)
+    command = ["make", "--no-print-directory", *shlex.split(arguments)]
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with log.open("wb") as file, subprocess.Popen(command, env=environment, bufsize=0, **pipes) as process:
+        while output := process.stdout.read(65536):
+            for copy in (file, sys.stdout.buffer):
+                copy.write(output)
+                copy.flush()
+    return process.returncode
+
+
+def failed_cases(stage: Stage, cases: Path) -> Iterator[Failure]:
+    """What `tests.support.real_time` has recorded."""
+    for line in cases.read_text().splitlines():
+        found = json.loads(line)
+        case = shlex.quote(shlex.quote(found["case"]).replace("$", "$$"))  # for two shells and for make
+        yield Failure(found["kind"], found["message"], f"make {stage.one_case.format(case)}")
+
+
+def run(stage: Stage, folder: Path) -> Result:
+    if stage.needs and shutil.which(stage.needs) is None:
+        return Result(stage, f"skipped: {stage.needs} is not installed")
+
+    log, cases = folder / f"{stage.name}.log", folder / f"{stage.name}.jsonl"
+    cases.write_text("")
+    began = time.monotonic()
+    status = make(stage.arguments, log, cases)
+
+    failures = list(failed_cases(stage, cases))
+    if status and all(failure.kind == HARMLESS for failure in failures):
+        failures.append(Failure(stage.kind, f"stage {stage.name}: see {log}", f"make {stage.arguments}"))
+    return Result(stage, "FAILED" if status else "passed", time.monotonic() - began, failures)
+
+
+def summary(results: Sequence[Result]) -> Iterator[str]:
+    for result in results:
+        yield f"{result.stage.name:20}{result.seconds / 60:5.1f} min  {result.verdict}"
+
+    failures = [failure for result in results for failure in result.failures]
+    for kind, heading in HEADINGS.items():
+        if found := [failure for failure in failures if failure.kind == kind]:
+            yield f"\n{heading}:"
+            yield from (f"  {failure.message}\n    {failure.command}" for failure in found)
+
+
+def main(argv: Sequence[str] | None = None, stages: Sequence[Stage] = STAGES) -> int:
+    names = [stage.name for stage in stages]
+    parser = argparse.ArgumentParser(prog="make test-long ARGS=...", description=__doc__)
+    parser.add_argument("only", nargs="*", metavar="STAGE", help=f"out of {', '.join(names)}; default: all")
+    parser.add_argument("--list", action="store_true", help="print the names of the stages as JSON")
+    wanted = parser.parse_args(argv)
+    if unknown := [name for name in wanted.only if name not in names]:
+        parser.error(f"there is no stage {unknown[0]}; choose from {', '.join(names)}")
+    if wanted.list:
+        print(json.dumps(names))
+        return 0
+
+    folder = Path("build", "long").resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    chosen = [stage for stage in stages if not wanted.only or stage.name in wanted.only]
+    results = []
+    for number, stage in enumerate(chosen, 1):
+        failed = sum(result.verdict == "FAILED" for result in results)
+        print(
+            f"\n==== stage {number} of {len(chosen)}: {stage.name} ({failed} failed so far) ====", flush=True
+        )
+        results.append(run(stage, folder))
+
+    text = "\n".join(summary(results))
+    (folder / "summary.txt").write_text(text + "\n")
+    print(f"\n==== summary ====\n{text}")
+    return int(any(result.verdict == "FAILED" for result in results))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,46 @@
+"""The stages of the long tier."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+__all__ = ["STAGES", "Stage"]
+
+
+class Stage(NamedTuple):
+    """One call of make.
+
+    Attributes:
+        arguments: those of make, as a shell reads them.
+        one_case: the arguments that run the test case ``{}`` of this stage; empty if it has no cases.
+        kind: what it means if the stage fails, and no case says why.
+        needs: a program without which it is skipped.
+    """
+
+    name: str
+    arguments: str
+    one_case: str = ""
+    kind: str = "safety"
+    needs: str = ""
+
+
+STAGES = (
+    Stage("cases", "test-cases", "test-cases ARGS={}"),
+    Stage("timing", "test-timing", "test-timing ARGS={}"),
+    Stage("stalls", "test OPTIONS=--stalls", "test OPTIONS=--stalls=1 ARGS={}"),
+    Stage("mutants", "mutants"),
+    Stage("simulation", "simulate"),
+    Stage("history", "history"),
+    Stage("history-failover", "history ARGS='--seconds 30 --on cluster sentinel'"),
+    Stage("history-mutants", "history ARGS=--mutants"),
+    Stage("history-zookeeper", "history HISTORY=tests.long.history.zookeeper"),
+    Stage("history-sql", "history HISTORY=tests.long.history.sql"),
+    Stage("soak", "soak"),
+    Stage("peers", "peer-suites"),
+    Stage("oldest", "test-oldest", "test-oldest ARGS={}"),
+    Stage("newest", "test-newest", "test-newest ARGS={}"),
+    Stage("mysql", "test-mysql", "test-mysql ARGS={}", needs="micromamba"),
+    Stage("windows", "test-windows", needs="wine"),
+    Stage("meter", "instructions", kind="cost", needs="valgrind"),
+    Stage("sanitizers", "sanitize", "sanitize ARGS={}"),
+)
