@@ -340,6 +340,10 @@ def main(argv: Sequence[str]) -> int:
         from bench.handoff import command as handoff
 
         return handoff.main(list(argv[1:]))
+    if argv[:1] == ["switch"]:
+        from bench.switch import command as switch
+
+        return switch.main(list(argv[1:]))
     if argv[:1] == ["renew"]:
         from bench.renew import command as renew
 

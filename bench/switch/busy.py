@@ -1,0 +1,133 @@
+"""The wait for a busy lock: requests arrive at random at worker processes, and each holds it for 5 ms."""
+
+from __future__ import annotations
+
+import importlib
+import random
+import statistics
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+from functools import cached_property, partial
+from operator import methodcaller
+from typing import Any, NamedTuple
+
+import redis
+
+import redbolt
+from bench.switch.requests import LEASE, installed
+from bench.workers import pools
+from redbolt.compat import redis_py
+
+__all__ = [
+    "COMPAT",
+    "HALF",
+    "INSTALLED",
+    "LOCK",
+    "PEER",
+    "RATE",
+    "REDIS_PY",
+    "TUNED",
+    "WORKERS",
+    "Waits",
+    "measure",
+]
+
+WORKERS = 16
+RATE = 90  # requests a second, in all
+HOLD = 0.005  # seconds
+LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
+REDIS_PY, TUNED, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
+HALF = "redis-py, half switched"
+"""Every second worker has called `install`, and the waits are those of the others."""
+
+
+class Waits(NamedTuple):
+    """Milliseconds from the arrival of a request until it has the lock."""
+
+    median: float
+    p99: float
+    requests: int
+
+
+@dataclass
+class Worker:
+    """One process. ``packages`` is the folder that has python-redis-lock, if it is measured."""
+
+    url: str
+    name: str
+    number: int
+    packages: str
+
+    @cached_property
+    def _locks(self) -> dict[str, Callable[[], Any]]:
+        client = redis.Redis.from_url(self.url)
+        theirs = partial(client.lock, self.name, LEASE)
+        locks = {
+            **dict.fromkeys((REDIS_PY, INSTALLED, HALF), theirs),
+            TUNED: partial(theirs, sleep=0.005),
+            COMPAT: partial(redis_py.Lock, client, self.name, LEASE),
+            LOCK: partial(redbolt.Lock, client, self.name),
+        }
+        if self.packages:
+            sys.path.append(self.packages)
+            locks[PEER] = partial(importlib.import_module("redis_lock").Lock, client, self.name, expire=LEASE)
+        return locks
+
+    def _is_switched(self, row: str) -> bool:
+        return row == INSTALLED or (row == HALF and self.number % 2 == 1)
+
+    def warm_up(self, rows: Sequence[str]) -> None:
+        """Connect, and load the scripts, with a lock that nobody else wants."""
+        name = self.name
+        for row in rows:
+            with installed() if self._is_switched(row) else nullcontext():
+                lock = self._locks[row]
+                arguments = [f"{name}:{self.number}" if each == name else each for each in lock.args]
+                with lock.func(*arguments, **lock.keywords):
+                    pass
+
+    def serve(self, row: str, start: float, seconds: float, seed: int) -> list[float]:
+        """Serve the requests of one slice, and return their waits in seconds."""
+        chance = random.Random(seed * WORKERS + self.number)
+        waits = []
+        due = start
+        with installed() if self._is_switched(row) else nullcontext():
+            while (due := due + chance.expovariate(RATE / WORKERS)) < start + seconds:
+                time.sleep(max(0.0, due - time.monotonic()))
+                with self._locks[row]():
+                    waits.append(time.monotonic() - due)
+                    time.sleep(HOLD)
+        return [] if row == HALF and self._is_switched(row) else waits
+
+
+def measure(
+    url: str,
+    name: str,
+    rows: Sequence[str],
+    passes: int,
+    seconds: float,
+    packages: str,
+    step: Callable[[], None],
+) -> dict[str, Waits]:
+    """Run the rows in turn, with the same arrivals for each row of a pass."""
+    waits: dict[str, list[float]] = {row: [] for row in rows}
+    with ExitStack() as stack:
+        ask = pools.start(stack, [Worker(url, name, number, packages) for number in range(WORKERS)])
+        ask(methodcaller("warm_up", rows), time.monotonic())
+        for seed in range(passes):
+            for row in rows:
+                start = time.monotonic() + 0.1
+                for reply in ask(methodcaller("serve", row, start, seconds, seed), start + seconds):
+                    waits[row] += reply
+                step()
+    return {row: _summed_up(each) for row, each in waits.items()}
+
+
+def _summed_up(waits: list[float]) -> Waits:
+    if len(waits) < 2:
+        return Waits(sum(waits) * 1000, sum(waits) * 1000, len(waits))
+    cuts = statistics.quantiles(waits, n=100, method="inclusive")
+    return Waits(cuts[49] * 1000, cuts[98] * 1000, len(waits))

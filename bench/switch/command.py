@@ -1,0 +1,85 @@
+"""``python -m bench switch``: what each way of switching from redis-py's lock gains, in about two minutes."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+
+from bench.harness.cores import Cores, can_pin
+from bench.harness.delay import delayed
+from bench.harness.report import Progress, json_file
+from bench.harness.runner import Plan
+from bench.switch import busy, shapes
+from redbolt.local import LocalNodes
+
+DELAY = 0.0005  # seconds
+BUSY_ROWS = busy.REDIS_PY, busy.INSTALLED, busy.COMPAT, busy.HALF
+
+
+def arguments(argv: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
+    parser.add_argument("--only", choices=("clients", "busy"), help="one of the two tables")
+    parser.add_argument("--passes", type=int, default=2, metavar="N", help="default: 2")
+    parser.add_argument("--seconds", type=float, default=6.0, metavar="S", help="of a busy row in a pass; 6")
+    parser.add_argument("--json", type=json_file, metavar="FILE", help="write all figures; - for stdout")
+    args = parser.parse_args(argv)
+    if args.passes <= 0 or args.seconds <= 0:
+        parser.error("--passes and --seconds must be above 0")
+    return args
+
+
+def table_of_clients(speeds: dict[str, dict[str, float]]) -> Table:
+    table = Table(
+        "client", *shapes.WAYS, title="A free lock on loopback, times as fast as redis-py's", box=None
+    )
+    for kind, row in speeds.items():
+        table.add_row(kind, *(f"{row[way]:.2f}" if way in row else "" for way in shapes.WAYS))
+    return table
+
+
+def table_of_waits(waits: dict[str, busy.Waits]) -> Table:
+    title = f"The wait in ms: {busy.RATE} requests a second, {busy.WORKERS} workers, {DELAY * 1000} ms away"
+    table = Table("lock", "median", "99th percentile", "times redis-py's", title=title, box=None)
+    for row, each in waits.items():
+        table.add_row(
+            row, f"{each.median:.1f}", f"{each.p99:.0f}", f"{each.p99 / waits[busy.REDIS_PY].p99:.2f}"
+        )
+    return table
+
+
+def main(argv: Sequence[str]) -> int:
+    args = arguments(argv)
+    console = Console(file=sys.stderr if args.json == "-" else sys.stdout)
+    figures: dict[str, object] = {}
+    with ExitStack() as stack:
+        [node] = stack.enter_context(LocalNodes())
+        if args.only != "busy":
+            plan = Plan(5 * args.passes, args.seconds / 100)
+            progress = Progress(shapes.STEPS * (plan.passes + 1))
+            with ExitStack() as pinned:
+                if can_pin():
+                    pinned.enter_context(closing(Cores([node.url]))).pin("together")
+                figures["clients"] = speeds = shapes.measure(node.url, plan, progress.step)
+            progress.end()
+            console.print(table_of_clients(speeds))
+
+        if args.only != "clients":
+            [url] = delayed(stack, DELAY, [str(node.port)])
+            progress = Progress(len(BUSY_ROWS) * args.passes)
+            waits = busy.measure(url, "article", BUSY_ROWS, args.passes, args.seconds, "", progress.step)
+            progress.end()
+            figures["busy"] = {row: each._asdict() for row, each in waits.items()}
+            console.print(table_of_waits(waits))
+
+    if args.json == "-":
+        print(json.dumps(figures))
+    elif args.json:
+        Path(args.json).write_text(json.dumps(figures) + "\n")
+    return 0

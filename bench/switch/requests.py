@@ -1,0 +1,66 @@
+"""Rows in which each request makes a new lock with a new name, and holds it for an empty block."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import count
+from time import perf_counter_ns
+from typing import Any
+
+import redbolt.compat
+from bench.harness.runner import Slice
+
+__all__ = ["LEASE", "Requests", "installed"]
+
+LEASE = 30  # seconds, for the peers: redbolt's default
+
+
+@contextmanager
+def installed() -> Iterator[None]:
+    """`redbolt.compat.install` for one slice, so that redis-py's own lock can run in the next."""
+    undo = redbolt.compat.install()
+    try:
+        yield
+    finally:
+        undo()
+
+
+class Requests:
+    """A row of `bench.harness.runner`.
+
+    Args:
+        name: that of the row.
+        make: returns the lock for a name.
+        prefix: the beginning of each name.
+        setting: is entered for each slice.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        make: Callable[[str], Any],
+        prefix: str,
+        setting: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self.name = name
+        self._make = make
+        self._names = map(f"{prefix}{id(self):x}:{{}}".format, count())
+        self._setting = setting
+
+    def run(self, seconds: float, limit: int) -> Slice:
+        took_ns = array("q")
+        with self._setting():
+            begin = now = perf_counter_ns()
+            while now < begin + seconds * 1e9 and len(took_ns) < limit:
+                name = next(self._names)
+                start = perf_counter_ns()
+                with self._make(name):
+                    pass
+                now = perf_counter_ns()
+                took_ns.append(now - start)
+        return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)
+
+    def close(self) -> None:
+        """Its clients belong to the caller."""

@@ -1,0 +1,79 @@
+"""A free lock after each way of switching, on the kinds of client that applications have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import redis
+import redis.lock
+
+import redbolt
+from bench.harness.runner import Plan, interleave, ratios, summary
+from bench.switch.requests import LEASE, Requests, installed
+from redbolt.compat import redis_py
+from redbolt.local import LocalCluster
+
+__all__ = ["STEPS", "WAYS", "measure"]
+
+REDIS_PY = "redis-py"
+WAYS = "install()", "compat lock", "redbolt.Lock"
+FALLS_BACK = "own execute_command"
+STEPS = 4 * 4 + 3
+"""Slices in each pass."""
+
+
+class Subclass(redis.Redis):
+    def hget(self, *arguments: Any) -> Any:
+        return super().hget(*arguments)
+
+
+class Retrying(redis.Redis):
+    def execute_command(self, *arguments: Any, **options: Any) -> Any:
+        return super().execute_command(*arguments, **options)
+
+
+class Wrapper:
+    def __init__(self, client: redis.Redis) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+
+def measure(url: str, plan: Plan, step: Callable[[], None]) -> dict[str, dict[str, float]]:
+    """For each kind of client and each way: how many times as fast as redis-py's lock on that client."""
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(replicas=0))
+        plain = stack.enter_context(redis.Redis.from_url(url))
+        clients = {
+            "plain": plain,
+            "subclass": stack.enter_context(Subclass.from_url(url)),
+            "forwarding wrapper": Wrapper(plain),
+            "cluster": stack.enter_context(
+                redis.RedisCluster.from_url(cluster.url.replace("cluster", "redis").split(",")[0])
+            ),
+            FALLS_BACK: stack.enter_context(Retrying.from_url(url)),
+        }
+        stack.callback(redbolt.close)
+        return {kind: _speeds(client, kind == FALLS_BACK, plan, step) for kind, client in clients.items()}
+
+
+def _speeds(client: Any, falls_back: bool, plan: Plan, step: Callable[[], None]) -> dict[str, float]:
+    def row(name: str, lock_class: Any, **options: Any) -> Requests:
+        return Requests(name, partial(lock_class, client, timeout=LEASE), "order:", **options)
+
+    rows = [
+        row(REDIS_PY, redis.lock.Lock),
+        row(WAYS[0], redis.lock.Lock, setting=installed),
+        row(WAYS[1], redis_py.Lock),
+    ]
+    if not falls_back:
+        rows.append(row(WAYS[2], redbolt.Lock))
+
+    slices = interleave(rows, plan, step)
+    if causes := [each.cause for row in slices.values() for each in row if each.failed]:
+        raise RuntimeError(causes[0])
+    return {way: summary(ratios(slices[REDIS_PY], slices[way]))["median"] for way in WAYS if way in slices}
