@@ -41,7 +41,7 @@ cdef object known_node(client):
         return client
     pool = getattr(client, "connection_pool", None)
     found = getattr(pool, "_redbolt", None)
-    if type(found) is not tuple:
+    if type(found) is not tuple or getattr(client, "connection", None) is not None:  # see `has_one_connection`
         return None
     known = found
     if len(known) != 5 or known[0] is not type(client) or known[1] is not pool.connection_class:

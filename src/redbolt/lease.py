@@ -106,11 +106,11 @@ class Lease:
 
     __slots__ = (
         "__weakref__", "_abandoned", "_awaited", "_caller", "_engine", "_guards", "_holder_key", "_is_busy",
-        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_offers",
-        "_previous", "_previous_holds", "_queue_key", "_request", "_started_ns", "_table", "_valid_until_ns",
-        "_votes", "acquired_ns", "blocks", "count", "fence", "fence_agreed", "first_written", "generation",
-        "holds", "in_transaction", "key", "max_validity_ns", "on_lost", "owner", "receipt_key",
-        "release_unknown", "renewal", "renewal_terms", "token_exposed", "value",
+        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_number",
+        "_offers", "_previous", "_previous_holds", "_queue_key", "_request", "_started_ns", "_table",
+        "_valid_until_ns", "_votes", "acquired_ns", "blocks", "count", "fence", "fence_agreed",
+        "first_written", "generation", "holds", "in_transaction", "key", "max_validity_ns", "on_lost",
+        "owner", "receipt_key", "release_unknown", "renewal", "renewal_terms", "token_exposed", "value",
     )  # fmt: skip
 
     def __init__(
@@ -148,6 +148,7 @@ class Lease:
 
         # While its acquire is under way.
         self._label = b""  # for the tokens of further attempts
+        self._number = 0  # of a task's acquire; see `redbolt._holders.helpers`
         self._votes: Votes | None = None  # of its first attempt
         self._previous: Lease | None = None  # the caller's lease when the acquire began
         self._previous_holds: list[Hold] | None = None  # the holds of that lease at that time

@@ -10,10 +10,11 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, get_args
+from functools import partial
+from typing import Any, Final, get_args
 
 from redbolt._base import events, process
-from redbolt._base.events import Call, CallObserver, Event, Observer, Outcome
+from redbolt._base.events import Call, CallObserver, Event, Observer, Outcome, WaitChange
 from redbolt._base.events import What as What
 
 __all__ = [
@@ -84,20 +85,7 @@ def observe(observer: Observer) -> Callable[[], None]:
     Returns:
         A function that stops the reporting.
     """
-    if not callable(observer):
-        raise TypeError(f"the observer must be callable, not {type(observer).__name__}")
-    _change(lambda now: (*now, observer))
-
-    def stop() -> None:
-        _change(lambda now: tuple(one for one in now if one is not observer))
-
-    return stop
-
-
-def _change(change: Callable[[tuple[Observer, ...]], tuple[Observer, ...]]) -> None:
-    with _changing:
-        events.observers = change(events.observers)
-        events.has_observers = bool(events.observers or events.call_observers)
+    return _subscribe("observers", observer)
 
 
 def observe_calls(observer: CallObserver) -> Callable[[], None]:
@@ -108,20 +96,28 @@ def observe_calls(observer: CallObserver) -> Callable[[], None]:
     Returns:
         A function that stops the reporting.
     """
+    return _subscribe("call_observers", observer)
+
+
+def _subscribe(kind: str, observer: Callable[[Any], object]) -> Callable[[], None]:
+    """Add an observer to one of the tuples in `redbolt._base.events`. Returns the function that removes
+    it.
+    """
     if not callable(observer):
         raise TypeError(f"the observer must be callable, not {type(observer).__name__}")
-    _change_for_calls(lambda now: (*now, observer))
 
-    def stop() -> None:
-        _change_for_calls(lambda now: tuple(one for one in now if one is not observer))
+    def change(is_wanted: bool) -> None:
+        with _changing:
+            now = getattr(events, kind)
+            setattr(
+                events,
+                kind,
+                (*now, observer) if is_wanted else tuple(one for one in now if one is not observer),
+            )
+            events.has_observers = bool(events.observers or events.call_observers)
 
-    return stop
-
-
-def _change_for_calls(change: Callable[[tuple[CallObserver, ...]], tuple[CallObserver, ...]]) -> None:
-    with _changing:
-        events.call_observers = change(events.call_observers)
-        events.has_observers = bool(events.observers or events.call_observers)
+    change(True)
+    return partial(change, False)
 
 
 # ---- statistics ----
@@ -168,6 +164,7 @@ class Counts:
         renewed: the number of lease renewals, counted when each lease ends.
         waited: how long callers waited for the locks that they acquired.
         held: how long locks were held.
+        waiting: how many callers are waiting now.
     """
 
     acquired: int = 0
@@ -178,6 +175,7 @@ class Counts:
     renewed: int = 0
     waited: Histogram = field(default_factory=Histogram)
     held: Histogram = field(default_factory=Histogram)
+    waiting: int = field(default=0, kw_only=True)
 
     def add(self, event: Event) -> None:
         """Count an event."""
@@ -229,12 +227,19 @@ class Stats(Counts):
     def add(self, event: Event) -> None:
         """Count an event."""
         super().add(event)
-        group = group_of(event.name)
-        if group not in self.groups and len(self.groups) >= _MOST_GROUPS:
-            group = "..."
-        (self.groups.get(group) or self.groups.setdefault(group, Counts())).add(event)
+        self._group_for(event.name).add(event)
         if event.faults:
             self.faults.update(event.faults.keys())
+
+    def _add_wait(self, wait: WaitChange) -> None:
+        self.waiting += wait.change
+        self._group_for(wait.name).waiting += wait.change
+
+    def _group_for(self, name: str) -> Counts:
+        group = group_of(name)
+        if group not in self.groups and len(self.groups) >= _MOST_GROUPS:
+            group = "..."
+        return self.groups.get(group) or self.groups.setdefault(group, Counts())
 
     def add_call(self, call: Call) -> None:
         """Count a call of a stock or a rate limiter."""
@@ -259,6 +264,10 @@ class _Collector:
         with self._lock:
             self._stats.add_call(call)
 
+    def add_wait(self, wait: WaitChange) -> None:
+        with self._lock:
+            self._stats._add_wait(wait)
+
     def read(self) -> Stats:
         from copy import deepcopy
 
@@ -278,6 +287,7 @@ def stats() -> Stats:
             _collectors.append(_Collector())
             observe(_collectors[0])
             observe_calls(_collectors[0].add_call)
+            _subscribe("wait_observers", _collectors[0].add_wait)
     return _collectors[0].read()
 
 

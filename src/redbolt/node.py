@@ -13,7 +13,15 @@ from typing import Any, TypeAlias, Union
 from redbolt._base.connected import Connected
 from redbolt._base.log import warn_once
 from redbolt._base.system import WINDOWS
-from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
+from redbolt._clients.client_types import (
+    GlideConfiguration,
+    RedisClient,
+    client_behind,
+    gives_settings,
+    has_one_connection,
+    is_cluster,
+    refusal,
+)
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 from redbolt._clients.host_lists import identity_of
@@ -212,7 +220,8 @@ class Node:
     def from_client(cls, client: Any) -> Node:
         """Copy the settings of a client of redis-py or valkey-py, for threads or for asyncio: ``Redis``, also
         one that Sentinel manages, or ``RedisCluster``. Or read the configuration of a client of valkey-glide.
-        The client and its pool are not used for connections.
+        The client and its pool are not used for connections. A wrapper that only forwards commands stands for
+        its client.
 
         If plain connections do not support the settings (TLS, a custom connection class, a credential
         provider), the node stores them in ``dialer``.
@@ -222,7 +231,7 @@ class Node:
             ValueError: a setting is invalid; or an asyncio client has a setting that threads cannot use (a
                 custom connection class, a connect function, credentials that only a coroutine returns).
         """
-        return cls(**settings_of_client(client, Node))
+        return cls(**settings_of_client(client_behind(client) or client, Node))
 
 
 def as_node(client: NodeLike, blocking: bool = False) -> Node:
@@ -238,6 +247,7 @@ def as_node(client: NodeLike, blocking: bool = False) -> Node:
         return client
     if isinstance(client, str):
         return node_of_url(client)
+    client = client_behind(client) or client
     if gives_settings(client):
         node = _node_of_client(client)
         if blocking and is_for_asyncio(client):
@@ -249,6 +259,12 @@ def as_node(client: NodeLike, blocking: bool = False) -> Node:
     raise TypeError(refusal(client))
 
 
+_ONE_CONNECTION = (
+    "a lock does not use the single connection of its client, so select() and auth() do not apply to it,"
+    " and it"
+    " may be in another database than the client's own locks: create the client with db= and its credentials"
+)
+
 # Programs often create a lock for each use, and reading the settings takes a large part of that time.
 node_of_url = functools.lru_cache(maxsize=256)(Node.from_url)
 
@@ -257,6 +273,8 @@ def _node_of_client(client: Any) -> Node:
     pool: Any = getattr(client, "connection_pool", None)
     if pool is None and is_cluster(client):
         return _node_of_cluster(client)
+    if pool is not None and has_one_connection(client):
+        warn_once(_ONE_CONNECTION)
     known = getattr(pool, "_redbolt", None)
     if type(known) is tuple:
         kind, connections, settings = known[:3]

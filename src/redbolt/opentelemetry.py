@@ -1,26 +1,41 @@
-"""Metrics of all locks, stocks and rate limiters for OpenTelemetry. Needs the extra ``opentelemetry``.
+"""Metrics and traces of all locks, stocks and rate limiters. Needs the extra ``opentelemetry``.
 
 import redbolt.opentelemetry
 
 redbolt.opentelemetry.export()
+redbolt.opentelemetry.trace()
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from inspect import signature
 from typing import Any
 
 import redbolt
+from redbolt._base.events import Span, WaitChange
 from redbolt._base.extras import missing_extra
-from redbolt.monitoring import BOUNDS, OUTCOMES, Call, Event, group_of, label_for, observe, observe_calls
+from redbolt._spans import attributes_of
+from redbolt.monitoring import (
+    BOUNDS,
+    OUTCOMES,
+    Call,
+    Event,
+    _subscribe,
+    group_of,
+    label_for,
+    observe,
+    observe_calls,
+)
 
 try:
     from opentelemetry.metrics import Meter, MeterProvider, get_meter_provider
+    from opentelemetry.trace import SpanKind, StatusCode, TracerProvider, get_tracer_provider
 except ModuleNotFoundError as error:
     raise missing_extra(__name__, "opentelemetry", "opentelemetry-api") from error
 
-__all__ = ["export"]
+__all__ = ["export", "trace"]
 
 
 def export(
@@ -44,20 +59,70 @@ def export(
     if not buckets.keys() <= signature(meter.create_histogram).parameters.keys():
         buckets = {}
 
-    note = _lock_observer(meter, buckets, group)
+    label = label_for(group)
+    note = _lock_observer(meter, buckets, label)
     note_call = _call_observer(meter, buckets)
     stop = observe(note)
     stop_calls = observe_calls(note_call)
+    stop_waits = _subscribe("wait_observers", _wait_observer(meter, label))
 
     def end() -> None:
         stop()
         stop_calls()
+        stop_waits()
 
     return end
 
 
+def trace(
+    provider: TracerProvider | None = None, group: Callable[[str], str] = group_of, *, names: bool = False
+) -> Callable[[], None]:
+    """Start making a span for each acquire, and for each call of a `Stock` or a `RateLimiter`.
+
+    A span is a child of the caller's current span. A release has one only if it fails or finds the lock lost.
+
+    Args:
+        provider: the tracer provider. None (the default): the global one.
+        group: derives the attribute ``redbolt.group`` from the name of a lock, as for `export`.
+        names: True adds the whole name, and the messages of errors, which contain it. Default False.
+
+    Returns:
+        A function that stops the tracing.
+    """
+    tracer = (provider or get_tracer_provider()).get_tracer("redbolt", redbolt.__version__)
+    label = label_for(group)
+
+    def note(call: Span) -> None:
+        if call.outcome == "released":
+            return
+        ended_ns = time.time_ns()
+        attributes = attributes_of(call, label(call.name), names)
+        title = f"{call.operation} {attributes['redbolt.group']}"
+        began_ns = ended_ns - int(call.seconds * 1e9)
+
+        span = tracer.start_span(title, kind=SpanKind.CLIENT, attributes=attributes, start_time=began_ns)
+        if "error.type" in attributes:
+            span.set_status(StatusCode.ERROR, str(call.error) if names and call.error else None)
+        span.end(ended_ns)
+
+    stop_spans = _subscribe("span_observers", note)
+    stop = observe(lambda event: None)  # locks measure their calls only while there is an observer
+
+    def end() -> None:
+        stop()
+        stop_spans()
+
+    return end
+
+
+def _wait_observer(meter: Meter, label: Callable[[str], str]) -> Callable[[WaitChange], None]:
+    """Create the gauge of waiters, and return the function that changes it."""
+    waiting = meter.create_up_down_counter("redbolt.waiting", "1", "Callers that are waiting for a lock now")
+    return lambda wait: waiting.add(wait.change, {"lock": label(wait.name), "type": wait.type})
+
+
 def _lock_observer(
-    meter: Meter, buckets: dict[str, Any], group: Callable[[str], str]
+    meter: Meter, buckets: dict[str, Any], label: Callable[[str], str]
 ) -> Callable[[Event], None]:
     """Create the instruments for locks, and return the function that records an event in them."""
     counters = {
@@ -74,7 +139,6 @@ def _lock_observer(
     )
     held = meter.create_histogram("redbolt.hold", "s", "How long locks were held", **buckets)
     seen: set[tuple[str, str]] = set()
-    label = label_for(group)
 
     def note(event: Event) -> None:
         key = label(event.name), event.type

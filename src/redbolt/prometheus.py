@@ -11,11 +11,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 
+from redbolt._base.events import WaitChange
 from redbolt._base.extras import missing_extra
-from redbolt.monitoring import BOUNDS, OUTCOMES, Call, Event, group_of, label_for, observe, observe_calls
+from redbolt.monitoring import (
+    BOUNDS,
+    OUTCOMES,
+    Call,
+    Event,
+    _subscribe,
+    group_of,
+    label_for,
+    observe,
+    observe_calls,
+)
 
 try:
-    from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
+    from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
 except ModuleNotFoundError as error:
     raise missing_extra(__name__, "prometheus_client", "prometheus-client") from error
 
@@ -39,14 +50,17 @@ def export(
         A function that stops the export and removes the metrics.
     """
     metrics = _Metrics(registry)
-    note = _lock_observer(metrics, group)
+    label = label_for(group)
+    note = _lock_observer(metrics, label)
     note_call = _call_observer(metrics)
     stop = observe(note)
     stop_calls = observe_calls(note_call)
+    stop_waits = _subscribe("wait_observers", _wait_observer(metrics, label))
 
     def end() -> None:
         stop()
         stop_calls()
+        stop_waits()
         metrics.unregister()
 
     return end
@@ -57,10 +71,17 @@ class _Metrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = registry
-        self._created: list[Counter | Histogram] = []
+        self._created: list[Counter | Gauge | Histogram] = []
 
     def counter(self, name: str, text: str, labels: tuple[str, ...] = _LOCK_LABELS) -> Counter:
         metric = Counter(f"redbolt_{name}", text, labels, registry=self._registry)
+        self._created.append(metric)
+        return metric
+
+    def gauge(self, name: str, text: str) -> Gauge:
+        metric = Gauge(
+            f"redbolt_{name}", text, _LOCK_LABELS, registry=self._registry, multiprocess_mode="livesum"
+        )
         self._created.append(metric)
         return metric
 
@@ -75,7 +96,7 @@ class _Metrics:
                 self._registry.unregister(metric)
 
 
-def _lock_observer(metrics: _Metrics, group: Callable[[str], str]) -> Callable[[Event], None]:
+def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[Event], None]:
     """Create the metrics of locks, and return the function that records an event in them."""
     counters = {
         "refused": metrics.counter("refused", "Attempts that gave up because somebody else held the lock"),
@@ -86,7 +107,6 @@ def _lock_observer(metrics: _Metrics, group: Callable[[str], str]) -> Callable[[
     faults = metrics.counter("node_faults", "How often a server could not answer", ("node",))
     waited = metrics.times("wait", "How long callers have waited for a lock that they got")
     held = metrics.times("hold", "How long locks were held")
-    label = label_for(group)
 
     @cache
     def series(*values: str) -> tuple[Histogram, Histogram]:
@@ -111,6 +131,12 @@ def _lock_observer(metrics: _Metrics, group: Callable[[str], str]) -> Callable[[
             faults.labels(node).inc()
 
     return note
+
+
+def _wait_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[WaitChange], None]:
+    """Create the gauge of waiters, and return the function that changes it."""
+    waiting = metrics.gauge("waiting", "Callers that are waiting for a lock now")
+    return lambda wait: waiting.labels(label(wait.name), wait.type).inc(wait.change)
 
 
 def _call_observer(metrics: _Metrics) -> Callable[[Call], None]:

@@ -6,6 +6,7 @@ import unittest.mock
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -146,12 +147,12 @@ async def test_a_client_by_sentinels_finds_its_server_itself_for_tasks(valkey: L
     await close(client)
 
 
-def test_a_client_of_a_cluster_is_left_to_its_own_lock() -> None:
+def test_a_cluster_client_without_servers_is_left_to_its_own_lock() -> None:
     for module in (redis, valkey):
         cluster: Any = object.__new__(module.RedisCluster if module is redis else module.ValkeyCluster)
         cluster.register_script = lambda text: text
         lock = Lock(cluster, "name")
-        assert type(lock).do_acquire is module.lock.Lock.do_acquire
+        assert type(lock).do_acquire.__wrapped__ is module.lock.Lock.do_acquire
 
 
 def test_a_lock_works_with_a_mocked_client() -> None:
@@ -188,3 +189,14 @@ def test_a_lock_patched_into_redis_py_accepts_a_pipeline(monkeypatch: pytest.Mon
     lock = redis.Redis().pipeline().lock("name", timeout=5)
     assert isinstance(lock, Lock)
     assert redbolt.engine(lock).name == "redis"
+
+
+def test_a_mock_leaves_no_script_behind_for_real_clients(valkey):
+    class Ours(Lock):
+        pass
+
+    with Ours(mock.MagicMock(), "name"):
+        pass
+    with closing(Prefixed.from_url(valkey.url)) as client, Ours(client, "name", timeout=50):
+        assert raw(valkey, "EXISTS", "tenant1:name")
+    assert not raw(valkey, "EXISTS", "tenant1:name")

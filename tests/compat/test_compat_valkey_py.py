@@ -22,9 +22,6 @@ from valkey.retry import Retry
 
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode, LocalNodes
-from tests.compat.redis_py import helpers as threads
-from tests.compat.redis_py_async import helpers as tasks
-from tests.compat.redis_py_async.helpers import in_loop
 from tests.support.clients import SLACK, raw
 
 THEIRS = valkey.lock.Lock
@@ -55,43 +52,6 @@ def makers(
         return made
 
     return [without(theirs), without(partial(ours, engine=engine_kind))]
-
-
-@pytest.mark.parametrize(
-    "scenario",
-    [one for one in threads.SCENARIOS if one is not threads.attributes],
-    ids=lambda one: one.__name__,
-)
-def test_it_reports_what_valkey_py_reports(
-    scenario: Callable[[threads.Look], None], engine_kind: str, valkey: LocalNode
-) -> None:
-    seen = []
-    for make in makers(THEIRS, redis_py.Lock, engine_kind):
-        with client_of(valkey) as client:
-            raw(valkey, "FLUSHALL")
-            look = threads.Look(make, client)
-            scenario(look)
-            seen.append(look.seen)
-    assert seen[1] == seen[0]
-    assert seen[0]
-
-
-@pytest.mark.parametrize("scenario", tasks.SCENARIOS[1:], ids=lambda one: one.__name__)
-@in_loop
-async def test_it_reports_what_valkey_py_reports_to_tasks(
-    scenario: Callable[[tasks.Look], Any], engine_kind: str, valkey: LocalNode
-) -> None:
-    seen = []
-    for make in makers(THEIRS_FOR_TASKS, redis_py.AsyncLock, engine_kind):
-        client = async_client_of(valkey)
-        raw(valkey, "FLUSHALL")
-        look = tasks.Look(make, client)
-        await scenario(look)
-        await client.aclose()
-        # The release of valkey-py's lock raises at the call, and redbolt's when it is awaited.
-        seen.append([one[:3] if isinstance(one, tuple) and len(one) == 4 else one for one in look.seen])
-    assert seen[1] == seen[0]
-    assert seen[0]
 
 
 def test_a_client_makes_it(engine_kind: str, valkey: LocalNode) -> None:

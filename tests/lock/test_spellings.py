@@ -234,3 +234,23 @@ def test_a_release_without_publish_permission_deletes_the_key(engine_kind: str, 
         finally:
             redbolt.close()
             admin.ask("ACL", "DELUSER", "app")
+
+
+@pytest.mark.parametrize("lock_type", [Lock, redbolt.ReentrantLock, redbolt.asyncio.Lock])
+def test_the_client_may_be_named_as_in_redis_py(lock_type: Any) -> None:
+    assert lock_type(redis=URL, name="name").nodes == lock_type(valkey=URL, name="name").nodes
+    with pytest.raises(TypeError, match="'redis': pass the server as client="):
+        lock_type(URL, "name", redis=URL)
+    with pytest.raises(TypeError, match="missing 1 required positional argument: 'name'"):
+        lock_type(redis=URL)
+
+
+def test_local_is_for_reading_unless_a_subclass_has_its_own() -> None:
+    class Own(Lock):
+        def __init__(self) -> None:
+            super().__init__(URL, "name")
+            self.local = "its own"
+
+    assert Own().local == "its own"
+    with pytest.raises(AttributeError, match="hand_over"):
+        Lock(URL, "name").local.token = b"token"

@@ -18,6 +18,7 @@ import redbolt
 import redbolt.opentelemetry
 import redbolt.prometheus
 from redbolt import LockLost, monitoring
+from redbolt._base import events as _events
 from redbolt._operations.ownership import is_held_by_anybody
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
@@ -412,8 +413,9 @@ def test_a_signal_handler_that_raises_while_an_observer_runs(engine_kind: str, v
 def counting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(monitoring, "_collectors", [])
     yield
-    monitoring._change(lambda observers: ())
-    monitoring._change_for_calls(lambda observers: ())
+    for kind in ("observers", "call_observers", "wait_observers"):
+        setattr(_events, kind, ())
+    _events.has_observers = False
 
 
 def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:

@@ -3,6 +3,9 @@
 Callers test ``if events.observers:`` first, so that a program without observers pays for no call. An observer
 can be interrupted, so an acquisition is reported inside the ``try`` that undoes it. A stock or a rate
 limiter has events for both kinds of observers, and tests ``events.has_observers``.
+
+The exporters need two more kinds of events, which are not public: `Span` and `WaitChange`. These are sent
+only while there are ``observers``.
 """
 
 from __future__ import annotations
@@ -22,12 +25,18 @@ __all__ = [
     "Observer",
     "Outcome",
     "Source",
+    "Span",
+    "WaitChange",
+    "Waiting",
     "What",
     "call_observers",
     "has_observers",
     "notify",
     "observers",
     "report",
+    "report_span",
+    "span_observers",
+    "wait_observers",
 ]
 
 What: TypeAlias = Literal["acquired", "refused", "released", "lost", "failed"]
@@ -51,6 +60,8 @@ _Event = TypeVar("_Event")
 
 observers: tuple[Observer, ...] = ()
 call_observers: tuple[CallObserver, ...] = ()
+span_observers: tuple[Callable[[Span], object], ...] = ()
+wait_observers: tuple[Callable[[WaitChange], object], ...] = ()
 has_observers = False  # of either kind
 _notifying: ContextVar[bool] = ContextVar("redbolt_notifying", default=False)
 _log = logging.getLogger("redbolt")
@@ -110,6 +121,53 @@ class Call(NamedTuple):
 Event.__module__ = Call.__module__ = "redbolt.monitoring"  # their public names, also in pickles
 
 
+class Span(NamedTuple):
+    """A call that has just ended, for a trace.
+
+    Attributes:
+        operation: "acquire", "release", or the method of a `Stock` or a `RateLimiter`.
+        outcome: a value of `Event.what` or of `Call.outcome`.
+        name, type, seconds: as in an `Event` or a `Call`.
+        lock: knows the servers.
+        error: the exception that the caller gets, if any.
+    """
+
+    operation: str
+    outcome: str
+    name: str
+    type: str
+    seconds: float
+    lock: Any
+    error: BaseException | None
+
+
+class WaitChange(NamedTuple):
+    """A caller has begun to wait for a lock (``change`` is 1), or has stopped (-1)."""
+
+    name: str
+    type: str
+    change: int
+
+
+class Waiting:
+    """Counts a caller as waiting, from its creation until `end`."""
+
+    def __init__(self, name: str, type_name: str) -> None:
+        self._change = WaitChange(name, type_name, 1)
+        self._observers = wait_observers  # one that is added later must not hear of the end alone
+        notify(self._observers, self._change)
+
+    @classmethod
+    def for_lock(cls, lock: Source) -> Waiting:
+        return cls(_name_of(lock), type(lock).__name__)
+
+    def end(self) -> None:
+        """May be called again."""
+        receivers = [observer for observer in self._observers if observer in wait_observers]
+        self._observers = ()
+        notify(receivers, self._change._replace(change=-1))
+
+
 class Source(Protocol):
     """A lock that reports events, on any backend."""
 
@@ -119,22 +177,39 @@ class Source(Protocol):
         """A new dict of the servers that are known to be unavailable, and why. Sends nothing."""
 
 
+def _name_of(lock: Source) -> str:
+    return lock._server_key.decode("utf-8", "backslashreplace")
+
+
 def report(
     what: What,
     lock: Source,
     began_ns: int,
     renewals: int = 0,
-    causes: Mapping[str, str] | None = None,
+    error: BaseException | None = None,
     ended_ns: int = 0,
+    *,
+    is_release: bool = False,
 ) -> None:
-    """Tell the observers of a wait or a hold, which by default ends now. ``causes`` are those of an error."""
+    """Tell the observers of a wait or a hold, which by default ends now."""
     seconds, faults = ((ended_ns or now_ns()) - began_ns) / 1e9, lock._node_faults()
-    if causes:
-        faults.update(causes)
+    if error is not None:
+        faults.update(getattr(error, "causes", ()))
     name = lock._server_key.decode("utf-8", "backslashreplace")
     # Event(...) would be a further Python call.
     event = tuple.__new__(Event, (what, name, type(lock).__name__, seconds, renewals, faults, lock))
     notify(observers, event)
+    if span_observers:
+        operation = "release" if is_release else "acquire"
+        notify(span_observers, Span(operation, what, name, event.type, seconds, lock, error))
+
+
+def report_span(lock: Source, began_ns: int, error: BaseException) -> None:
+    """Tell the traces of an acquire whose error is no `Event`, such as a cancellation."""
+    if span_observers and not isinstance(error, GeneratorExit):
+        seconds = (now_ns() - began_ns) / 1e9
+        span = Span("acquire", "interrupted", _name_of(lock), type(lock).__name__, seconds, lock, error)
+        notify(span_observers, span._replace(outcome="invalid") if isinstance(error, ValueError) else span)
 
 
 def notify(receivers: Iterable[Callable[[_Event], object]], event: _Event) -> None:

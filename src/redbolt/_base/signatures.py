@@ -9,7 +9,7 @@ from collections.abc import Callable
 from inspect import Parameter, signature
 from typing import Any, TypedDict, TypeVar
 
-__all__ = ["NoOptions", "constructor_of", "lists_options"]
+__all__ = ["NOT_GIVEN", "NoOptions", "checks_required", "constructor_of", "lists_options"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -26,6 +26,19 @@ def constructor_of(public_name: str) -> Callable[[F], F]:
         return constructor
 
     return rename
+
+
+NOT_GIVEN: Any = object()
+"""What a function with `checks_required` gets for a required argument that the caller has left out."""
+
+
+def checks_required(function: F) -> F:
+    """Let a method run without its required arguments, so that it can accept them under other names."""
+    method: Any = function
+    method.__signature__ = signature(method)
+    required = method.__code__.co_argcount - 1 - len(method.__defaults__)
+    method.__defaults__ = (NOT_GIVEN,) * required + method.__defaults__
+    return function
 
 
 def lists_options(*receivers: Callable[..., Any]) -> Callable[[F], F]:

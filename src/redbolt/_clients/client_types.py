@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from functools import lru_cache
 from typing import Any, Protocol, TypeAlias
 
 import redis.asyncio.client
@@ -16,8 +17,10 @@ __all__ = [
     "GlideConfiguration",
     "RedisClient",
     "SessionClient",
+    "client_behind",
     "connection_modules",
     "gives_settings",
+    "has_one_connection",
     "is_client",
     "is_cluster",
     "is_database",
@@ -30,6 +33,7 @@ __all__ = [
 _LIBRARIES = ((redis.connection, redis.asyncio.connection),)
 _CLIENTS = (Redis, redis.asyncio.client.Redis)
 _PIPELINES = (Pipeline, redis.asyncio.client.Pipeline)
+_FORWARDED = ("set", "get", "evalsha")
 _DATABASE_URL = re.compile(r"\s*(postgres|postgresql|postgis|mysql|mariadb)(\+\w+)?://", re.IGNORECASE)
 _DATABASE_CLIENTS = (
     ("django.db.backends.base.base", "BaseDatabaseWrapper"),
@@ -89,13 +93,42 @@ def is_client(thing: object) -> bool:
     """Return whether an object is a ``redis.Redis`` or ``valkey.Valkey`` client, for threads or for asyncio.
     Instances of derived classes count.
     """
-    kind = type(thing)  # a mock can deceive isinstance()
-    return kind in _CLIENTS or issubclass(kind, (*_CLIENTS, *_of_valkey("Valkey")))
+    return _is_client_class(type(thing))  # type: ignore[arg-type]  # a mock can deceive isinstance()
+
+
+@lru_cache
+def _is_client_class(kind: type) -> bool:
+    return issubclass(kind, (*_CLIENTS, *_of_valkey("Valkey")))
 
 
 def is_pipeline(client: object) -> bool:
     """Return whether a client is a pipeline, which only collects commands."""
-    return issubclass(type(client), (*_PIPELINES, *_of_valkey("Pipeline")))
+    kind = type(client)
+    return issubclass(kind, (*_PIPELINES, *_of_valkey("Pipeline"))) or kind.__name__ == "ClusterPipeline"
+
+
+def has_one_connection(client: object) -> bool:
+    """Return whether a client keeps a single connection, whose state commands such as SELECT can change."""
+    attributes = vars(client)
+    return attributes.get("connection") is not None or attributes.get("single_connection_client") is True
+
+
+def client_behind(wrapper: Any) -> Any:
+    """Return the client to which an object forwards its commands, as Flask-Redis and lazy proxies do. None if
+    there is none, or if the object takes part in one of the commands of a lock.
+    """
+    if isinstance(wrapper, (str, bytes, list, tuple)):
+        return None
+    try:
+        client = wrapper.execute_command.__self__
+        if client is wrapper or not (is_client(client) or is_cluster(client)):
+            return None
+        for name in _FORWARDED:
+            if getattr(wrapper, name).__self__ is not client:
+                return None
+    except Exception:  # a proxy may have no client yet
+        return None
+    return client
 
 
 def library_of(client: Any) -> str:
@@ -129,6 +162,8 @@ def refusal(thing: object) -> str:
                 )
             return f"a {kind.__name__} is not a node: {instead}"
     text = f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
+    if hasattr(kind, "__getattr__") and not kind.__module__.startswith(("unittest.", "pydantic")):
+        return f"{text}: a wrapper must have its client already, and only forward commands; pass the client"
     if hasattr(kind, "get_secret_value"):
         return f"{text}: pass url.get_secret_value()"
     return f"{text}: pass str(url)" if any(name.lower().endswith("url") for name in names) else text
@@ -136,9 +171,14 @@ def refusal(thing: object) -> str:
 
 def is_cluster(client: object) -> bool:
     """Return whether an object is a cluster client of redis-py or valkey-py, for threads or for asyncio."""
+    return _is_cluster_class(type(client))  # type: ignore[arg-type]
+
+
+@lru_cache
+def _is_cluster_class(kind: type) -> bool:
     return any(
         base.__name__ in ("RedisCluster", "ValkeyCluster") and base.__module__.endswith(".cluster")
-        for base in type(client).__mro__
+        for base in kind.__mro__
     )
 
 
@@ -151,5 +191,7 @@ def is_glide(thing: object) -> bool:
 
 
 def gives_settings(thing: object) -> bool:
-    """Return whether an object is a client, or a configuration of valkey-glide, for `settings_of_client`."""
-    return is_client(thing) or is_cluster(thing) or is_glide(thing)
+    """Return whether an object is a client, a wrapper that forwards to one, or a configuration of
+    valkey-glide.
+    """
+    return is_client(thing) or is_cluster(thing) or is_glide(thing) or client_behind(thing) is not None

@@ -15,6 +15,7 @@ from functools import lru_cache, partial
 from inspect import iscoroutine
 from typing import Any, NamedTuple
 
+from redbolt._base.log import warn_once
 from redbolt.errors import quoted
 
 __all__ = [
@@ -25,15 +26,25 @@ __all__ = [
     "is_stock",
     "key_form",
     "key_form_in_cluster",
+    "sends_keys_unchanged",
 ]
 
 _LIBRARIES = frozenset({"redis", "valkey"})
 _ENCODING = ("command_packer", "encoder_class", "encoding", "encoding_errors")
 _ROUTING = ("nodes_manager", "commands_parser")
+# What a ``SET`` passes in a client on its way to the connection.
+_SENDING = frozenset({
+    "__getattribute__", "_execute_command", "_send_command_parse_response", "connection", "connection_pool",
+    "execute_command", "get_encoder", "set",
+})  # fmt: skip
 _WRITING = frozenset({
     "__getattribute__", "_construct_command_packer", "_send_packed_command", "pack_command", "pack_commands",
     "send_command", "send_packed_command",
 })  # fmt: skip
+_PREFIXED_TWICE = (
+    "a lock has prefix=, but its name has the client's prefix already, so the client's own lock of that name"
+    " and this one do not exclude one another: leave out prefix="
+)
 
 
 class KeyForm(NamedTuple):
@@ -45,6 +56,7 @@ class KeyForm(NamedTuple):
         hidden: True if the key does not contain the name at all.
         decodes: True if the client also decodes replies with its encoding.
         compresses: True if the client compresses long values.
+        adds_once: True if the client leaves a name alone that has its prefix already.
     """
 
     encoding: str = "utf-8"
@@ -54,6 +66,7 @@ class KeyForm(NamedTuple):
     hidden: bool = False
     decodes: bool = False
     compresses: bool = False
+    adds_once: bool = False
 
     @property
     def is_changed(self) -> bool:
@@ -90,7 +103,10 @@ class KeyForm(NamedTuple):
                 f"this client rewrites key names, {apart}: pass the URL of the server instead, and choose"
                 " prefix= and the name so that together they equal the key on the server"
             )
-        if not key[: len(key) - len(encoded)].startswith(self.before):
+        if self.adds_once and encoded.startswith(self.before):
+            if key != encoded:
+                warn_once(_PREFIXED_TWICE)
+        elif not key[: len(key) - len(encoded)].startswith(self.before):
             prefix = quoted(self.before)
             raise ValueError(
                 f"this client puts {prefix} before each key, {apart}: give the lock prefix={prefix}, too"
@@ -148,10 +164,14 @@ def is_stock(client: Any) -> bool:
     Tools that wrap the methods of these libraries for monitoring (OpenTelemetry, Sentry ...) do not count.
     """
     pool = client.connection_pool
-    settings = pool.connection_kwargs
-    if settings.get("command_packer") is not None or settings.get("encoder_class") is not None:
+    if _has_own_packer(pool):
         return False
-    return not _overrides(type(client)) and not _writes(pool.connection_class)
+    return _SENDING.isdisjoint(_overrides(type(client))) and not _writes(pool.connection_class)
+
+
+def _has_own_packer(pool: Any) -> bool:
+    settings = pool.connection_kwargs
+    return settings.get("command_packer") is not None or settings.get("encoder_class") is not None
 
 
 def _overrides(kind: type) -> frozenset[str]:
@@ -159,7 +179,7 @@ def _overrides(kind: type) -> frozenset[str]:
     added: set[str] = set()
     for base in kind.__mro__:
         if base.__module__.partition(".")[0] in _LIBRARIES:
-            return frozenset(name for name in added if hasattr(base, name))
+            return frozenset(name for name in added if hasattr(base, name) or name in _SENDING)
         added.update(name for name in vars(base) if not name.startswith("__") or name == "__getattribute__")
     return frozenset(added)
 
@@ -190,21 +210,32 @@ def _form(settings: Mapping[str, Any], sent_key: Callable[[str], bytes | None] |
             encoding = "utf-8"
     except (LookupError, TypeError):
         encoding = "utf-8"  # the client itself cannot use it
-    before, after, hidden = b"", b"", False
+    before, after, hidden, adds_once = b"", b"", False, False
     if sent_key is not None:
         name = f"redbolt:{os.urandom(8).hex()}"
         sent = sent_key(name)
         if sent is not None:
             before, found, after = sent.partition(name.encode(encoding, errors))
             hidden = not found
+            adds_once = bool(before and found) and sent_key(sent.decode(encoding, "replace")) == sent
     if hidden:
         return KeyForm(encoding, errors, hidden=True)
-    form = KeyForm(encoding, errors, before, after, decodes=bool(settings.get("decode_responses")))
+    decodes = bool(settings.get("decode_responses"))
+    form = KeyForm(encoding, errors, before, after, decodes=decodes, adds_once=adds_once)
     return PLAIN if form == PLAIN else form
 
 
-def _sent_key(client: Any, name: str) -> bytes | None:
-    """Return the key that a client sends in a ``SET`` of this name, or None if it cannot be found out."""
+def sends_keys_unchanged(client: Any) -> bool:
+    """Whether a ``SET`` reaches the wire with its key, through all wrappers of the client's class."""
+    name = f"redbolt:{os.urandom(8).hex()}"
+    return _sent_key(client, name, to_the_wire=True) == name.encode()
+
+
+def _sent_key(client: Any, name: str, to_the_wire: bool = False) -> bytes | None:
+    """Return the key that a client sends in a ``SET`` of this name, or None if it cannot be found out.
+
+    If possible, the call ends before the library's `execute_command`, where a tracer would record it.
+    """
     nowhere = None
     try:
         nowhere = _Nowhere(client.connection_pool, is_for_asyncio(client))
@@ -214,13 +245,23 @@ def _sent_key(client: Any, name: str) -> bytes | None:
         for single in ("_single_connection_client", "single_connection_client"):
             if hasattr(copied, single):
                 setattr(copied, single, False)
+        if not to_the_wire and _changes_only_arguments(client):
+            copied.__class__ = _recording(type(client))  # type: ignore[arg-type]
         _set(copied, name)
-        return nowhere.key()
+        recorded = vars(copied).get("_recorded_key")
+        return nowhere.key() if recorded is None else bytes(client.get_encoder().encode(recorded))
     except Exception:  # a derived class may need something that is missing here
         return None
     finally:
         if nowhere is not None:
             nowhere.end()
+
+
+def _changes_only_arguments(client: Any) -> bool:
+    """Whether a client overrides nothing below the library's `execute_command`."""
+    pool = client.connection_pool
+    below = _SENDING.intersection(_overrides(type(client))) - {"execute_command", "set"}
+    return not below and not _has_own_packer(pool) and not _writes(pool.connection_class)
 
 
 def _routed_key(client: Any, name: str) -> bytes | None:

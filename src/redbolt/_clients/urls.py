@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 from redis.connection import parse_url
 
-from redbolt._clients.client_types import is_database
+from redbolt._clients.client_types import client_behind, is_database
 
 __all__ = ["check_single", "normalized", "option_names", "read_url", "several_servers", "split_urls"]
 
@@ -51,7 +51,9 @@ def several_servers(given: object) -> tuple[Any, ...] | None:
     if isinstance(given, str):
         urls = split_urls(given)
         return tuple(urls) if len(urls) > 1 else None
-    return tuple(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else None
+    if isinstance(given, bytes) or not isinstance(given, Iterable):
+        return None
+    return tuple(given) if client_behind(given) is None else None  # a lazy proxy claims to be iterable
 
 
 def normalized(url: str) -> str:

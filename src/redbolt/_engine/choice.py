@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from importlib import import_module
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from redbolt._base import process
 from redbolt.node import Node
@@ -108,19 +109,16 @@ def load(kind: str) -> Any:
     return module
 
 
-class Choosing(Protocol):
-    """A lock that knows which engine it uses and why."""
-
-    @property
-    def engine_choice(self) -> EngineChoice: ...
+other_locks: list[Callable[[object], EngineChoice | None]] = []
+"""Tell the choice for the locks of other libraries, after `redbolt.compat.install`."""
 
 
-def engine(lock: Choosing | str | None = None, kind: str | None = None) -> EngineChoice:
+def engine(lock: object = None, kind: str | None = None) -> EngineChoice:
     """Return which engine is used, and why.
 
     Args:
-        lock: the lock to ask about. Default None: what a lock on plain nodes would use. A str is taken as
-            ``kind``.
+        lock: the lock to ask about; after `redbolt.compat.install` also one of redis-py. Default None: what a
+            lock on plain nodes would use. A str is taken as ``kind``.
         kind: as the ``engine=`` argument of a lock.
 
     Raises:
@@ -130,6 +128,8 @@ def engine(lock: Choosing | str | None = None, kind: str | None = None) -> Engin
     if lock is None or isinstance(lock, str):
         return choose(lock or kind)
     choice = getattr(lock, "engine_choice", None)
+    for choice_for in other_locks:
+        choice = choice or choice_for(lock)
     if not isinstance(choice, EngineChoice):
         raise TypeError(f"expected a lock, not {type(lock).__name__}")
     if choice.name == "native" and (unfit := _unfit()):

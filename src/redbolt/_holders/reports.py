@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from redbolt._base.clock import now_ns
-from redbolt._base.events import Source, What, report
+from redbolt._base.events import Source, Waiting, What, report, report_span
 from redbolt._engine import Renewal
 from redbolt._engine.drivers import Operation
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
@@ -15,7 +15,7 @@ from redbolt.lease import Lease
 if TYPE_CHECKING:
     from redbolt._operations.lock_object import RedisLock
 
-__all__ = ["ReleaseReport", "outcome_of_release", "report_acquire", "report_failure"]
+__all__ = ["ReleaseReport", "outcome_of_release", "report_acquire", "report_failure", "while_waiting"]
 
 T = TypeVar("T")
 
@@ -26,12 +26,23 @@ def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) ->
     report("acquired" if acquired else "refused", lock, began_ns, ended_ns=ended_ns)
 
 
-def report_failure(lock: Source, error: LockError, began_ns: int) -> None:
+def report_failure(lock: Source, error: BaseException, began_ns: int) -> None:
     """Report the error of an acquire."""
     if isinstance(error, LockTimeout):
         report("refused", lock, began_ns)
     elif isinstance(error, (NodesUnavailable, SetupError)):
-        report("failed", lock, began_ns, 0, error.causes)
+        report("failed", lock, began_ns, 0, error)
+    else:
+        report_span(lock, began_ns, error)
+
+
+def while_waiting(lock: Source, operation: Operation[T]) -> Operation[T]:
+    """Run an operation, and count its caller as waiting meanwhile."""
+    waiting = Waiting.for_lock(lock)
+    try:
+        return (yield from operation)
+    finally:
+        waiting.end()
 
 
 class _Ending(NamedTuple):
@@ -56,10 +67,9 @@ class ReleaseReport:
     def ended(self, error: Exception | None = None) -> None:
         """Report the outcome."""
         what: What = "released" if error is None else outcome_of_release(error)
-        causes = getattr(error, "causes", None)
         for lock, acquired_ns, renewal, is_lost in self._endings:
             renewals = 0 if renewal is None else renewal.renewed
-            report("lost" if is_lost else what, lock, acquired_ns, renewals, causes)
+            report("lost" if is_lost else what, lock, acquired_ns, renewals, error, is_release=True)
 
     def after(self, operation: Operation[T]) -> Operation[T]:
         """Run the operation that releases, and report its outcome."""

@@ -15,8 +15,9 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds
+from redbolt._base.log import warn_once
 from redbolt._base.signatures import NoOptions
-from redbolt._engine.drivers import Operation, run_async
+from redbolt._engine.drivers import Operation, Sender, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.blocks import (
     Block,
@@ -28,6 +29,7 @@ from redbolt._holders.blocks import (
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import AwaitableLoss, BlockGuard
+from redbolt._holders.helpers import helped_holder, number_acquire
 from redbolt._holders.labels import Holder
 from redbolt._holders.tasks import Lost, awaiting, caller_and_engine, caller_of, running_task
 from redbolt._lock.attributes import UnsupportedMethod
@@ -101,11 +103,14 @@ class AsyncLock(LockBase, AsyncTransactions):
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
         """
-        return self._acquire_in_task(running_task(), sleep, blocking, blocking_timeout, token, unknown)
+        task = running_task()
+        number = number_acquire(caller_of(task))
+        return self._acquire_in_task(task, number, sleep, blocking, blocking_timeout, token, unknown)
 
     async def _acquire_in_task(
         self,
         task: object,
+        number: int,
         sleep: Seconds | None = None,
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
@@ -124,6 +129,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
 
         lease = self._lock_steps.new_lease(self, caller)
+        lease._number = number
         try:
             return await take(self, engine, lease, options)
         except BaseException:
@@ -172,7 +178,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         return await run_async(begin(self, engine, caller, *arguments), engine)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]:
-        """Extend the lease; to be awaited.
+        """Extend the lease; to be awaited. A task that the holder has started while holding may do so too.
 
         Args:
             additional_time: seconds to add to the remaining time of the lease.
@@ -190,7 +196,7 @@ class AsyncLock(LockBase, AsyncTransactions):
                 requested one, whichever is sooner.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        return self._run_operation(extend, additional_time, replace_ttl)
+        return self._run_operation(_as_holder, extend, additional_time, replace_ttl)
 
     def reacquire(self) -> Coroutine[Any, Any, bool]:
         """Reset the remaining time of the lease to its full length; to be awaited.
@@ -201,7 +207,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         Raises:
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
-        return self._run_operation(reacquire)
+        return self._run_operation(_as_holder, reacquire)
 
     async def locked(self) -> bool:
         """Ask the servers whether the lock is held, so that an attempt to acquire it would fail.
@@ -230,7 +236,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         Raises:
             NodesUnavailable: too few nodes answered to decide.
         """
-        return self._run_operation(is_owner)
+        return self._run_operation(_is_owner)
 
     def guard(self) -> Guard:
         """Return a context manager that cancels its block when the lease is lost.
@@ -250,6 +256,7 @@ class AsyncLock(LockBase, AsyncTransactions):
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self)
         block, lease = self._lock_steps.new_block(self, caller)
+        lease._number = number_acquire(caller)
         is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
 
         try:
@@ -317,6 +324,26 @@ class AsyncLock(LockBase, AsyncTransactions):
 # An ``async with`` block calls these methods only if a subclass or a mock has replaced them.
 _ACQUIRE = AsyncLock.acquire
 _RELEASE = AsyncLock.release
+
+
+def _as_holder(
+    lock: AsyncLock,
+    engine: Sender,
+    caller: Caller,
+    operation: Callable[..., Operation[bool]],
+    *arguments: Any,
+) -> Operation[bool]:
+    """Extend the caller's lease, or that of the task that has started the caller while it held the lock."""
+    return operation(lock, engine, helped_holder(lock, caller) or caller, *arguments)
+
+
+def _is_owner(lock: AsyncLock, engine: Sender, caller: Caller) -> Operation[bool]:
+    if helped_holder(lock, caller) is not None:
+        warn_once(
+            "owned() is False in a task that the holder of the lock has started, because the lock belongs to"
+            " the task that has acquired it: to share it between tasks, create it with thread_local=False"
+        )
+    return is_owner(lock, engine, caller)
 
 
 def _closes_coroutine(error: GeneratorExit) -> bool:

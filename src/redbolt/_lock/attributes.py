@@ -8,11 +8,21 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Final, NoReturn, Protocol
 
 from redbolt._base.arguments import check_bool, seconds
+from redbolt._base.signatures import NOT_GIVEN
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_held_by_anybody
 from redbolt._profile.options import retry_of
 
-__all__ = ["COMPAT", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
+__all__ = [
+    "COMPAT",
+    "LocalToken",
+    "UnsupportedMethod",
+    "given_client",
+    "reduced",
+    "remade",
+    "set_attribute",
+    "unexpected",
+]
 
 COMPAT: Final = "redbolt.compat.redis_py has locks that behave like those of redis-py"
 
@@ -51,6 +61,53 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
         elif hint == _LEASE:
             hint = "set the length of the lease with timeout= when you create the lock"
     return TypeError(f"{call} got an unexpected keyword argument {name!r}" + (f": {hint}" if hint else ""))
+
+
+def given_client(class_name: str, client: Any, name: object, unknown: dict[str, object]) -> Any:
+    """The client of a constructor, which the locks of redis-py and valkey-py call ``redis`` or ``valkey``.
+
+    Raises:
+        TypeError: an argument is unknown or missing.
+    """
+    for keyword in ("redis", "valkey"):
+        if client is NOT_GIVEN:
+            client = unknown.pop(keyword, NOT_GIVEN)
+    if unknown:
+        raise unexpected(f"{class_name}()", unknown)
+
+    missing = [repr(what) for what, value in (("client", client), ("name", name)) if value is NOT_GIVEN]
+    if missing:
+        count = "1 required positional argument" if len(missing) == 1 else "2 required positional arguments"
+        raise TypeError(f"{class_name}.__init__() missing {count}: {' and '.join(missing)}")
+    return client
+
+
+class _Local:
+    """What redis-py's lock has as ``local``, for reading."""
+
+    __slots__ = ("_lock",)
+
+    def __init__(self, lock: Any) -> None:
+        self._lock = lock
+
+    @property
+    def token(self) -> bytes | None:
+        lease = self._lock.lease
+        return None if lease is None or not lease.is_claimed() else bytes(lease.value)
+
+    @token.setter
+    def token(self, value: object) -> None:
+        raise AttributeError(
+            "lock.local.token cannot be set: pass a lock on with lease.hand_over() and lock.adopt(lease), or"
+            f" release by a token with redbolt.Locker; {COMPAT}"
+        )
+
+
+class LocalToken:
+    """The attribute ``local``. It has no ``__set__``, so a subclass may assign its own."""
+
+    def __get__(self, lock: object, kind: type | None = None) -> Any:
+        return self if lock is None else _Local(lock)
 
 
 class _Configurable(RedisLock, Protocol):

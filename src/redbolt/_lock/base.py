@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Unpack
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.connected import Connected, one_server, prefix_for
 from redbolt._base.redirects import redirect, redirects
-from redbolt._base.signatures import NoOptions, constructor_of
+from redbolt._base.signatures import NOT_GIVEN, NoOptions, checks_required, constructor_of
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._engine.drivers import LockSpec
@@ -19,7 +19,7 @@ from redbolt._holders.blocks import Block, forget_block, release_block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._lock.attributes import reduced, set_attribute, unexpected
+from redbolt._lock.attributes import LocalToken, given_client, reduced, set_attribute, unexpected
 from redbolt._operations import steps
 from redbolt._operations.fence import counting
 from redbolt._operations.leases import guard_remaining
@@ -105,6 +105,7 @@ class LockBase(ABC):
     _token_label: bytes
 
     @constructor_of("Lock")
+    @checks_required
     def __init__(
         self,
         client: NodeLike,
@@ -133,8 +134,8 @@ class LockBase(ABC):
         replica_fsync: bool = False,
         **unknown: Unpack[NoOptions],
     ) -> None:
-        if unknown:
-            raise unexpected(f"{type(self).__name__}()", unknown)
+        if unknown or client is NOT_GIVEN or name is NOT_GIVEN:
+            client = given_client(type(self).__name__, client, name, dict(unknown))
         options = (
             timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
@@ -317,6 +318,9 @@ class LockBase(ABC):
         there is none.
         """
         return lease_of_caller(self, self._current_caller())
+
+    local = LocalToken()
+    """For code that was written for redis-py: ``lock.local.token`` is the token of `lease`, or None."""
 
     @property
     def fence(self) -> int | None:

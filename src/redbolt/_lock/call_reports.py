@@ -61,6 +61,9 @@ class CallReport:
         name = lock._server_key.decode("utf-8", "backslashreplace")
         call = Call(self._call, outcome, name, type_name, seconds, faults, self._source)
         events.notify(events.call_observers, call)
+        if events.span_observers:
+            span = events.Span(self._call, outcome, name, type_name, seconds, lock, error)
+            events.notify(events.span_observers, span)
 
 
 def _outcome_of(error: BaseException) -> Outcome:

@@ -7,12 +7,14 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NoReturn
 
+from redbolt._base import events
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.sameness import addresses_of, other_spellings, spellings
 from redbolt._engine import Votes, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller, Name
+from redbolt._holders.reports import while_waiting
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
@@ -74,12 +76,14 @@ def acquire(
     if spec is None and lease._votes is None and lease._table.queues:
         turn = take_hot_turn(lock, engine, lease, options, piggyback, started_ns, _go_on)
         if turn is not None:
-            return turn
+            return while_waiting(lock, turn) if events.wait_observers else turn
 
     options = options or lock._acquire_options()
     begin = partial(_Acquire, lock, engine, lease, options, piggyback, started_ns, spec)
     if isinstance(lock._lock_layout, OnceLayout):
         return acquire_run(lock, lock._lock_layout, engine, lambda: begin().run())
+    if events.wait_observers and options.blocking:
+        return while_waiting(lock, begin().run())
     return begin().run()
 
 

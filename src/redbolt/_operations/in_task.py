@@ -57,7 +57,7 @@ async def take(
             acquired = steps.after_attempt(lock, lease, piggyback)
         if not acquired:
             acquired = await run_async(acquire(lock, engine, lease, options, piggyback), engine)
-    except LockError as error:
+    except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)
         raise

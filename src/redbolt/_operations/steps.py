@@ -100,7 +100,7 @@ def take(
         acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, piggyback)
         if not acquired:
             acquired = go_on_taking(lock, lease, options, piggyback)
-    except LockError as error:
+    except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)
         raise

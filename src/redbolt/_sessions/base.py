@@ -35,6 +35,7 @@ class SessionBase:
 
     _hosts: str  # the servers, for messages
     _product_name: str
+    _db_system: str  # the kind of server, as OpenTelemetry names it
     _lifetime_hint: ClassVar[str]  # explains why there is no such method as {what}
     _own_options: ClassVar[str] = ""
     _is_reentrant: ClassVar[bool] = False

@@ -22,12 +22,12 @@ from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
 from redbolt._holders.released_at_end import report_release_error
-from redbolt._holders.reports import outcome_of_release
+from redbolt._holders.reports import outcome_of_release, report_failure
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
 from redbolt._sessions.workers import Pauses
-from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
+from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 
 __all__ = ["SessionLock", "hold_count"]
 
@@ -98,7 +98,8 @@ class SessionLock(SessionBase):
                     yield partial(self._call_blocking, partial(resume, label, pending))
                     self._discard_lost_grant(pending)
                 while pending.granted is None:
-                    yield partial(self._wait_through, self._take_lock(label, deadline_ns, pending), pending)
+                    pauses = self._take_lock(label, deadline_ns, pending)
+                    yield partial(self._wait_through, _counted(self, pauses), pending)
                     if not self._discard_lost_grant(pending):
                         break
                 if pending.granted is not None:
@@ -112,8 +113,8 @@ class SessionLock(SessionBase):
             pending.cancel()
             if claim is not None:
                 _drop(self, claim)
-            if events.observers and isinstance(error, (NodesUnavailable, SetupError)):
-                events.report("failed", self, began_ns)
+            if events.observers:
+                report_failure(self, error, began_ns)
             raise
 
     def _valid_claim_of(self, caller: Caller) -> Claim | None:
@@ -201,7 +202,7 @@ class SessionLock(SessionBase):
 
     def _report_release(self, claim: Claim, error: LockError | None) -> None:
         if events.observers and claim.ended:
-            events.report(outcome_of_release(error), self, claim.acquired_ns)
+            events.report(outcome_of_release(error), self, claim.acquired_ns, 0, error, is_release=True)
 
     def _lost_error(self, reason: str) -> LockLost:
         return LockLost(f"lock {quoted(self.name)} was lost while its block ran: {reason}")
@@ -256,6 +257,20 @@ class SessionLock(SessionBase):
             return self._run_calls(self._release_calls(claim or block.lease))
 
         yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
+
+
+def _counted(lock: SessionLock, pauses: Pauses) -> Pauses:
+    """An acquire whose caller counts as waiting from its first pause on."""
+    waiting = None
+    try:
+        for seconds in pauses:
+            if waiting is None and events.wait_observers:
+                waiting = events.Waiting.for_lock(lock)
+            yield seconds
+    finally:
+        if waiting is not None:
+            waiting.end()
+        pauses.close()
 
 
 def _hold_count(lock: SessionLock) -> int:

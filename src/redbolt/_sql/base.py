@@ -63,6 +63,10 @@ class SqlBase(SessionLock):
         return super().__repr__()
 
     @property
+    def _db_system(self) -> str:  # type: ignore[override]
+        return self._address.kind
+
+    @property
     def _session_backend(self) -> Row:
         address = self._address
         database = database_at(address.follow() if address.follow else address)

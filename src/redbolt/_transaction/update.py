@@ -174,7 +174,7 @@ class Update:
         ran_ns = run._began_ns or now_ns()
         error = run._commit.error
         events.report("acquired", lock, self._started_ns, ended_ns=ran_ns)
-        events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
+        events.report(outcome_of_release(error), lock, ran_ns, 0, error, is_release=True)
 
     def result(self) -> Any:
         """Return what the function has returned, or raise what it has raised."""

@@ -41,6 +41,7 @@ class ZooKeeperBase(SessionBase):
     """A lock on ZooKeeper. Its fence is the ID of the transaction that created its node."""
 
     _product_name, _own_options = "ZooKeeper", "path, "
+    _db_system = "zookeeper"
     _lifetime_hint = (
         "a lock on ZooKeeper lasts as long as the session of its process, so it has no {what}: timeout is the"
         " length of the session"

@@ -67,7 +67,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
                 caller,
                 limits,
                 acquire=lambda index, blocking, left: locks[index]._acquire_in_task(
-                    task, None, blocking, left
+                    task, 0, None, blocking, left
                 ),
                 release=lambda index: locks[index]._release_in_task(task),
             )

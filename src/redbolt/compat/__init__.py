@@ -1,1 +1,5 @@
-"""The interfaces of other lock libraries, implemented with redbolt's engines. One module per library."""
+"""Other libraries' locks on redbolt's engines: `install`, and a module of classes for each library."""
+
+from redbolt.compat._install import install
+
+__all__ = ["install"]

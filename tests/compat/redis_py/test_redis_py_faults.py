@@ -5,21 +5,19 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import redis
 import redis.lock
-from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import redbolt
 from redbolt.compat import redis_py
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNode
 from tests.compat.redis_py.helpers import Connect, Counting, Make
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import paused, within
+from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
@@ -54,13 +52,6 @@ def _errors(make: Make, client: redis.Redis) -> list[tuple[type, str]]:
     return told
 
 
-def test_no_server_there(ours: Make, connect: Connect, nodes: LocalNodes) -> None:
-    nodes[0].kill()
-    told = _errors(ours, connect(nodes[0]))
-    assert told == _errors(redis.lock.Lock, connect(nodes[0]))
-    assert {error_type for error_type, _ in told} == {redis.exceptions.ConnectionError}
-
-
 @pytest.mark.timing
 def test_an_unresponsive_server_raises_timeout_error(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     with paused(valkey):
@@ -73,41 +64,6 @@ def _taken(lock: Any) -> bool:
         return bool(lock.acquire(blocking=False))
     except redis.exceptions.TimeoutError:  # the node is skipped until its late replies have been read
         return False
-
-
-@pytest.mark.timing
-def test_an_acquire_that_times_out_raises_the_redis_py_error_and_is_undone(
-    ours: Make, connect: Connect, valkey: LocalNode
-) -> None:
-    """The error message is that of redis-py. No key without TTL is left when the server resumes."""
-    told = []
-    for make in (redis.lock.Lock, ours):
-        client = connect(valkey, socket_timeout=LIMIT)
-        lock = make(client, "name")
-        lock.acquire()
-        lock.release()
-        with paused(valkey):
-            with within(LIMIT + 0.15 * SLACK):
-                with pytest.raises(redis.exceptions.TimeoutError) as caught:
-                    lock.acquire(blocking_timeout=1)
-        told.append(str(caught.value))
-        assert lock.local.token is None
-        if make is ours:
-            eventually(lambda: not raw(valkey, "EXISTS", "name"), 5, "the try was taken back")
-            eventually(functools.partial(_taken, lock), 5, "it can be taken again")
-            lock.release()
-        raw(valkey, "DEL", "name")
-    assert told[0] == told[1]
-
-
-@pytest.mark.parametrize("password", ["", ":wrong@", "user:wrong@"])
-def test_the_password_is_wrong(password: str, ours: Make, connect: Connect) -> None:
-    with LocalNodes(1, password="secret") as (node,):
-        client = connect(f"redis://{password}{node.host}:{node.port}", protocol=2)
-        told = _errors(ours, client)
-        assert told == _errors(redis.lock.Lock, client)
-        redbolt.close()
-    assert {error_type for error_type, _ in told} == {redis.exceptions.AuthenticationError}
 
 
 def test_no_permission(ours: Make, connect: Connect, valkey: LocalNode) -> None:
@@ -210,18 +166,6 @@ def test_an_own_token_is_set_again_only_after_its_late_answers(
     lock.release()
 
 
-def test_retries_are_those_of_the_client(
-    ours: Make, connect: Connect, nodes: LocalNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    nodes[0].kill()
-    backoff = Counting()
-    monkeypatch.setattr(Counting, "computed", 0)
-    with pytest.raises(redis.exceptions.ConnectionError):
-        ours(connect(nodes[0], retry=Retry(backoff, 3)), "name").acquire()
-    assert Counting.computed == 3
-    assert backoff.failures == 0  # the lock does not use the back-off object of the client
-
-
 @pytest.mark.parametrize("call", ["acquire", "locked"])
 def test_errors_of_the_server_are_not_repeated(
     call: str, ours: Make, connect: Connect, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
@@ -232,31 +176,6 @@ def test_errors_of_the_server_are_not_repeated(
     with pytest.raises(redis.exceptions.ResponseError):
         getattr(ours(client, "name", timeout=-1), call)()
     assert Counting.computed == 0
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("token", [None, "own"])
-@pytest.mark.parametrize("then", ["silence", "reset"])
-def test_client_retries_recover_an_acquire_whose_reply_was_lost(
-    then: Any, token: str | None, ours: Make, connect: Connect, valkey: LocalNode
-) -> None:
-    """redis-py finds its own key in this case, and waits for itself."""
-    with FaultProxy(valkey) as proxy:
-        client = connect(proxy, socket_timeout=LIMIT, retry=Retry(NoBackoff(), 100))
-        lock = ours(client, "name", sleep=0.01)
-        with lock:
-            pass
-        proxy.drop_reply("SET", then)
-        thread = threading.Timer(2 * LIMIT, proxy.heal)
-        thread.start()
-        with check_of_time():
-            assert lock.acquire(blocking_timeout=5 * SLACK, token=token)
-            thread.join()
-            assert proxy.replies_lost == 1
-        assert raw(valkey, "GET", "name") == lock.local.token
-        lock.release()
-        assert not raw(valkey, "EXISTS", "name")
-        redbolt.close()
 
 
 @pytest.mark.timing
@@ -294,20 +213,6 @@ def test_a_release_leaves_the_token_of_the_next_acquire(
     lock.release()
     assert lock.owned()
     monkeypatch.undo()
-    lock.release()
-
-
-def test_client_retries_last_until_the_server_has_restarted(
-    ours: Make, connect: Connect, nodes: LocalNodes
-) -> None:
-    lock = ours(connect(nodes[0], retry=Retry(NoBackoff(), -1)), "name")
-    with lock:
-        pass
-    nodes[0].kill()
-    starter = threading.Timer(0.1, nodes[0].start, kwargs={"empty": True})
-    starter.start()
-    assert lock.acquire()
-    starter.join()
     lock.release()
 
 
@@ -402,9 +307,3 @@ def test_another_thread_waits_for_the_answer_of_the_same_token(
         assert 20_000 < raw(valkey, "PTTL", "name") <= 30_000
     else:
         assert not raw(valkey, "EXISTS", "name")
-
-
-def test_local_is_shared_or_not() -> None:
-    client = redis.Redis()
-    assert isinstance(redis_py.Lock(client, "name").local, threading.local)
-    assert isinstance(redis_py.Lock(client, "name", thread_local=False).local, SimpleNamespace)

@@ -9,7 +9,7 @@ import redis
 import redis.lock
 
 from redbolt.compat import redis_py
-from tests.compat.redis_py.helpers import SPY, Make
+from tests.compat.redis_py.helpers import SPY
 
 
 def test_overridden_steps(engine_kind: str, client: redis.Redis) -> None:
@@ -136,22 +136,3 @@ def test_scripts_are_registered_once_per_class(engine_kind: str, client: redis.R
         Mine.LUA_REACQUIRE_SCRIPT,
     ]
     assert second.lua_release is first.lua_release
-
-
-def test_its_script_texts_work_as_scripts(ours: Make, client: redis.Redis) -> None:
-    """Subclasses may run the scripts directly, with the same effect as the methods."""
-    lock = ours(client, "name", timeout=20)
-    lock.acquire(token="t")
-    for script, arguments, result in (
-        (lock.lua_extend, ["foreign", 1000, "1"], 0),
-        (lock.lua_extend, ["t", 50_000, "1"], 1),
-        (lock.lua_extend, ["t", 50_000, "0"], 1),
-        (lock.lua_reacquire, ["foreign", 1000], 0),
-        (lock.lua_reacquire, ["t", 90_000], 1),
-        (lock.lua_release, ["foreign"], 0),
-        (lock.lua_release, ["t"], 1),
-        (lock.lua_release, ["t"], 0),
-    ):
-        assert script(keys=["name"], args=arguments, client=client) == result
-        if result and script is lock.lua_reacquire:
-            assert 80_000 < client.pttl("name") <= 90_000

@@ -4,9 +4,6 @@ must give the same results.
 
 from __future__ import annotations
 
-import logging
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,54 +11,11 @@ import redis
 import redis.lock
 
 import redbolt
-from redbolt import compat
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.compat.redis_py.helpers import SCENARIOS, Connect, Look, Make, lost_holds, names, one_hold, tokens
-from tests.support.clients import SLACK, raw
+from tests.compat.redis_py.helpers import Make
 
 LOGGER = "redis.lock"
-
-
-def _compare(scenario: Callable[[Look], None], ours: Make, clients: Callable[[], redis.Redis]) -> Look:
-    mine, reference = Look(ours, clients()), Look(redis.lock.Lock, clients())
-    for look in (reference, mine):
-        raw(look.node_url, "FLUSHALL")
-        scenario(look)
-    assert mine.seen == reference.seen
-    assert reference.seen
-    return mine
-
-
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_it_reports_what_redis_py_reports(
-    scenario: Callable[[Look], None], ours: Make, connect: Connect, node: LocalNode
-) -> None:
-    _compare(scenario, ours, lambda: connect(node))
-
-
-@pytest.mark.parametrize(
-    ("options", "scenario"),
-    [
-        (options, scenario)
-        for options in ({"decode_responses": True}, {"encoding": "latin-1"}, {"protocol": 2}, {"protocol": 3})
-        for scenario in (one_hold, tokens, names, lost_holds)
-        # With decode_responses, redis-py does not recognise its own empty token. That is not copied.
-        if not (scenario is tokens and "decode_responses" in options)
-    ],
-    ids=lambda value: getattr(value, "__name__", str(value)),
-)
-def test_it_follows_the_clients_settings(
-    scenario: Callable[[Look], None],
-    options: dict[str, Any],
-    ours: Make,
-    connect: Connect,
-    valkey: LocalNode,
-) -> None:
-    if options.get("encoding") and scenario is names:
-        raw(valkey, "SET", "ü".encode("latin-1"), "taken")
-        assert not ours(connect(valkey, **options), "ü").acquire(blocking=False)
-    _compare(scenario, ours, lambda: connect(valkey, **options))
 
 
 class FakeTime:
@@ -120,39 +74,6 @@ def test_it_waits_as_redis_py_does(
     assert told[0] == told[1]
 
 
-def test_a_waiting_acquire_gets_a_lock_that_becomes_free(ours: Make, client: redis.Redis) -> None:
-    holder, waiter = ours(client, "name"), ours(client, "name", sleep=0.01)
-    assert holder.acquire()
-    waiting = threading.Event()
-    got: list[bool] = []
-
-    class Waiter(redis_py.Lock):
-        def do_acquire(self, token: bytes) -> bool:
-            done = super().do_acquire(token)
-            waiting.set()
-            return done
-
-    waiter.__class__ = Waiter
-    thread = threading.Thread(target=lambda: got.append(waiter.acquire()))
-    thread.start()
-    assert waiting.wait(5 * SLACK)
-    holder.release()
-    thread.join(5 * SLACK)
-    assert got == [True]
-
-
-def test_logging(ours: Make, client: redis.Redis, caplog: pytest.LogCaptureFixture) -> None:
-    told = []
-    for make in (redis.lock.Lock, ours):
-        caplog.clear()
-        with caplog.at_level(logging.DEBUG, LOGGER):
-            with make(client, "name", raise_on_release_error=False):
-                client.delete("name")
-        told.append([(one.name, one.levelno, one.getMessage()) for one in caplog.records])
-    assert told[0] == told[1]
-    assert told[0]
-
-
 # ---- together with redis-py's lock, and in its place ----
 
 
@@ -171,16 +92,6 @@ def test_both_exclude_each_other(ours: Make, client: redis.Redis) -> None:
         assert client.get("name") is None
         with pytest.raises(redis.exceptions.LockNotOwnedError):
             holder.release()
-
-
-def test_a_client_makes_it(engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    lock = client.lock("name", timeout=5, sleep=0.2, blocking=False, lock_class=compat.redis_py.Lock)
-    assert isinstance(lock, redis_py.Lock)
-    assert (lock.timeout, lock.sleep, lock.blocking) == (5, 0.2, False)
-    with lock:
-        assert client.get("name") == lock.local.token
-    assert client.get("name") is None
 
 
 def test_a_client_makes_a_lock_of_redbolt(

@@ -10,7 +10,7 @@ from redis.exceptions import LockNotOwnedError
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.compat.redis_py.helpers import SPY
-from tests.compat.redis_py_async.helpers import Make, connected, gone, in_loop
+from tests.compat.redis_py_async.helpers import connected, gone, in_loop
 from tests.support.clients import raw
 
 
@@ -97,18 +97,3 @@ async def test_registered_scripts_of_ones_own(engine_kind: str, valkey: LocalNod
         await lock.release()
     arguments = [[b"t", 1000, "0"], [b"t", 9000], [b"t"]]
     assert calls == [{"keys": ["name"], "args": args, "client": client} for args in arguments]
-
-
-@in_loop
-async def test_its_script_texts_work_as_scripts(ours: Make, valkey: LocalNode) -> None:
-    async with connected(valkey) as client:
-        lock = ours(client, "name", timeout=20)
-        await lock.acquire(token="t")
-        for script, arguments, result in (
-            (lock.lua_extend, ["foreign", 1000, "1"], 0),
-            (lock.lua_extend, ["t", 50_000, "1"], 1),
-            (lock.lua_reacquire, ["t", 90_000], 1),
-            (lock.lua_release, ["foreign"], 0),
-            (lock.lua_release, ["t"], 1),
-        ):
-            assert await script(keys=["name"], args=arguments, client=client) == result

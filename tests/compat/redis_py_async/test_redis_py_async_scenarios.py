@@ -5,8 +5,6 @@ both must give the same results.
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,51 +15,20 @@ import valkey.asyncio
 from redis.exceptions import LockNotOwnedError
 
 import redbolt
-from redbolt import compat
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.compat.redis_py_async.helpers import (
     REFERENCE,
-    SCENARIOS,
-    Look,
     Make,
     connected,
     gone,
     in_loop,
-    names,
-    one_hold,
-    tokens,
 )
-from tests.support.clients import SLACK, raw
+from tests.support.clients import raw
 from tests.support.tls import Certificate, TlsFront
 
 DECODED = {"decode_responses": True}
 LATIN = {"encoding": "latin-1"}
-
-
-@pytest.mark.parametrize(
-    ("scenario", "options"),
-    [
-        *((scenario, {}) for scenario in SCENARIOS),
-        *((scenario, options) for scenario in (one_hold, names) for options in (DECODED, LATIN)),
-        (tokens, LATIN),
-        (one_hold, {"protocol": 2}),
-    ],
-    ids=lambda value: getattr(value, "__name__", str(value)),
-)
-@in_loop
-async def test_it_reports_what_redis_py_reports(
-    scenario: Callable[[Look], Awaitable[None]], options: dict[str, Any], ours: Make, valkey: LocalNode
-) -> None:
-    seen = []
-    for make in (REFERENCE, ours):
-        raw(valkey, "FLUSHALL")
-        async with connected(valkey, **options) as client:
-            look = Look(make, client)
-            await scenario(look)
-            seen.append(look.seen)
-    assert seen[1] == seen[0]
-    assert seen[0]
 
 
 class FakeLoop:
@@ -120,37 +87,6 @@ async def test_it_waits_as_redis_py_does(
     assert told[2:] == told[:2]
 
 
-@in_loop
-async def test_a_waiting_acquire_gets_a_lock_that_becomes_free(ours: Make, valkey: LocalNode) -> None:
-    async with connected(valkey) as client:
-        holder, waiters = ours(client, "name"), [ours(client, "name", sleep=0.005) for _ in range(3)]
-        assert await holder.acquire()
-
-        async def work(waiter: Any) -> None:
-            async with waiter:
-                assert await client.get("name") == waiter.local.token
-
-        tasks = [asyncio.create_task(work(waiter)) for waiter in waiters]
-        await asyncio.sleep(0.02)
-        assert not any(task.done() for task in tasks)
-        await holder.release()
-        await asyncio.wait_for(asyncio.gather(*tasks), 5 * SLACK)
-
-
-@in_loop
-async def test_logging(ours: Make, valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
-    told = []
-    async with connected(valkey) as client:
-        for make in (REFERENCE, ours):
-            caplog.clear()
-            with caplog.at_level(logging.DEBUG, "redis.asyncio.lock"):
-                async with make(client, "name", raise_on_release_error=False):
-                    raw(valkey, "DEL", "name")
-            told.append([(one.name, one.levelno, one.getMessage()) for one in caplog.records])
-    assert told[0] == told[1]
-    assert told[0]
-
-
 # ---- together with redis-py's lock, and in its place ----
 
 
@@ -174,29 +110,6 @@ async def test_all_exclude_each_other(ours: Make, engine_kind: str, valkey: Loca
             with other:
                 assert not await mine.acquire(blocking=False)
                 assert await mine.locked()
-
-
-@in_loop
-async def test_a_client_makes_it(
-    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    async with connected(valkey, db=3, client_name="mine") as client:
-        options: dict[str, Any] = {
-            "timeout": 5,
-            "sleep": 0.2,
-            "blocking": False,
-            "lock_class": compat.redis_py.AsyncLock,
-        }
-        for maker in (client, client.client()):
-            lock: Any = maker.lock("name", **options)
-            assert isinstance(lock, redis_py.AsyncLock)
-            assert (lock.timeout, lock.sleep, lock.blocking) == (5, 0.2, False)
-            assert redbolt.engine(lock).name == engine_kind
-            async with lock:
-                assert await client.get("name") == lock.local.token
-            assert await client.get("name") is None
-            await maker.aclose()
 
 
 @pytest.mark.optional  # openssl

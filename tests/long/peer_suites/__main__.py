@@ -1,4 +1,4 @@
-"""Run the lock tests and main jobs of other libraries with redbolt's classes instead of those of redis-py.
+"""Run the lock tests and main jobs of other libraries after `install()`, and with redbolt's lock classes.
 
     python -m tests.long.peer_suites [--only LIBRARY] [arguments for pytest]
 
@@ -25,7 +25,7 @@ from pathlib import Path
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.long.peer_suites.fetch import BUILD, HERE, fetch, interpreter
-from tests.long.peer_suites.suites import DROP_IN, STRICT, SUITES, Suite
+from tests.long.peer_suites.suites import DROP_IN, INSTALL, STRICT, SUITES, Suite
 
 ENGINES = ("native", "pure")
 AT_ONCE = 3
@@ -86,6 +86,12 @@ def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequenc
     return wrong
 
 
+def _name_of(suite: Suite) -> str:
+    if suite.sdist is None:
+        return f"{suite.library}, {Path(suite.tests).name}"
+    return f"{suite.library} {suite.sdist.version}, {suite.tests}"
+
+
 def _filled(text: str, node: LocalNode) -> str:
     return text.replace("{url}", node.url).replace("{port}", str(node.port))
 
@@ -103,7 +109,7 @@ def _judge(
     known = ", as docs/compat.md says" if differs and outcomes == expected else ""
     told = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())) or "nothing"
     print(
-        f"{suite.library}, {Path(suite.tests).name}, {class_}.Lock, {report['engine']} engine: {told} of"
+        f"{_name_of(suite)}, {class_}, {report['engine']} engine: {told} of"
         f" {suite.cases}{known}; {counts['ours']} locks of ours, {counts['theirs']} of theirs",
         flush=True,
     )
@@ -119,9 +125,13 @@ def _judge(
         wrong.append(f"the library was {report['path']}")
     if report["engine"] != engine:
         wrong.append(f"the engine was {report['engine']}")
-    if not counts["ours"] or counts["theirs"] != (
-        counts["ours"] if suite.pipelined and class_ == DROP_IN else 0
-    ):
+    if class_ == INSTALL:  # the client itself sends for a pipeline, a single connection or a mock
+        is_right = bool(counts["ours"]) == (suite.is_pooled and not suite.pipelined)
+    else:
+        is_right = counts["ours"] and counts["theirs"] == (
+            counts["ours"] if suite.pipelined and class_ == DROP_IN else 0
+        )
+    if not is_right:
         wrong.append(f"{counts['ours']} locks were ours, {counts['theirs']} theirs")
     return wrong
 
@@ -132,11 +142,13 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--only", choices=sorted({suite.library for suite in SUITES}), help="just this library"
     )
+    parser.add_argument("--way", choices=(INSTALL, DROP_IN, STRICT), help="just this way of switching")
     options, rest = parser.parse_known_args(arguments)
     suites = [suite for suite in SUITES if options.only in (None, suite.library)]
     python = interpreter()
     fetch({suite.sdist for suite in suites if suite.sdist}, python)
     runs = [(suite, class_, engine) for suite in suites for class_, engine in product(suite.classes, ENGINES)]
+    runs = [each for each in runs if options.way in (None, each[1])]
     with ThreadPoolExecutor(AT_ONCE) as threads:
         results = list(threads.map(lambda one: run(python, one[0], one[1], one[2], rest), runs))
     failed = False
@@ -144,7 +156,7 @@ def main(arguments: Sequence[str]) -> int:
         for what in wrong:
             failed = True
             print(
-                f"FAILED {suite.library}, {Path(suite.tests).name}, {class_}.Lock, {engine}: {what}",
+                f"FAILED {_name_of(suite)}, {class_}, {engine}: {what}",
                 file=sys.stderr,
             )
     return 1 if failed else 0

@@ -52,9 +52,9 @@ def fetch(sdists: Iterable[Sdist], python: Path) -> None:
         if not sdist.archive.exists()
     ]
     with tempfile.TemporaryDirectory(dir=BUILD) as folder:
-        if lines:
+        for line in lines:  # one at a time, since pip refuses two versions of a package
             pinned = Path(folder) / "pinned.txt"
-            pinned.write_text("".join(lines))
+            pinned.write_text(line)
             # pip runs the build system of each sdist to get its metadata; the environment contains these.
             pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", str(python)]
             subprocess.run([*pip, *PIP_DOWNLOAD.split(), "--dest", str(BUILD), "-r", str(pinned)], check=True)

@@ -8,10 +8,12 @@ from pathlib import Path
 
 from tests.long.peer_suites.fetch import Sdist
 
-__all__ = ["DROP_IN", "STRICT", "SUITES", "Suite"]
+__all__ = ["DROP_IN", "INSTALL", "STRICT", "SUITES", "Suite"]
 
 JOBS = Path(__file__).resolve().parent / "jobs"
 
+INSTALL = "install()"
+"""No class is replaced: `redbolt.compat.install` is the only change."""
 DROP_IN = "redbolt.compat.redis_py"
 STRICT = "redbolt"
 
@@ -29,6 +31,8 @@ class Suite:
         options: more arguments for pytest. ``{url}`` is the server.
         environment: variables that the tests read; ``{url}`` and ``{port}`` are those of the server.
         pipelined: whether pipelines create the locks. There the drop-in class uses redis-py's lock.
+        is_pooled: False if each client has a single connection. After ``install()`` such a client sends
+            itself.
         classes: the modules of redbolt whose locks replace the library's.
         differs: tests that fail with ``redbolt.Lock`` by design, and the text of their errors.
             The table of libraries in docs/compat.md gives the reasons.
@@ -42,11 +46,14 @@ class Suite:
     options: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     pipelined: bool = False
-    classes: tuple[str, ...] = (DROP_IN, STRICT)
+    is_pooled: bool = True
+    classes: tuple[str, ...] = (INSTALL, DROP_IN, STRICT)
     differs: Mapping[str, str] = field(default_factory=dict)
 
 
 REDIS_PY = Sdist("redis", "8.2.1", "5006c60d5f9d2e907cd8e6c6c86353cac4e98373a3325f12bbfca8d160c5f9c7")
+OLD_REDIS_PY = Sdist("redis", "5.2.1", "16f2e22dff21d5125e8481515e386711a34cbec50f0e44413dd7d9c060a54e0f")
+OF_REDIS_PY = "--redis-url", "{url}/0", "--redis-mod-url", "{url}/0"  # or its suite probes a default address
 DJANGO_REDIS = Sdist(
     "django_redis", "7.0.0", "e48491c862f4350b0747ceb1016700686fb93c4f4e0fb9c490fe6c6658ffd933"
 )
@@ -61,16 +68,29 @@ SUITES = (
         "tests/test_lock.py",
         42,
         REDIS_PY,
-        options=("--redis-url", "{url}/0"),
-        classes=(DROP_IN,),
+        options=OF_REDIS_PY,
+        classes=(INSTALL, DROP_IN),
+        is_pooled=False,
     ),
     Suite(
         "redis",
         "tests/test_asyncio/test_lock.py",
         86,
         REDIS_PY,
-        options=("--redis-url", "{url}/0"),
-        classes=(DROP_IN,),
+        options=OF_REDIS_PY,
+        classes=(INSTALL, DROP_IN),
+    ),
+    Suite(
+        "redis",
+        "tests/test_lock.py",
+        30,
+        OLD_REDIS_PY,
+        options=OF_REDIS_PY,
+        classes=(INSTALL,),
+        is_pooled=False,
+    ),
+    Suite(
+        "redis", "tests/test_asyncio/test_lock.py", 54, OLD_REDIS_PY, options=OF_REDIS_PY, classes=(INSTALL,)
     ),
     # Three tests with each of ten settings; the two that are excluded need running sentinels.
     Suite("django_redis", "tests/test_backend.py", 30, DJANGO_REDIS, select="test_lock and not sentinel"),

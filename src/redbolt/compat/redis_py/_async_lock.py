@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable
 from types import TracebackType
-from typing import Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, run_async
-from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._engine.drivers import run_async
+from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.calls import await_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Question, random_token
+from redbolt.compat.redis_py._common import Common, random_token
+from redbolt.compat.redis_py._pause import ASYNCIO as asyncio
+from redbolt.compat.redis_py._pause import note_refusal
+from redbolt.compat.redis_py._sender import TaskSender
+from redbolt.compat.redis_py._wrappers import as_acquire_in_task, as_release_in_task
 
 __all__ = ["AsyncLock"]
-
-T = TypeVar("T")
 
 _log = logging.getLogger("redis.asyncio.lock")
 
 
-class AsyncLock(Common[Redis]):
+class AsyncLock(Common[Redis], TaskSender):
     """redis-py's ``redis.asyncio.lock.Lock``, with its arguments, attributes, errors and override points.
 
     A redbolt engine in the running event loop sends the commands to the client's server. The client's own
@@ -38,7 +37,7 @@ class AsyncLock(Common[Redis]):
         redis: a ``redis.asyncio.Redis``, or an instance of a subclass.
         name: the key.
         timeout: TTL of the key in seconds. None (the default) or 0: the key never expires.
-        sleep: seconds between two attempts of a waiting acquire. Default 0.1.
+        sleep: the longest pause between two attempts, in seconds; a release ends it early. Default 0.1.
         blocking: whether `acquire` waits while the lock is held. Default True.
         blocking_timeout: maximum seconds to wait. None (the default): no limit.
         thread_local: True (the default): each thread sees only the token that was acquired in it. The tasks
@@ -58,12 +57,11 @@ class AsyncLock(Common[Redis]):
             Otherwise the engine uses the best command that the server supports.
 
     Raises:
-        TypeError: the client is not a ``redis.asyncio.Redis``.
-        ValueError: the client has a setting that is not supported, or ``engine`` is unknown.
+        TypeError: the client is for threads.
+        ValueError: ``engine`` is unknown.
         ImportError: the forced engine is not installed.
     """
 
-    _client_name = "redis.asyncio.Redis"
     _for_asyncio = True
 
     @classmethod
@@ -88,6 +86,16 @@ class AsyncLock(Common[Redis]):
             True if the lock was acquired. False if the key exists: immediately without ``blocking``, else as
             soon as the next attempt would be after ``blocking_timeout``.
         """
+        if self._leaves_its_engine():
+            pause = {} if sleep is None else {"sleep": sleep}  # older versions lack this argument
+            return bool(await self._own_acquire(blocking, blocking_timeout, token, **pause))
+        return await self._acquire_by_engine(blocking, blocking_timeout, token, sleep)
+
+    @as_acquire_in_task
+    async def _acquire_by_engine(
+        self, blocking: bool | None, blocking_timeout: float | None, token: Any, sleep: float | None
+    ) -> bool:
+        self._server_key()
         if sleep is None:
             sleep = self.sleep
         value = random_token() if token is None else self._encode_value(token)
@@ -134,23 +142,11 @@ class AsyncLock(Common[Redis]):
         Returns:
             Whether it was set.
         """
-        engine = loop_engine(self._lock_engine)
-        if engine.pending(token):
-            return await self._acquire_with_pending_token(token, engine)
-
-        arguments = self._attempt_arguments(token)
-        votes = engine.votes()
-        try:
-            await engine.attempt(votes, *arguments)
-        except BaseException:
-            engine.cancel(votes)
-            if votes.verdict == GRANTED:
-                engine.undo(arguments[0], token)
-            raise
-        if votes.verdict == UNDECIDED:
-            return await self._retry_after(
-                self._error_of(votes), partial(self._attempt_again, token, engine), engine
-            )
+        votes = await self._send_attempt(token)
+        if votes is None or votes.verdict == UNDECIDED:
+            return await self._finish_attempt(token, votes)
+        if votes.verdict != GRANTED:
+            note_refusal(self)
         return votes.verdict == GRANTED
 
     async def release(self) -> None:
@@ -176,6 +172,7 @@ class AsyncLock(Common[Redis]):
             raise
         self._forget_token(token)
 
+    @as_release_in_task
     async def do_release(self, expected_token: bytes) -> None:
         """Delete the key if it holds ``expected_token``.
 
@@ -252,44 +249,3 @@ class AsyncLock(Common[Redis]):
             if self.raise_on_release_error:
                 raise
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
-
-    # ---- sending commands ----
-
-    async def _acquire_with_pending_token(self, token: bytes, engine: LoopEngine) -> bool:
-        """`do_acquire` for a token that an earlier command may still write or delete."""
-        attempt = partial(self._attempt_again, token, engine)
-        try:
-            return await run_async(attempt(None), engine)
-        except self._fault_type as error:
-            first = error
-        return await self._retry_after(first, attempt, engine)
-
-    async def _send_question(self, question: Question) -> Votes | None:
-        """Send a question. Returns the votes with the reply, or None as `_ask_server` does."""
-        engine = loop_engine(self._lock_engine)
-        votes = engine.votes()
-        key = self._server_key()
-        try:
-            await engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
-        except BaseException:
-            engine.cancel(votes)
-            raise
-        if votes.verdict != UNDECIDED:
-            return votes
-        try:
-            return await run_async(self._ask_server(question, engine, votes), engine)
-        except self._fault_type as error:
-            first = error
-        return await self._retry_after(first, lambda after: self._ask_server(question, engine), engine)
-
-    async def _retry_after(
-        self, error: Exception, again: Callable[[Exception], Operation[T]], engine: LoopEngine
-    ) -> T:
-        """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, one_try = self._retry_steps(error, again)
-        result: T = await retry.call_with_retry(lambda: run_async(one_try(), engine), _go_on)
-        return result
-
-
-async def _go_on(error: Exception) -> None:
-    """Do nothing before a retry."""

@@ -3,42 +3,40 @@
 from __future__ import annotations
 
 import logging
-import time as mod_time
-from collections.abc import Callable
-from functools import partial
 from types import TracebackType
-from typing import Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from redis.client import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, run
+from redbolt._engine.drivers import run
 from redbolt._holders.calls import make_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Question, random_token
+from redbolt.compat.redis_py._common import Common, random_token
+from redbolt.compat.redis_py._pause import TIME as mod_time
+from redbolt.compat.redis_py._pause import note_refusal
+from redbolt.compat.redis_py._sender import ThreadSender
+from redbolt.compat.redis_py._wrappers import as_acquire, as_release
 
 __all__ = ["Lock"]
-
-T = TypeVar("T")
 
 _log = logging.getLogger("redis.lock")
 
 
-class Lock(Common[Redis]):
+class Lock(Common[Redis], ThreadSender):
     """redis-py's ``redis.lock.Lock``, with its arguments, attributes, errors and override points.
 
     A redbolt engine sends the commands to the client's server. The client's own connections are used only for
     scripts that a subclass defines. These settings of the client apply: address, database, credentials,
     encoding, retries, and the socket timeout as the limit for each reply. If an engine cannot replace the
-    client (a pipeline, a cluster, Sentinel), redis-py's own lock does the work.
+    client, such as a pipeline or a mock, redis-py's own lock does the work.
 
     Args:
         redis: a ``redis.Redis``, or an instance of a subclass.
         name: the key.
         timeout: TTL of the key in seconds. None (the default) or 0: the key never expires.
-        sleep: seconds between two attempts of a waiting acquire. Default 0.1.
+        sleep: the longest pause between two attempts, in seconds; a release ends it early. Default 0.1.
         blocking: whether `acquire` waits while the lock is held. Default True.
         blocking_timeout: maximum seconds to wait. None (the default): no limit.
         thread_local: True (the default): each thread sees only the token that it acquired itself.
@@ -57,12 +55,11 @@ class Lock(Common[Redis]):
             Otherwise the engine uses the best command that the server supports.
 
     Raises:
-        TypeError: the client is not a ``redis.Redis``.
-        ValueError: the client has a setting that is not supported, or ``engine`` is unknown.
+        TypeError: the client is for asyncio.
+        ValueError: ``engine`` is unknown.
         ImportError: the forced engine is not installed.
     """
 
-    _client_name = "redis.Redis"
     _for_asyncio = False
 
     @classmethod
@@ -86,6 +83,15 @@ class Lock(Common[Redis]):
             True if the lock was acquired. False if the key exists: immediately without ``blocking``, else as
             soon as the next attempt would be after ``blocking_timeout``.
         """
+        if self._leaves_its_engine():
+            return bool(self._own_acquire(sleep, blocking, blocking_timeout, token))
+        return self._acquire_by_engine(sleep, blocking, blocking_timeout, token)
+
+    @as_acquire
+    def _acquire_by_engine(
+        self, sleep: float | None, blocking: bool | None, blocking_timeout: float | None, token: Any
+    ) -> bool:
+        self._server_key()
         if sleep is None:
             sleep = self.sleep
         value = random_token() if token is None else self._encode_value(token)
@@ -127,20 +133,11 @@ class Lock(Common[Redis]):
         Returns:
             Whether it was set.
         """
-        engine = self._lock_engine
-        if engine.pending(token):
-            return self._acquire_with_pending_token(token)
-
-        arguments = self._attempt_arguments(token)
-        votes = engine.votes()
-        try:
-            engine.attempt(votes, *arguments)
-        except BaseException:
-            if votes.verdict == GRANTED:
-                engine.undo(arguments[0], token)
-            raise
-        if votes.verdict == UNDECIDED:
-            return self._retry_after(self._error_of(votes), partial(self._attempt_again, token, engine))
+        votes = self._send_attempt(token)
+        if votes is None or votes.verdict == UNDECIDED:
+            return self._finish_attempt(token, votes)
+        if votes.verdict != GRANTED:
+            note_refusal(self)
         return votes.verdict == GRANTED
 
     def release(self) -> None:
@@ -165,6 +162,7 @@ class Lock(Common[Redis]):
             raise
         self._forget_token(token)
 
+    @as_release
     def do_release(self, expected_token: bytes) -> None:
         """Delete the key if it holds ``expected_token``.
 
@@ -239,34 +237,3 @@ class Lock(Common[Redis]):
             if self.raise_on_release_error:
                 raise
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
-
-    # ---- sending commands ----
-
-    def _acquire_with_pending_token(self, token: bytes) -> bool:
-        """`do_acquire` for a token that an earlier command may still write or delete."""
-        engine = self._lock_engine
-        attempt = partial(self._attempt_again, token, engine)
-        try:
-            return run(attempt(None), engine)
-        except self._fault_type as error:
-            first = error
-        return self._retry_after(first, attempt)
-
-    def _send_question(self, question: Question) -> Votes | None:
-        """Send a question. Returns what `_ask_server` does."""
-        engine = self._lock_engine
-        votes = engine.votes()
-        engine.round(votes, question[0], self._server_key(), question[1], 1, self._limit_ns)
-        if votes.verdict != UNDECIDED:
-            return votes
-        try:
-            return run(self._ask_server(question, engine, votes), engine)
-        except self._fault_type as error:
-            first = error
-        return self._retry_after(first, lambda after: self._ask_server(question, engine))
-
-    def _retry_after(self, error: Exception, again: Callable[[Exception], Operation[T]]) -> T:
-        """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, one_try = self._retry_steps(error, again)
-        result: T = retry.call_with_retry(lambda: run(one_try(), self._lock_engine), lambda error: None)
-        return result

@@ -1,62 +1,123 @@
-"""Which engine serves a client. Programs create a lock for each use, so the answers are cached."""
+"""Which engine serves a client, or why none does. Programs create a lock for each use, so this is cached."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Hashable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, cast
 
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
-from redbolt._clients.client_types import gives_settings, is_pipeline
+from redbolt._clients.client_types import client_behind, is_client, is_cluster, is_pipeline
+from redbolt._clients.key_names import is_stock
+from redbolt._clients.patches import replaced_method
 from redbolt._engine import Engine, EngineChoice, chosen, on_close, on_idle
 from redbolt.compat.redis_py._library import Library, library_for
 from redbolt.node import Node, _node_of_client
 
-__all__ = ["route_for"]
-
-Route: TypeAlias = tuple[Library, Engine, EngineChoice, int, Node]
-"""The client's library, its engine and why, the limit for each reply in ns, and its server."""
+__all__ = ["Route", "route_for", "why_patched"]
 
 _LIMIT: Final = 60.0  # seconds to wait for a reply if the client has no socket timeout
+_CLUSTER_LIMIT: Final = 10.0  # the same in a cluster, where it also limits the search for a primary
 _LONGEST_LIMIT: Final = 86_400.0
 _MOST: Final = 256  # entries of each cache
+_ANY_KEY: Final = b"redbolt"  # in a cluster, the engine of one slot leads to all others
+
+
+class Route(NamedTuple):
+    """How to reach the server of a client.
+
+    Attributes:
+        limit_ns: how long a reply may take.
+        node: the server. The route keeps it alive, because its id is part of the route's key.
+    """
+
+    library: Library
+    engine: Engine
+    choice: EngineChoice
+    limit_ns: int
+    node: Node
+
 
 _libraries: dict[tuple[type, bool], Library] = {}  # for the classes of clients that have settings
 _routes: dict[Hashable, Route] = {}
 
 
-def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | None:
-    """How to reach the server that a client has now. None if an engine cannot replace the client.
+def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | str:
+    """How to reach the server that a client has now; or the reason why an engine cannot replace the client.
 
     Raises:
         ValueError, ImportError: the engine ``kind`` cannot be used.
     """
     library = _libraries.get((type(client), for_asyncio))
     if library is None:
+        if (behind := client_behind(client)) is not None:
+            return route_for(behind, for_asyncio, kind)
         library = library_for(client, for_asyncio)
-        if library is None or is_pipeline(client) or not gives_settings(client):
-            return None
+        if library is None or is_pipeline(client) or not (is_client(client) or is_cluster(client)):
+            return f"its own lock does what the {type(client).__name__} needs"
         _remember(_libraries, (type(client), for_asyncio), library)
-    try:
-        node = _node_of_client(client)
-    except (TypeError, ValueError):
-        return None
-    # Equal nodes may differ in their timeouts. A route keeps its node alive, and so the id.
-    # `threading.local` is replaced when threads become greenlets.
+
+    pool = getattr(client, "connection_pool", None)
+    if name := replaced_method(client, pool):
+        return _patched(name)
+    node = _node_or_reason(client, pool)
+    if isinstance(node, str):
+        return node
+
+    # Equal nodes may differ in their timeouts. `threading.local` is replaced when threads become greenlets.
     key = id(node), kind, ENVIRONMENT.get(ENGINE_VARIABLE), threading.local
     route = _routes.get(key)
-    if route is None and _suits_an_engine(node):
-        limit_ns = int(min(node.socket_timeout or _LIMIT, _LONGEST_LIMIT) * 1e9)
-        engine, choice = chosen((node,), kind)
-        route = library, engine, choice, limit_ns, node
+    if route is None:
+        limit = node.socket_timeout or (_CLUSTER_LIMIT if pool is None else _LIMIT)
+        engine, choice = chosen((node,), kind, _ANY_KEY)
+        route = Route(library, engine, choice, int(min(limit, _LONGEST_LIMIT) * 1e9), node)
         _remember(_routes, key, route)
     return route
 
 
-def _suits_an_engine(node: Node) -> bool:
-    if node.discovery is not None and node.discovery.is_cluster:
-        return False
-    return not node.key_form.is_changed and not (node.dialer is not None and node.dialer.reads)
+def why_patched(client: Any) -> str:
+    """For a client that had a route: the reason why it has none now, if a test has patched it; else empty."""
+    if not (is_client(client) or is_cluster(client)):
+        return f"its own lock does what the {type(client).__name__} needs"
+    name = replaced_method(client, getattr(client, "connection_pool", None))
+    return name and _patched(name)
+
+
+def _patched(name: str) -> str:
+    return f"the client has its own {name}(), which a connection of redbolt would bypass"
+
+
+def _node_or_reason(client: Any, pool: Any) -> Node | str:
+    """The server of a client, if an engine suits it. A reason against that stays with the pool."""
+    owner = client if pool is None else pool
+    attributes = getattr(owner, "__dict__", {})
+    if reason := attributes.get("_redbolt_unsuited"):
+        return str(reason)
+
+    if (
+        pool is None
+        and (known := attributes.get("_redbolt_cluster"))
+        and known[0] == _cluster_settings(client)
+    ):
+        return cast("Node", known[1])  # reading its servers again takes a fifth of a hold
+
+    try:
+        if pool is not None and "_redbolt" not in attributes and not is_stock(client):
+            raise ValueError("the client writes its commands in its own way")
+        node = _node_of_client(client)
+        if node.key_form.is_changed or (node.dialer is not None and node.dialer.reads):
+            raise ValueError("the client changes keys or reads replies in its own way")
+    except (AttributeError, TypeError, ValueError) as error:
+        attributes["_redbolt_unsuited"] = str(error)
+        return str(error)
+    if pool is None:
+        attributes["_redbolt_cluster"] = dict(_cluster_settings(client)), node
+    return node
+
+
+def _cluster_settings(client: Any) -> dict[str, Any]:
+    settings: dict[str, Any] = client.nodes_manager.connection_kwargs
+    return settings
 
 
 def _remember(cache: dict[Any, Any], key: object, value: object) -> None:

@@ -31,7 +31,7 @@ def url() -> str:
 @pytest.fixture(autouse=True)
 def _our_clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where a test replaces the clock of redis-py's lock, ours gets the same."""
-    if "fake_lock_time" in request.fixturenames:
+    if "fake_lock_time" in request.fixturenames and sitecustomize.replacements:
         fake = request.getfixturevalue("fake_lock_time")
         if hasattr(fake, "get_running_loop"):
             monkeypatch.setattr(redis_py._async_lock, "asyncio", fake)

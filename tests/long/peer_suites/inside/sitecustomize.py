@@ -56,7 +56,26 @@ def substitute() -> None:
 
 
 replacements: list[tuple[Any, Any]] = []
-if "REDBOLT_PEER_CLASS" in os.environ:
+
+
+def _install() -> None:
+    """Call `redbolt.compat.install`, and count who sends each attempt."""
+    methods = import_module("redbolt.compat.redis_py._methods").Replacements
+    sender_for = methods._sender_for
+
+    def counted(self: Any, lock: Any, method: str, arguments: Any) -> Any:
+        sender = sender_for(self, lock, method, arguments)
+        if method == "do_acquire":
+            _count("theirs" if isinstance(sender, str) else "ours")
+        return sender
+
+    methods._sender_for = counted
+    _find("redbolt.compat.install")()
+
+
+if os.environ.get("REDBOLT_PEER_CLASS") == "install()":
+    _install()
+elif "REDBOLT_PEER_CLASS" in os.environ:
     for path in ORIGINALS:
         pair = _find(f"{path}.Lock"), _find(OURS[os.environ["REDBOLT_PEER_CLASS"]]["asyncio" in path])
         replacements.append(pair)

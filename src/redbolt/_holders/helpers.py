@@ -1,0 +1,47 @@
+"""Tasks that a holder has started while it holds a lock. They may extend that lease, as a heartbeat does.
+
+A new task inherits the context of the task that starts it. So each acquire leaves its number in the context,
+and a task knows which leases its ancestors had when it began.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from redbolt._holders.callers import Caller, lease_of
+
+if TYPE_CHECKING:
+    from redbolt._operations.lock_object import RedisLock
+
+__all__ = ["helped_holder", "number_acquire"]
+
+_MOST_ANCESTORS: Final = 16  # tasks that start one another for ever must not pile up
+
+_numbers: Final = count(1)
+_latest: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar("redbolt_latest_acquires", default=())
+"""The running task and its ancestors, the nearest first, each with the number of its latest acquire."""
+
+
+def number_acquire(caller: Caller) -> int:
+    """Note that the running task begins an acquire. Returns the number for its lease."""
+    number = next(_numbers)
+    ancestors = _latest.get()
+    if ancestors:
+        ancestors = ancestors[1:] if ancestors[0][0] is caller else ancestors[:_MOST_ANCESTORS]
+    _latest.set(((caller, number), *ancestors))
+    return number
+
+
+def helped_holder(lock: RedisLock, caller: Caller) -> Caller | None:
+    """The task that has started the running one while it had its current lease; None if the caller has a
+    lease itself, or there is no such task.
+    """
+    if lease_of(lock, caller) is not None:
+        return None
+    for ancestor, number in _latest.get():
+        lease = lease_of(lock, ancestor)
+        if lease is not None and 0 < lease._number <= number:
+            return ancestor
+    return None

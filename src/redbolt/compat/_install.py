@@ -1,0 +1,142 @@
+"""Replaces the sending and the pause of the locks of redis-py and valkey-py, in place."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final
+
+from redbolt._engine import EngineChoice, choice
+from redbolt.compat.redis_py._library import Library, installed_libraries, own_lock
+from redbolt.compat.redis_py._methods import Replacements
+from redbolt.compat.redis_py._pause import ASYNCIO, TIME
+from redbolt.compat.redis_py._pools import STATEFUL, note_command
+
+__all__ = ["install"]
+
+_USUAL: Final = "GET", "SET", "EVALSHA", "_"  # the last stands for a reply in a transaction
+
+_changing: Final = threading.RLock()
+_installations: Final[list[_Installation]] = []  # at most one
+
+
+def install() -> Callable[[], None]:
+    """Make the locks of redis-py and valkey-py faster, and let their waiters wake when the key is released.
+
+    The libraries' lock classes stay, for threads and for asyncio, with their results and errors. An engine of
+    redbolt sends their commands, and ``sleep`` becomes the longest pause between two attempts. Wherever a
+    connection of redbolt could differ from the client's, the client sends as before; `redbolt.engine` tells
+    which one does for a lock. Call it when the program starts. A second call changes nothing.
+
+    Returns:
+        A function that restores the libraries.
+    """
+    with _changing:
+        if not _installations:
+            _installations.append(_Installation())
+        return _installations[0].undo
+
+
+class _Installation:
+    """What one call of `install` has replaced."""
+
+    def __init__(self) -> None:
+        self._replaced: list[tuple[Any, str, Any, Any]] = []  # the owner, the name, the old and the new value
+        self._locks: dict[type, Replacements] = {}
+        for library in installed_libraries():
+            self._replace_lock(library, for_asyncio=False)
+            self._replace_lock(library, for_asyncio=True)
+            self._watch_commands(library)
+        choice.other_locks.append(self._choice_for)
+
+    def _replace(self, owner: Any, name: str, value: object) -> None:
+        self._replaced.append((owner, name, vars(owner)[name], value))
+        setattr(owner, name, value)
+
+    def _replace_lock(self, library: Library, for_asyncio: bool) -> None:
+        theirs = own_lock(library, for_asyncio)
+        replacements = self._locks[theirs] = Replacements(library, for_asyncio)
+        for name, method in replacements.of(vars(theirs)).items():
+            self._replace(theirs, name, method)
+
+        module = sys.modules[theirs.__module__]
+        name, real, stand_in = ("asyncio", asyncio, ASYNCIO) if for_asyncio else ("mod_time", time, TIME)
+        if vars(module).get(name) is real:
+            self._replace(module, name, stand_in)
+
+    def _watch_commands(self, library: Library) -> None:
+        """Notice commands that concern their connection, as methods and through ``execute_command``."""
+        commands = import_module(f"{library.name}.commands.core").ManagementCommands
+        for name in STATEFUL:
+            if name.lower() in vars(commands):
+                self._replace(commands, name.lower(), _noting(vars(commands)[name.lower()], name))
+
+        for package, wrap in (
+            (library.name, _noting_reply),
+            (f"{library.name}.asyncio", _noting_reply_in_task),
+        ):
+            client = getattr(import_module(f"{package}.client"), library.name.title())
+            if "parse_response" in vars(client):
+                self._replace(client, "parse_response", wrap(vars(client)["parse_response"]))
+
+    def _choice_for(self, lock: object) -> EngineChoice | None:
+        return next(
+            (each.choice_for(lock) for kind, each in self._locks.items() if isinstance(lock, kind)), None
+        )
+
+    def undo(self) -> None:
+        """Restore the libraries. A method that somebody has wrapped since stays, but no engine sends for
+        it.
+        """
+        with _changing:
+            if self not in _installations:
+                return
+            _installations.clear()
+            choice.other_locks.remove(self._choice_for)
+            for replacements in self._locks.values():
+                replacements.may_send = False
+            for owner, name, old, new in reversed(self._replaced):
+                if vars(owner).get(name) is new:
+                    setattr(owner, name, old)
+
+
+def _noting(method: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @wraps(method)
+    def command(client: Any, *arguments: Any, **options: Any) -> Any:
+        note_command(client, name)
+        return method(client, *arguments, **options)
+
+    return command
+
+
+def _note_if_stateful(client: Any, command: object) -> None:
+    """``command`` is the first argument of ``execute_command``, which may hold further words."""
+    text = command.decode("latin-1") if isinstance(command, bytes) else str(command)
+    name = text.partition(" ")[0].upper()
+    if name in STATEFUL:
+        note_command(client, name)
+
+
+def _noting_reply(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def parse_response(client: Any, connection: Any, command_name: Any, **options: Any) -> Any:
+        if command_name not in _USUAL:
+            _note_if_stateful(client, command_name)
+        return method(client, connection, command_name, **options)
+
+    return parse_response
+
+
+def _noting_reply_in_task(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    async def parse_response(client: Any, connection: Any, command_name: Any, **options: Any) -> Any:
+        if command_name not in _USUAL:
+            _note_if_stateful(client, command_name)
+        return await method(client, connection, command_name, **options)
+
+    return parse_response

@@ -1,0 +1,237 @@
+"""The methods that replace those of the library's lock. Each call asks anew whether an engine may send it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
+from typing import Any
+
+from redbolt._clients.client_types import client_behind, has_one_connection, is_client, is_cluster
+from redbolt._clients.patches import origin_of, replaced_method
+from redbolt._engine import EngineChoice
+from redbolt._holders.calls import await_calls, make_calls
+from redbolt.compat.redis_py import _wrappers
+from redbolt.compat.redis_py._library import Library, own_lock
+from redbolt.compat.redis_py._plans import PLANS, SCRIPTS, UNUSUAL
+from redbolt.compat.redis_py._pools import state_of
+from redbolt.compat.redis_py._reports import client_of
+from redbolt.compat.redis_py._route import Route, route_for
+from redbolt.compat.redis_py._sender import LockSender, TaskSender, ThreadSender, has_own_encoder
+
+__all__ = ["Replacements", "original_of"]
+
+_BACKING_OFF = "redbolt's connection to the server has just failed"
+_WITH_TOKEN = "do_acquire", "do_release"
+_LONGEST_KEY = 16_000  # characters; an engine refuses keys and tokens of over 65,536 bytes
+
+
+class _ForLock(LockSender):
+    """Sends for one acquire of a library's lock, and for the calls that follow it until the next one.
+
+    Attributes:
+        given: the lock's client, which may be a wrapper of ``redis``.
+        key_form: how the client encodes text, and whether it decodes replies.
+    """
+
+    def __init__(self, lock: Any, given: Any, client: Any, route: Route) -> None:
+        self.given = given
+        self.pool = state_of(client)
+        self.redis = client
+        self.name = lock.name
+        self._client_library, self._lock_engine, _, self._limit_ns, node = route
+        self.key_form = node.key_form
+        self._server_key()
+
+    def _encode_value(self, value: Any) -> bytes:
+        """Names and tokens are known to be strings here, and the encoder to be the library's."""
+        return (
+            value
+            if isinstance(value, bytes)
+            else str.encode(value, self.key_form.encoding, self.key_form.errors)
+        )
+
+    def is_current(self, lock: Any, given: Any) -> bool:
+        """Whether the lock and its client are as they were."""
+        if given is not self.given or lock.name is not self.name:
+            return False
+        return not replaced_method(self.redis, getattr(self.redis, "connection_pool", None))
+
+
+class _ForThread(_ForLock, ThreadSender):
+    pass
+
+
+class _ForTask(_ForLock, TaskSender):
+    pass
+
+
+def original_of(method: Any) -> Any:
+    """The library's method that `Replacements` has replaced; any other value as it is."""
+    return getattr(method, "_redbolt_original", method) if inspect.isfunction(method) else method
+
+
+class Replacements:
+    """Makes the methods for one lock class of a library.
+
+    Attributes:
+        may_send: while it is False, the methods only report, and the client sends everything.
+    """
+
+    def __init__(self, library: Library, for_asyncio: bool, may_send: bool = True) -> None:
+        self.may_send = may_send
+        self._library = library
+        self._for_asyncio = for_asyncio
+        self._sender_type = _ForTask if for_asyncio else _ForThread
+        self._script_type = getattr(sys.modules[library.scripts], "AsyncScript" if for_asyncio else "Script")
+        self._call = vars(self._script_type)["__call__"]
+        self._texts = _scripts_of(own_lock(library, for_asyncio))
+
+    def of(self, methods: Mapping[str, Any]) -> dict[str, Any]:
+        """The replacements for those of these methods that are still the library's."""
+        own = {name: methods[name] for name in ("acquire", *PLANS) if not origin_of(methods.get(name))}
+        route = self._in_task if self._for_asyncio else self._in_thread
+        new = {name: route(name, own[name]) for name in PLANS if name in own and self.may_send}
+
+        decorators = {
+            "acquire": (_wrappers.as_acquire, _wrappers.as_acquire_in_task),
+            "do_release": (_wrappers.as_release, _wrappers.as_release_in_task),
+        }
+        if not self.may_send:
+            decorators["do_acquire"] = _wrappers.as_attempt, _wrappers.as_attempt_in_task
+        for name, (for_threads, for_tasks) in decorators.items():
+            if name in own:
+                new[name] = (for_tasks if self._for_asyncio else for_threads)(new.get(name, own[name]))
+        for name, method in new.items():
+            vars(method)["_redbolt_original"] = own[name]
+        return new
+
+    def _in_thread(self, name: str, own: Callable[..., Any]) -> Callable[..., Any]:
+        send, usual_result, go_on = PLANS[name]
+
+        @wraps(own)
+        def method(lock: Any, *arguments: Any, **options: Any) -> Any:
+            if options:
+                arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
+            sender = self._sender_for(lock, name, arguments)
+            if type(sender) is not _ForThread:
+                return own(lock, *arguments)
+
+            slots = sender.pool.slots
+            try:
+                taken = [slots.pop()]
+            except IndexError:  # the engine has as many connections as the client's pool may have
+                if not _must_send(sender, name, arguments):
+                    return own(lock, *arguments)
+                taken = []
+            try:
+                votes = send(sender, lock, *arguments)
+                result = usual_result(sender, lock, votes)
+                if result is not UNUSUAL:
+                    return result
+                return make_calls(go_on(sender, lock, votes, partial(own, lock, *arguments), *arguments))
+            finally:
+                slots += taken
+
+        return method
+
+    def _in_task(self, name: str, own: Callable[..., Any]) -> Callable[..., Any]:
+        send, usual_result, go_on = PLANS[name]
+
+        @wraps(own)
+        async def method(lock: Any, *arguments: Any, **options: Any) -> Any:
+            if options:
+                arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
+            sender = self._sender_for(lock, name, arguments)
+            if type(sender) is not _ForTask:
+                return await own(lock, *arguments)
+
+            sending = send(sender, lock, *arguments)
+            votes = None if sending is None else await sending
+            result = usual_result(sender, lock, votes)
+            if result is not UNUSUAL:
+                return result
+            return await await_calls(go_on(sender, lock, votes, partial(own, lock, *arguments), *arguments))
+
+        return method
+
+    def choice_for(self, lock: Any) -> EngineChoice:
+        """Who would send an acquire and a release of a lock now, and why."""
+        sender = self._new_sender(lock, client_of(lock))
+        if isinstance(sender, str):
+            return EngineChoice(self._library.name, sender)
+        route = self._doubt_about(sender, lock, "do_release") or route_for(
+            sender.redis, self._for_asyncio, None
+        )
+        return EngineChoice(self._library.name, route) if isinstance(route, str) else route.choice
+
+    def _sender_for(self, lock: Any, method: str, arguments: tuple[Any, ...]) -> _ForLock | str:
+        """What sends a call of this method; or the reason why the client has to.
+
+        Each attempt examines the client. The calls after it, which ``lock.local`` connects with it, only
+        check what a test may have changed: for the rows of ``python -m bench switch``.
+        """
+        given = client_of(lock)
+        of_lock = getattr(lock.local, "__dict__", {})
+        sender: _ForLock | str | None = None if method == "do_acquire" else of_lock.get("_redbolt_sender")
+        if sender is None or not (isinstance(sender, str) or sender.is_current(lock, given)):
+            sender = of_lock["_redbolt_sender"] = self._new_sender(lock, given)
+        if isinstance(sender, str):
+            return sender
+
+        if method in _WITH_TOKEN and not _is_plain(*arguments):
+            return "the token is not a short string"
+        doubt = self._doubt_about(sender, lock, method)
+        return doubt if doubt and not _must_send(sender, method, arguments) else sender
+
+    def _new_sender(self, lock: Any, given: Any) -> _ForLock | str:
+        client = given
+        is_plain = is_client(client)
+        if not is_plain and not is_cluster(client):
+            client = client_behind(given) or given
+            is_plain = is_client(client)
+        if is_plain and has_one_connection(client):  # first, since its route would log a warning
+            return "the client has a single connection, which may have another database or user"
+        route = route_for(client, self._for_asyncio, None)
+        if isinstance(route, str):
+            return route
+        if not _is_plain(lock.name):
+            return "the name is not a short string"
+        if has_own_encoder(client):
+            return "the client has its own get_encoder()"
+        return self._sender_type(lock, given, client, route)
+
+    def _doubt_about(self, sender: _ForLock, lock: Any, method: str) -> str:
+        """Why the client has to send this call although it has a route; else empty."""
+        if not self.may_send:
+            return "install() was undone"
+        if name := SCRIPTS.get(method):
+            script = getattr(lock, name)
+            kind = self._script_type
+            if (
+                type(script) is not kind
+                or script.script != self._texts[name]
+                or kind.__call__ is not self._call
+            ):
+                return f"the program has replaced {name}"
+        return sender.pool.doubt or (_BACKING_OFF if sender._lock_engine.unavailable() else "")
+
+
+def _must_send(sender: _ForLock, method: str, arguments: tuple[Any, ...]) -> bool:
+    """Whether an undo of the engine is pending for the token. It could delete what the client sets."""
+    return method == "do_acquire" and bool(sender._lock_engine.pending(sender._encode_value(*arguments)))
+
+
+def _is_plain(value: object) -> bool:
+    return isinstance(value, (str, bytes)) and 0 < len(value) < _LONGEST_KEY
+
+
+def _scripts_of(theirs: type) -> dict[str, str | None]:
+    """The text of each script of the library's lock; None for one that the program has changed already."""
+    try:
+        source = inspect.getsource(sys.modules[theirs.__module__])
+    except OSError:  # a frozen program
+        source = None
+    texts = {name: getattr(theirs, f"{name.upper()}_SCRIPT") for name in SCRIPTS.values()}
+    return {name: text if source is None or text in source else None for name, text in texts.items()}

@@ -1,0 +1,191 @@
+"""What an engine does in place of each method of the library's lock.
+
+An engine gives only the usual results. For any other, and in any doubt, the library's own method is called,
+which has that version's rules and errors. Only if a command of the engine may still be executed does the
+sender repeat it, as the client would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from redbolt._engine import Votes
+from redbolt._holders.calls import Calls
+from redbolt._redis.commands import ADD_TIME, RELEASE, SET_TIME, TYPE
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._redis.server_errors import is_setup_fault
+from redbolt.compat.redis_py._pause import current_waiter, note_refusal
+from redbolt.compat.redis_py._sender import MOMENT_NS, Question
+from redbolt.compat.redis_py._wrappers import NewToken
+
+__all__ = ["PLANS", "SCRIPTS", "UNUSUAL", "Plan"]
+
+Own = Callable[[], Any]
+"""The call of the library's own method."""
+UNUSUAL: Final = object()
+
+
+class Plan(NamedTuple):
+    """The phases of one method. Each gets the sender and the lock first.
+
+    Attributes:
+        send: gets the arguments, and returns the votes, which a task has to await; None if nothing was sent.
+        usual_result: gets the votes, and returns the result of the method, or `UNUSUAL`.
+        go_on: gets the votes, `Own` and the arguments, and yields calls; see `redbolt._holders.calls`.
+    """
+
+    send: Callable[..., Any]
+    usual_result: Callable[[Any, Any, Any], object]
+    go_on: Callable[..., Calls]
+
+
+def _is_denied(sender: Any, votes: Votes) -> bool:
+    """Whether the server refuses the engine's login or command. If so, the client sends from now on."""
+    cause = votes.outcomes()[0][1]
+    if not is_setup_fault(cause):
+        return False
+    sender.pool.doubt = f"the server refuses what redbolt sends: {cause}"
+    return True
+
+
+# ---- do_acquire ----
+
+
+def _attempt(sender: Any, lock: Any, token: Any) -> Any:
+    sender.timeout = lock.timeout
+    return sender._send_attempt(sender._encode_value(token))
+
+
+def _is_acquired(sender: Any, lock: Any, votes: Votes | None) -> object:
+    if votes is None or votes.verdict == UNDECIDED:
+        return UNUSUAL
+    if votes.verdict == GRANTED:
+        sender.pool.has_sent = True
+        return True
+    if sender.pool.may_listen:
+        note_refusal(sender)
+    return False
+
+
+def _finish_attempt(sender: Any, lock: Any, votes: Votes | None, own: Own, token: Any) -> Calls:
+    token = sender._encode_value(token)
+    is_pending = partial(sender._lock_engine.pending, token)
+    had_no_effect = votes is not None and (_is_denied(sender, votes) or not votes.maybe_written)
+    if had_no_effect and (yield partial(sender._run_steps, sender._wait_while(is_pending, MOMENT_NS))):
+        return (yield own)
+
+    if (yield partial(sender._finish_attempt, token, votes)):
+        sender.pool.has_sent = True
+        return True
+    waiter = current_waiter.get()
+    if waiter is not None and waiter.may_restart and is_pending():
+        raise NewToken
+    return False
+
+
+# ---- do_release ----
+
+
+def _release(sender: Any, lock: Any, token: Any) -> Any:
+    return sender._send_once((RELEASE, (sender._encode_value(token),)))
+
+
+def _is_released(sender: Any, lock: Any, votes: Votes) -> object:
+    return None if votes.deleted else UNUSUAL
+
+
+def _finish_release(sender: Any, lock: Any, votes: Any, own: Own, token: Any) -> Calls:
+    token = sender._encode_value(token)
+    if votes.verdict == UNDECIDED:
+        if _is_denied(sender, votes):
+            return (yield own)
+        votes = yield partial(sender._send_question, (RELEASE, (token,)), votes)
+    if votes is None or votes.deleted or token == sender._rejected_error:
+        return None
+    return (yield own)
+
+
+# ---- do_extend and do_reacquire ----
+
+
+def _extension(sender: Any, lock: Any, *arguments: Any) -> Question | None:
+    """The question of `do_extend`, or without arguments of `do_reacquire`. None if the versions differ in
+    it.
+    """
+    milliseconds = int((arguments[0] if arguments else lock.timeout) * 1000)
+    token = lock.local.token
+    if milliseconds <= 0 or not isinstance(token, (bytes, str)):
+        return None
+    words = sender._encode_value(token), b"%d" % milliseconds
+    return (ADD_TIME, (*words, b"1" if arguments[1] else b"0", b"0")) if arguments else (SET_TIME, words)
+
+
+def _extend(sender: Any, lock: Any, *arguments: Any) -> Any:
+    question = _extension(sender, lock, *arguments)
+    return None if question is None else sender._send_once(question)
+
+
+def _is_extended(sender: Any, lock: Any, votes: Votes | None) -> object:
+    return True if votes is not None and votes.verdict == GRANTED else UNUSUAL
+
+
+def _finish_extension(sender: Any, lock: Any, votes: Any, own: Own, *arguments: Any) -> Calls:
+    is_in_doubt = votes is not None and votes.verdict == UNDECIDED and votes.maybe_written
+    if is_in_doubt and not _is_denied(sender, votes):
+        votes = yield partial(sender._send_question, _extension(sender, lock, *arguments), votes)
+        if votes is None:  # it was executed, but another thread has read the reply
+            is_done = _is_owned(sender, lock, (yield partial(_read, sender, lock))) is True
+        else:
+            is_done = votes.verdict == GRANTED
+        if is_done:
+            return True
+    return (yield own)
+
+
+# ---- locked and owned ----
+
+
+def _read(sender: Any, lock: Any) -> Any:
+    """Only a further command has its whole reply, and that needs a first one which always says yes."""
+    return sender._send_once((TYPE, ()), pack_command((b"GET", sender._server_key())))
+
+
+def _value_in(sender: Any, votes: Votes) -> object:
+    """The value of the key, or None if there is no key. `UNUSUAL` for an error, or what the client may
+    decode.
+    """
+    [value] = votes.replies()[0] if votes.verdict == GRANTED else [""]
+    if isinstance(value, bytes):
+        return value if not sender.key_form.decodes or (value and value.isascii()) else UNUSUAL
+    return None if value is None else UNUSUAL
+
+
+def _is_locked(sender: Any, lock: Any, votes: Votes) -> object:
+    value = _value_in(sender, votes)
+    return value if value is UNUSUAL else value is not None
+
+
+def _is_owned(sender: Any, lock: Any, votes: Votes) -> object:
+    value = _value_in(sender, votes)
+    return value if value is UNUSUAL else lock.local.token is not None and value == lock.local.token
+
+
+def _ask_client(sender: Any, lock: Any, votes: Votes, own: Own) -> Calls:
+    _is_denied(sender, votes)
+    return (yield own)
+
+
+PLANS: Final = {
+    "do_acquire": Plan(_attempt, _is_acquired, _finish_attempt),
+    "do_release": Plan(_release, _is_released, _finish_release),
+    "do_extend": Plan(_extend, _is_extended, _finish_extension),
+    "do_reacquire": Plan(_extend, _is_extended, _finish_extension),
+    "locked": Plan(_read, _is_locked, _ask_client),
+    "owned": Plan(_read, _is_owned, _ask_client),
+}
+"""By the name of the method."""
+SCRIPTS: Final = {"do_release": "lua_release", "do_extend": "lua_extend", "do_reacquire": "lua_reacquire"}
+"""The attribute of the script that a method runs."""

@@ -1,0 +1,61 @@
+"""What `install` knows of a client's connections, and ours lack: a limit, a selected database, a login."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from redbolt._base.log import warn_once
+from redbolt._clients.client_types import client_behind
+
+__all__ = ["STATEFUL", "PoolState", "note_command", "state_of"]
+
+STATEFUL: Final = frozenset({"AUTH", "HELLO", "RESET", "SELECT", "WAIT", "WAITAOF"})
+"""The commands that change their connection, or count only its writes."""
+
+_MOST_SLOTS: Final = 1000
+_UNCOUNTED: Final = (
+    "the first WAIT or WAITAOF of a client has not counted the locks that redbolt has sent for it, so the"
+    " replicas may lack them. The client sends its locks itself from now on: to have that from the start,"
+    " call client.wait(0, 0) after redbolt.compat.install()"
+)
+
+
+class PoolState:
+    """The state of one pool, or of one cluster client.
+
+    Attributes:
+        doubt: why the client has to send its locks itself from now on; empty if it need not.
+        may_listen: whether the pool's limit leaves room for a connection that listens for releases.
+        slots: an item for each further connection that the limit leaves room for. A thread takes one while it
+            sends.
+        has_sent: whether an engine has acquired a lock for it.
+    """
+
+    def __init__(self, limit: object) -> None:
+        most = min(limit, _MOST_SLOTS) if isinstance(limit, int) and limit > 0 else _MOST_SLOTS
+        self.doubt = ""
+        self.may_listen = most > 1
+        self.slots: list[None] = [None] * (most - self.may_listen)
+        self.has_sent = False
+
+
+def state_of(client: Any) -> PoolState:
+    """The state of a client's pool. A wrapper that forwards to the client gives the same."""
+    pool = getattr(client, "connection_pool", None)
+    attributes = vars(client_behind(client) or client) if pool is None else vars(pool)
+    state: PoolState | None = attributes.get("_redbolt_state")
+    if state is None:
+        settings = client.nodes_manager.connection_kwargs if pool is None else attributes
+        state = attributes.setdefault("_redbolt_state", PoolState(settings.get("max_connections")))
+    return state
+
+
+def note_command(client: Any, name: str) -> None:
+    """A client sends a command of `STATEFUL`."""
+    try:
+        state = state_of(client)
+    except (AttributeError, TypeError):  # no engine serves such a client
+        return
+    if name.startswith("WAIT") and state.has_sent and not state.doubt:
+        warn_once(_UNCOUNTED)
+    state.doubt = f"the program has sent {name}, which applies only to the client's own connections"

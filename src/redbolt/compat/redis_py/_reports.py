@@ -1,0 +1,92 @@
+"""Events for the locks of redis-py and the compat classes. Used only while there are observers."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import SimpleNamespace, TracebackType
+from typing import Any
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._base.events import Event, Span, What
+from redbolt._clients.client_types import has_one_connection, is_client
+from redbolt.compat.redis_py._route import route_for
+
+__all__ = ["AcquireReport", "ReleaseReport", "client_of", "name_of"]
+
+
+def client_of(lock: Any) -> Any:
+    """The client of a lock of redis-py or valkey-py."""
+    return lock.redis if hasattr(lock, "redis") else lock.valkey
+
+
+def name_of(lock: Any) -> str:
+    """The name of a lock as text."""
+    name = lock.name
+    return name.decode("utf-8", "backslashreplace") if isinstance(name, bytes) else str(name)
+
+
+def _is_a(error: BaseException, *names: str) -> bool:
+    """Whether an error has one of these classes, in redis-py or in valkey-py."""
+    return any(kind.__name__ in names for kind in type(error).__mro__)
+
+
+class _Report:
+    """One call of a lock, which begins now."""
+
+    def __init__(self, lock: Any, for_asyncio: bool) -> None:
+        self._lock = lock
+        self._for_asyncio = for_asyncio
+        self._began_ns = now_ns()
+
+    def _notify(self, operation: str, what: What | None, error: BaseException | None) -> None:
+        """``what`` is None for an outcome that only traces show."""
+        lock = self._lock
+        seconds = (now_ns() - self._began_ns) / 1e9
+        name = name_of(lock)
+        engine = self._engine() if what == "failed" or events.span_observers else None
+        if what is not None:
+            faults = {engine.nodes[0].address: str(error)} if engine and what == "failed" else {}
+            events.notify(events.observers, Event(what, name, type(lock).__name__, seconds, 0, faults, lock))
+        if events.span_observers:
+            servers = SimpleNamespace(_lock_engine=engine)
+            span = Span(operation, what or "interrupted", name, type(lock).__name__, seconds, servers, error)
+            events.notify(events.span_observers, span)
+
+    def _engine(self) -> Any:
+        """The engine for the lock's server, which tells its address; None if there is none."""
+        if (engine := vars(self._lock).get("_lock_engine")) is not None:
+            return engine
+        client = client_of(self._lock)
+        if is_client(client) and has_one_connection(client):  # its route would log a warning
+            return None
+        return getattr(route_for(client, self._for_asyncio, None), "engine", None)
+
+
+class AcquireReport(_Report):
+    """Reports an acquire."""
+
+    def ended(self, acquired: object) -> None:
+        if acquired:
+            with suppress(AttributeError):  # a subclass may have its own `local`
+                self._lock.local._redbolt_acquired_ns = now_ns()
+        self._notify("acquire", "acquired" if acquired else "refused", None)
+
+    def failed(self, error: BaseException) -> None:
+        if not isinstance(error, GeneratorExit):
+            self._notify("acquire", "failed" if _is_a(error, "RedisError", "ValkeyError") else None, error)
+
+
+class ReleaseReport(_Report):
+    """Reports the ``with`` block as a release. Its duration is that of the hold."""
+
+    def __enter__(self) -> None:
+        """The call begins."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        local = getattr(self._lock, "local", None)
+        self._began_ns = getattr(local, "_redbolt_acquired_ns", self._began_ns)
+        if error is None:
+            self._notify("release", "released", None)
+        elif not isinstance(error, GeneratorExit):
+            self._notify("release", "lost" if _is_a(error, "LockNotOwnedError") else "failed", error)

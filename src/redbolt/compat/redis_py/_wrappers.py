@@ -1,0 +1,141 @@
+"""Decorators for the methods of a lock of redis-py, which add its waiter and its events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from redbolt._base import events
+from redbolt.compat.redis_py._pause import Waiter, current_waiter
+from redbolt.compat.redis_py._reports import AcquireReport, ReleaseReport
+
+__all__ = [
+    "NewToken",
+    "as_acquire",
+    "as_acquire_in_task",
+    "as_attempt",
+    "as_attempt_in_task",
+    "as_release",
+    "as_release_in_task",
+]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class NewToken(BaseException):
+    """Begins an acquire again: an undo is pending for its token, and could delete the lock later."""
+
+
+def as_acquire(acquire: F) -> F:
+    """For ``acquire`` of a lock for threads."""
+
+    @wraps(acquire)
+    def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
+        report = AcquireReport(lock, False) if events.observers else None
+        waiter = Waiter(lock)
+        before = current_waiter.set(waiter)
+        try:
+            try:
+                acquired = acquire(lock, *arguments, **options)
+            except NewToken:
+                waiter.may_restart = False
+                acquired = acquire(lock, *arguments, **options)
+        except BaseException as error:
+            if report is not None:
+                report.failed(error)
+            raise
+        else:
+            if report is not None:
+                report.ended(acquired)
+            return acquired
+        finally:
+            current_waiter.reset(before)
+            if waiter.has_paused:
+                waiter.close()
+
+    return cast("F", wrapper)
+
+
+def as_acquire_in_task(acquire: F) -> F:
+    """For ``acquire`` of a lock for asyncio."""
+
+    @wraps(acquire)
+    async def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
+        report = AcquireReport(lock, True) if events.observers else None
+        waiter = Waiter(lock)
+        before = current_waiter.set(waiter)
+        try:
+            try:
+                acquired = await acquire(lock, *arguments, **options)
+            except NewToken:
+                waiter.may_restart = False
+                acquired = await acquire(lock, *arguments, **options)
+        except BaseException as error:
+            if report is not None:
+                report.failed(error)
+            raise
+        else:
+            if report is not None:
+                report.ended(acquired)
+            return acquired
+        finally:
+            if waiter.has_paused:
+                waiter.close()
+            with suppress(ValueError):  # a destroyed task is closed in another context
+                current_waiter.reset(before)
+
+    return cast("F", wrapper)
+
+
+def as_attempt(do_acquire: F) -> F:
+    """For ``do_acquire`` of a lock for threads that sleeps through the real module `time`."""
+
+    @wraps(do_acquire)
+    def wrapper(lock: Any, token: Any) -> Any:
+        return do_acquire(lock, token) or _refused()
+
+    return cast("F", wrapper)
+
+
+def as_attempt_in_task(do_acquire: F) -> F:
+    """The same for asyncio."""
+
+    @wraps(do_acquire)
+    async def wrapper(lock: Any, token: Any) -> Any:
+        return await do_acquire(lock, token) or _refused()
+
+    return cast("F", wrapper)
+
+
+def _refused() -> bool:
+    if (waiter := current_waiter.get()) is not None:
+        waiter.note_wait()
+    return False
+
+
+def as_release(do_release: F) -> F:
+    """For ``do_release`` of a lock for threads."""
+
+    @wraps(do_release)
+    def wrapper(lock: Any, expected_token: Any) -> Any:
+        if not events.observers:
+            return do_release(lock, expected_token)
+        with ReleaseReport(lock, False):
+            return do_release(lock, expected_token)
+
+    return cast("F", wrapper)
+
+
+def as_release_in_task(do_release: F) -> F:
+    """For ``do_release`` of a lock for asyncio."""
+
+    @wraps(do_release)
+    async def wrapper(lock: Any, expected_token: Any) -> Any:
+        if not events.observers:
+            return await do_release(lock, expected_token)
+        with ReleaseReport(lock, True):
+            return await do_release(lock, expected_token)
+
+    return cast("F", wrapper)

@@ -1,0 +1,225 @@
+"""Spans, the gauge of waiters, and the events of the compat classes and of locks after `install`."""
+
+import asyncio
+from contextlib import closing
+from unittest import mock
+
+import pytest
+import redis
+import sentry_sdk
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind, StatusCode
+from prometheus_client import CollectorRegistry
+from sentry_sdk.transport import Transport
+
+import redbolt
+import redbolt.asyncio
+import redbolt.opentelemetry
+import redbolt.prometheus
+import redbolt.sql
+from redbolt._base import events
+from tests.compat.conftest import library, side, way  # noqa: F401
+from tests.monitoring.test_monitoring import counting  # noqa: F401
+from tests.sql.conftest import database  # noqa: F401
+from tests.support.actors import each_way
+from tests.support.clients import eventually, raw
+from tests.support.databases import mariadb, postgresql  # noqa: F401
+from tests.support.docs import blocks
+
+
+class Traces:
+    def __init__(self, **options):
+        self._spans = InMemorySpanExporter()
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SimpleSpanProcessor(self._spans))
+        self.tracer = provider.get_tracer("shop")
+        self.close = redbolt.opentelemetry.trace(provider, **options)
+
+    @property
+    def spans(self):
+        return [span for span in self._spans.get_finished_spans() if span.kind is SpanKind.CLIENT]
+
+    def told(self):
+        return [
+            (span.name, span.attributes["redbolt.outcome"], span.attributes.get("error.type"))
+            for span in self.spans
+        ]
+
+
+@pytest.fixture
+def traces():
+    with closing(Traces()) as made:
+        yield made
+
+
+def test_an_acquire_is_a_span_below_the_callers(traces, valkey, engine_kind):
+    async def in_task():
+        with traces.tracer.start_as_current_span("task") as parent:
+            async with redbolt.asyncio.Lock(valkey.url, "order:17", engine=engine_kind):
+                return parent
+
+    with traces.tracer.start_as_current_span("thread") as of_thread:
+        with redbolt.Lock(f"{valkey.url}/2", "order:17", engine=engine_kind):
+            pass
+    parents = of_thread, asyncio.run(in_task())
+
+    assert [span.parent.span_id for span in traces.spans] == [each.context.span_id for each in parents]
+    span = traces.spans[0]
+    assert (span.name, span.status.status_code) == ("acquire order:*", StatusCode.UNSET)
+    assert span.attributes == {
+        "db.system.name": "redis",
+        "db.operation.name": "acquire",
+        "db.namespace": "2",
+        "server.address": valkey.host,
+        "server.port": valkey.port,
+        "redbolt.group": "order:*",
+        "redbolt.type": "Lock",
+        "redbolt.outcome": "acquired",
+    }
+
+
+@each_way
+def test_refusals_losses_and_errors_are_in_the_trace_without_the_name(traces, actors, valkey):
+    lock = actors.classes.Lock(valkey.url, "order:17", engine=actors.engine_kind)
+    with pytest.raises(redbolt.LockLost), lock:
+        raw(valkey, "SET", "order:17", "thief")
+    assert not lock.acquire(blocking=False)
+    valkey.kill()
+    with pytest.raises(redbolt.NodesUnavailable):
+        lock.acquire(blocking=False)
+
+    assert traces.told() == [
+        ("acquire order:*", "acquired", None),
+        ("release order:*", "lost", "LockLost"),
+        ("acquire order:*", "refused", None),
+        ("acquire order:*", "failed", "NodesUnavailable"),
+    ]
+    assert [span.status.is_ok for span in traces.spans] == [True, False, True, False]
+    assert not any("order:17" in span.to_json() for span in traces.spans)
+
+
+def test_a_cancelled_wait_is_a_span_and_names_come_on_request(valkey, engine_kind):
+    raw(valkey, "SET", "order:17", "taken")
+    lock = redbolt.asyncio.Lock(valkey.url, "order:17", engine=engine_kind)
+
+    async def main():
+        await asyncio.wait_for(lock.acquire(), 0.05)
+
+    with closing(Traces(names=True)) as traces, pytest.raises(TimeoutError):
+        asyncio.run(main())
+    assert traces.told() == [("acquire order:*", "interrupted", "CancelledError")]
+    assert traces.spans[0].attributes["redbolt.name"] == "order:17"
+    assert (events.observers, events.span_observers, events.has_observers) == ((), (), False)
+
+
+@each_way
+def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
+    stock = actors.classes.Stock(valkey.url, engine=actors.engine_kind)
+    with pytest.raises(redbolt.OutOfStock):
+        stock.take({"chair": 1})
+    assert actors.classes.RateLimiter(valkey.url, "user:7", "1/h", engine=actors.engine_kind).acquire()
+    assert traces.told() == [("take stock:*", "out_of_stock", "OutOfStock"), (mock.ANY, "done", None)]
+    assert "user:7" not in traces.spans[1].to_json()
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("counting")
+def test_a_lock_on_a_database_has_spans_and_waiters(traces, database, background):  # noqa: F811
+    redbolt.stats()
+    with redbolt.sql.Lock(database.url, "job"):
+        waiting = background.submit(
+            lambda: redbolt.sql.Lock(database.url, "job").acquire(blocking_timeout=20)
+        )
+        eventually(lambda: redbolt.stats().waiting == 1)
+    assert waiting.result()
+    assert redbolt.stats().waiting == 0
+    assert {span.attributes["db.system.name"] for span in traces.spans} == {database.kind}
+
+
+@pytest.mark.usefixtures("counting")
+@pytest.mark.parametrize("sender", ["engine", "client"])
+def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, background, sender):  # noqa: F811
+    redbolt.stats()
+    client = side.connect(valkey)
+    if sender == "client":
+        client.get = mock.Mock()
+    lock = side.ours(client, "order:17", 50, 0.02, blocking_timeout=10, thread_local=False)
+    raw(valkey, "SET", "order:17", "taken")
+    assert not lock.acquire(blocking=False)
+    waiting = background.submit(lock.acquire)
+    eventually(lambda: redbolt.stats().groups["order:*"].waiting == 1)
+    raw(valkey, "DEL", "order:17")
+    assert waiting.result()
+    lock.release()
+    with pytest.raises(redis.exceptions.LockNotOwnedError), lock:
+        raw(valkey, "DEL", "order:17")
+    valkey.kill()
+    with pytest.raises(redis.ConnectionError):
+        lock.acquire()
+
+    now = redbolt.stats()
+    assert (now.acquired, now.refused, now.released, now.lost, now.failed, now.waiting) == (2, 1, 1, 1, 1, 0)
+    assert [outcome for _, outcome, _ in traces.told()] == [
+        "refused",
+        "acquired",
+        "acquired",
+        "lost",
+        "failed",
+    ]
+
+
+@each_way
+@pytest.mark.usefixtures("counting")
+@pytest.mark.parametrize("kind", ["Lock", "FairLock"])
+def test_a_gauge_shows_the_waiters(actors, valkey, background, kind):
+    registry, reader = CollectorRegistry(), InMemoryMetricReader()
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    stops = [redbolt.prometheus.export(registry), redbolt.opentelemetry.export(provider)]
+    redbolt.stats()
+
+    def gauges():
+        [scope] = reader.get_metrics_data().resource_metrics[0].scope_metrics
+        points = [each.data.data_points[0].value for each in scope.metrics if each.name == "redbolt.waiting"]
+        exported = registry.get_sample_value("redbolt_waiting", {"lock": "order:*", "type": kind})
+        return redbolt.stats().waiting, exported, *points
+
+    def pass_through():
+        with getattr(actors.classes, kind)(valkey.url, "order:17", engine=actors.engine_kind):
+            pass
+
+    with getattr(redbolt, kind)(valkey.url, "order:17", engine=actors.engine_kind):
+        waiting = [background.submit(pass_through) for _ in range(2)]
+        eventually(lambda: gauges() == (2, 2, 2))
+    for each in waiting:
+        each.result()
+    assert gauges() == (0, 0, 0)
+    for stop in stops:
+        stop()
+
+
+def test_the_recipe_for_sentry(valkey, engine_kind, monkeypatch):
+    monkeypatch.setattr(events, "observers", ())  # the recipe keeps its observer
+    monkeypatch.setattr(events, "has_observers", False)
+    [recipe] = [block for block in blocks("docs/monitoring.md") if "sentry_sdk" in block.code]
+    exec(recipe.code, {})
+
+    sent = []
+    client = sentry_sdk.Client(
+        transport=type("Nowhere", (Transport,), {"capture_envelope": lambda self, envelope: None}),
+        default_integrations=False,
+        traces_sample_rate=1,
+        before_send_span=lambda span, hint: sent.append(span) or span,
+    )
+    monkeypatch.setattr(client.span_batcher, "add", lambda span: None)  # it would start a thread
+    with sentry_sdk.new_scope() as scope:
+        scope.set_client(client)
+        with sentry_sdk.start_span(name="buy") as request, pytest.raises(redbolt.LockLost):
+            with redbolt.Lock(valkey.url, "order:17", engine=engine_kind):
+                raw(valkey, "DEL", "order:17")
+    client.close()
+    children = [span["name"] for span in sent if span.get("parent_span_id") == request.span_id]
+    assert children == ["lock acquired order:*", "lock lost order:*"]
