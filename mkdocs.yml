@@ -68,6 +68,7 @@ nav:
       - stock.md
       - rate-limits.md
       - asyncio.md
+      - streaming.md
       - errors.md
       - testing.md
   - Functions and jobs:

@@ -164,6 +164,9 @@ cdef ConnectionSet* check_out(Request* r) noexcept nogil:
         e.all = best
     best.next_idle = NULL
     e.used_at = e.closings
+    best.is_extending = r.tag != 0 and not prepared[r.command].tries and not prepared[r.command].deletes
+    if best.is_extending:
+        best.extender = pthread_self()
     request_begin(r, best)
     follow_writes(r)
     pthread_mutex_unlock(&e.mutex)
@@ -187,9 +190,16 @@ cdef void follow_writes(Request* r) noexcept nogil:
     if r.follows:
         cs = r.engine.all
         while cs != NULL:
-            if cs != r.conn_set and cs.late & late_bit(r.follows):
+            if cs != r.conn_set and cs.late & late_bit(r.follows) and not interrupts_extension(r, cs):
                 queue_behind(r, cs)
             cs = cs.next
+
+
+cdef inline bint interrupts_extension(const Request* r, const ConnectionSet* cs) noexcept nogil:
+    """Whether a signal handler deletes while its thread extends. Nobody would read a reply on that connection
+    set. The order does not matter: the interrupted call sends another delete when it goes on.
+    """
+    return cs.is_extending and prepared[r.command].deletes and pthread_equal(cs.extender, pthread_self())
 
 
 cdef inline bint is_asked(const Request* r, int i) noexcept nogil:
@@ -253,6 +263,7 @@ cdef void put_back(Request* r) noexcept nogil:
     due = next_service_ns(e, cs, r.ended_ns, r.node_timeout_ns, &late)
     pthread_mutex_lock(&e.mutex)
     e.used_ns = r.ended_ns
+    cs.is_extending = False
     cs.late = late | cs.late_since  # another thread may have queued a write since `next_service_ns`
     cs.late_since = 0
     e.used_at = e.closings

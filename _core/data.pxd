@@ -13,7 +13,7 @@
 #   agent_mutex      the list of engines (taken before any of these)
 #   retired_mutex and start_mutex: no other mutex is taken while one of them is held
 from libc.stdint cimport int8_t, int64_t, uint64_t, uint32_t, uint8_t
-from system cimport pthread_mutex_t, rb_event, sockaddr_storage, socklen_t
+from system cimport pthread_mutex_t, pthread_t, rb_event, sockaddr_storage, socklen_t
 from hiredis cimport rb_reply, redisReader
 from tls cimport rb_tls, rb_tls_settings
 
@@ -280,6 +280,8 @@ cdef struct ConnectionSet:
     ConnectionSet* next
     Connection* conn
     Request* running            # the request of its thread, or NULL
+    pthread_t extender          # that thread, while `is_extending` (Engine_.mutex)
+    int is_extending            # its request writes a token, and neither acquires nor deletes
     uint64_t late               # a bit per token hash that may have an unanswered write here (Engine_.mutex)
     uint64_t late_since         # the bits that other threads added since its user last checked (Engine_.mutex)
     int64_t used_ns

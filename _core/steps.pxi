@@ -19,6 +19,7 @@ from redbolt._clients import sameness as _sameness
 
 cdef extern from "Python.h":
     uint64_t PyThreadState_GetID(PyThreadState* state)
+    object PyMethod_New(object function, object self)
 
 cdef extern from *:
     """
@@ -30,7 +31,16 @@ cdef extern from *:
         return Py_XNewRef(PyWeakref_GetObject(reference));
     #endif
     }
+
+    static inline int rb_is_plain_frame(PyObject *anchor) {
+        if (!PyFrame_Check(anchor)) return 0;
+        PyCodeObject *code = PyFrame_GetCode((PyFrameObject *)anchor);
+        int flags = code->co_flags;
+        Py_DECREF(code);
+        return !(flags & (CO_GENERATOR | CO_ASYNC_GENERATOR));
+    }
     """
+    bint is_plain_frame "rb_is_plain_frame"(object anchor)  # a frame, and not that of a generator
     object referent "rb_referent"(object reference)     # as a call of the weak reference
 
 cdef int64_t NEVER = _clock.NEVER
@@ -39,6 +49,8 @@ cdef int known_generation = 1   # the last process generation that redbolt._base
 cdef dict of_events = vars(_events), spellings = _sameness.spellings
 cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
 cdef object Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
+cdef object statements, bound_exits, on_drop, end_cut_block, on_freed, is_lost
+cdef dict expected
 
 cdef struct LeaseSlots:
     Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
@@ -55,7 +67,7 @@ cdef enum:
 cdef LeaseSlots L
 cdef Py_ssize_t generation_at = 0, observers_at = 0
 cdef int64_t run_turns, run_ns, most_runs
-cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE, CALLER
+cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
 
 
 def know_generation():
@@ -70,17 +82,24 @@ _process.on_fork(know_generation)
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
     global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
-    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE, CALLER
+    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
+    global statements, bound_exits, on_drop, end_cut_block, on_freed, is_lost, expected
     from functools import partial
+    from redbolt._holders import statements
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller, Life
+    from redbolt._holders.dropped import expected, on_freed
+    from redbolt._holders.statements import bound_exits, end_block as end_cut_block, on_drop
     from redbolt._operations import leases, steps
+    from redbolt._operations.leases import is_lost
     from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
     from redbolt.lease import Lease
 
     offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
-    ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
+    ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH = [
+        offset_of(Block, name) for name in ("anchor", "caller", "lease", "watch")
+    ]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
     CALLER = offset_of(Life, "caller")
     run_turns, run_ns, most_runs = RUN_TURNS, RUN_NS, MOST_RUNS
@@ -242,6 +261,7 @@ cdef class Steps:
         put(block, ANCHOR, python.anchor_of_block() if frame is None or place_of(frame).is_between else frame)
         put(block, BLOCK_CALLER, get(lease, L._caller))
         put(block, BLOCK_LEASE, lease)
+        put(block, WATCH, None)
         return block, lease
 
     def new_token(self, bytes label not None):
@@ -366,7 +386,8 @@ cdef class Steps:
 
     cdef int record(self, lock, lease) except -1:
         caller = get(lease, L._caller)
-        if not self.is_per_caller or (self.is_reentrant and get(lease, L._is_of_block) is False):
+        cdef bint has_place = self.labels_tokens and not field(vars_of(lock), "_token_label", &self.at.token_label)
+        if not self.is_per_caller or ((self.is_reentrant or not has_place) and get(lease, L._is_of_block) is False):
             python.record(lock, lease)
             return 0
         put(lease, L._holder_key, self.holder_key_of(lock, caller))
@@ -379,14 +400,29 @@ cdef class Steps:
             life, callback = get(caller, LIFE)(), partial(orphan, PyWeakref_NewRef(lease, None))
             of_caller = callback() if life is None else PyWeakref_NewRef(life, callback)
             put(lease, L._guards, (PyWeakref_NewRef(lock, callback), of_caller))
+            if self.is_renewed and life is not None:
+                number, has_lost = id(lease), PyMethod_New(is_lost, get(lease, L.renewal))
+                details = number, get(lease, L.key), get(lease, L._label), has_lost
+                expected[number] = PyWeakref_NewRef(lease, PyMethod_New(on_freed, details))
         return 0
 
     # ---- blocks ----
 
     def enter(self, lock, block, lease, original):
+        known = (<dict>bound_exits.__dict__).pop("last", None)
+        bound = None if known is None else referent(known)
+        if bound is not None and bound.__self__ is not lock:
+            bound = None
         if not (self.take(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
             return False
         self.begin_block(lock, block, lease)
+
+        anchor, lease = get(block, ANCHOR), get(block, BLOCK_LEASE)
+        if bound is None or type(lease) is not Lease or not is_plain_frame(anchor):
+            statements.watch_block(bound, lock, block)
+        else:
+            callback = PyMethod_New(on_drop, (anchor, end_cut_block, lock, block, get(lease, L.count)))
+            put(block, WATCH, PyWeakref_NewRef(bound, callback))
         return True
 
     def leave(self, lock, original):
@@ -400,10 +436,15 @@ cdef class Steps:
             # The block stays in its context, without its lease, until the next one replaces it. That saves one of two
             # writes of the context variable; see the row "Lock" of the meter.
             self.close_block(self.blocks_of(lock), block)
-            put(block, BLOCK_LEASE, None)
         else:
             self.forget_block(lock, block)
-        self.give(lock, lease)
+        try:
+            self.give(lock, lease)
+        except steps.LockError:
+            put(block, WATCH, None)
+            raise
+        put(block, WATCH, None)
+        put(block, BLOCK_LEASE, None)
         return True
 
     cpdef begin_block(self, lock, block, lease):
@@ -597,6 +638,8 @@ cdef class Steps:
         at, key = get(lease, L._holder_key), get(lease, L.key)
         if leases.get(at) is lease:
             del leases[at]
-        put(lease, L._guards, None)
+        if get(lease, L._guards) is not None:
+            put(lease, L._guards, None)
+            expected.pop(id(lease), None)
         if not get(lease, L._is_busy) and self.leases.get(key) is PyWeakref_NewRef(lease, None):
             del self.leases[key]

@@ -12,6 +12,7 @@ cdef extern from "portable.h" nogil:
     int pthread_join(pthread_t, void**)
     int pthread_detach(pthread_t)
     pthread_t pthread_self()
+    int pthread_equal(pthread_t, pthread_t)
     void rb_mutex_init(pthread_mutex_t*)
 
     struct pollfd:

@@ -16,6 +16,7 @@ from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
 from redbolt._engine import Engine, Renewal, Votes
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._engine.settings import Grant
+from redbolt._holders import dropped
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
@@ -105,12 +106,13 @@ class Lease:
     """
 
     __slots__ = (
-        "__weakref__", "_abandoned", "_awaited", "_caller", "_engine", "_guards", "_holder_key", "_is_busy",
-        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_number",
-        "_offers", "_previous", "_previous_holds", "_queue_key", "_request", "_started_ns", "_table",
-        "_valid_until_ns", "_votes", "acquired_ns", "blocks", "count", "fence", "fence_agreed",
-        "first_written", "generation", "holds", "in_transaction", "key", "max_validity_ns", "on_lost",
-        "owner", "receipt_key", "release_unknown", "renewal", "renewal_terms", "token_exposed", "value",
+        "__weakref__", "_abandoned", "_awaited", "_awaits_end_event", "_caller", "_engine", "_guards",
+        "_holder_key", "_is_busy", "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock",
+        "_loss_code", "_number", "_offers", "_previous", "_previous_holds", "_queue_key", "_request",
+        "_started_ns", "_table", "_valid_until_ns", "_votes", "_was_cut", "acquired_ns", "blocks", "count",
+        "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
+        "max_validity_ns", "on_lost", "owner", "receipt_key", "release_unknown", "renewal", "renewal_terms",
+        "token_exposed", "value",
     )  # fmt: skip
 
     def __init__(
@@ -172,6 +174,8 @@ class Lease:
         self.release_unknown = False  # a release has begun, and its result is unknown
         self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
         self._is_handed_off = False
+        self._awaits_end_event = False  # observers know that it was acquired, and not that it has ended
+        self._was_cut = False  # they were told of its end when its release was interrupted
         self._awaited = False  # a thread or task waits for the loss, and has to be told of any other end
 
         if votes is not None:
@@ -406,6 +410,8 @@ class Lease:
         if handed_off:
             self._is_handed_off = True
         self._valid_until_ns = 0
+        if self._guards is not None:
+            dropped.forget(self)
         if self.renewal is not None and not self._abandoned:
             self.abandon()
         if self._awaited:
@@ -454,6 +460,7 @@ class Lease:
             self._valid_until_ns = 0
         self.renewal = None
         self.renewal_terms = None
+        dropped.forget(self)
 
     @property
     def found_lost(self) -> str:

@@ -11,9 +11,10 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.calls import make_calls
-from redbolt._holders.multi_blocks import end_blocks
+from redbolt._holders.multi_blocks import end_blocks, remove_watches
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import ReleaseReport
+from redbolt._holders.statements import exit_of_statement, watch_block, watched
 from redbolt._lock.multi import MultiBase
 from redbolt._lock.multi_at_once import (
     Pairs,
@@ -130,6 +131,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             raise self._timeout_error()
 
     def __enter__(self) -> Self:
+        bound = exit_of_statement(self)
         blocks: list[tuple[SyncLock, Block[Lease], Lease]] = []
         pairs = []
         caller = self.locks[0]._lock_steps.calling_thread()
@@ -148,13 +150,16 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
 
             for lock, block, lease in blocks:
                 lock._lock_steps.begin_block(lock, block, lease)
+                watch_block(bound, lock, block)
             return self
         except BaseException:
             for lock, block, _ in blocks:
+                block.watch = None
                 forget_block(lock, block)
             _undo_acquire(pairs)
             raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -172,7 +177,9 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         try:
             self.release()
         except LockError as problem:
+            remove_watches(ended)
             report_release_error(problem, error)
+        remove_watches(ended)
 
 
 _ACQUIRE = MultiLock.acquire
@@ -213,6 +220,10 @@ def _release_at_once(pairs: Pairs) -> bool:
         if arguments is None:
             return False
         engine.round(*arguments)
+    except BaseException:
+        if report is not None:
+            report.cut()
+        raise
     finally:
         end_releases(pairs, votes)
 

@@ -380,6 +380,20 @@ def test_doctor(call, valkey: LocalNode) -> None:
         raw(valkey, "ACL", "DELUSER", "clerk")
 
 
+def test_the_doctor_names_the_types_that_cannot_be_used(call, valkey):
+    assert "cannot be used" not in call("doctor").output
+    assert all(0 < raw(valkey, "TTL", key) < 3600 for key in raw(valkey, "KEYS", "*"))
+
+    raw(valkey, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-time")
+    try:
+        done = call("doctor", "--json", "--node", valkey.url.replace("//", "//clerk:secret@"))
+    finally:
+        raw(valkey, "ACL", "DELUSER", "clerk")
+    assert done.exit_code == 0
+    unfit = {hint.partition(" cannot be used")[0] for hint in json.loads(done.output)["nodes"][0]["hints"]}
+    assert unfit >= {"Semaphore", "Stock", "RateLimiter", "once"}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("group", [LocalSentinels, LocalCluster])
 def test_groups_of_servers(call, group) -> None:

@@ -110,5 +110,5 @@ def test_the_doctor_recognizes_a_sharding_proxy(request):
 def test_the_doctor_sees_eviction(denied):
     with LocalNodes(config=["--maxmemory-policy", "volatile-lru"]) as nodes:
         raw(nodes[0], "ACL", "SETUSER", "default", denied)
-        [hint] = examine_nodes(nodes[0].url)[0]["hints"]
+        hint, *_ = examine_nodes(nodes[0].url)[0]["hints"]
     assert "volatile-lru" in hint

@@ -56,17 +56,15 @@ def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> Data:
 
 
 def places(call: Callable[[], object], most: int = 40) -> list[Instruction]:
-    """The places outside of the pure engine that a call reaches, and some inside. An interrupt before the
-    first instruction of ``__exit__`` is left out: the block then keeps the lock until its lease ends, as that
-    of a plain lock.
-    """
+    """The places outside of the pure engine that a call reaches, and some inside."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         with Interrupt() as nowhere:
             call()
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename and not first(place)]
+    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
     inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
     assert len(outside) > 20
-    return some_of(outside) + inside[:: max(1, len(inside) // most)]
+    exits = [place for place in outside if place[0].co_name == "__exit__"][:1]
+    return exits + some_of(outside) + inside[:: max(1, len(inside) // most)]
 
 
 def some_of(places: list[Instruction]) -> list[Instruction]:
@@ -75,12 +73,6 @@ def some_of(places: list[Instruction]) -> list[Instruction]:
     """
     others = places[:-LAST]
     return random.sample(others, min(MOST, len(others))) + places[-LAST:]
-
-
-def first(place: Instruction) -> bool:
-    """Whether it is the beginning of ``__exit__``."""
-    code, offset, _ = place
-    return code.co_name == "__exit__" and offset < 4
 
 
 def whole(data: Data, key: str) -> bool:
@@ -117,7 +109,7 @@ def places_once(use: Callable[[], None]) -> list[Instruction]:
     """Run ``use`` once, and return the places where it can be interrupted."""
     with Interrupt() as nowhere:
         use()
-    return [place for place in nowhere.seen if "_pure" not in place[0].co_filename and not first(place)]
+    return [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
 
 
 @pytest.mark.slow

@@ -6,12 +6,12 @@ from __future__ import annotations
 
 import threading
 from importlib import import_module
-from typing import Protocol
+from typing import Any, Protocol
 
 from redbolt._base import process
 from redbolt._base.system import WINDOWS, select
 
-__all__ = ["Poll", "poll"]
+__all__ = ["Poll", "allow_waits_here", "blocking_poll", "original", "poll"]
 
 
 class Poll(Protocol):
@@ -20,6 +20,22 @@ class Poll(Protocol):
     def register(self, fd: int, eventmask: int, /) -> object: ...
     def unregister(self, fd: int, /) -> object: ...
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]: ...
+
+
+def original(module: str, name: str) -> Any:
+    """An attribute of a standard module as it was before the patch, if there was one."""
+    library = process.patched_by()
+    if library == "gevent":
+        return import_module("gevent.monkey").get_original(module, name)
+    if library == "eventlet":
+        return getattr(import_module("eventlet.patcher").original(module), name)
+    return getattr(import_module(module), name)
+
+
+def blocking_poll() -> Poll:
+    """A `select.poll` that blocks its thread with all its greenlets."""
+    made: Poll = select.poll() if WINDOWS else original("select", "poll")()
+    return made
 
 
 def poll() -> Poll:
@@ -38,7 +54,7 @@ class _GeventPoll:
     """
 
     def __init__(self) -> None:
-        self._poll = import_module("gevent.monkey").get_original("select", "poll")()
+        self._poll = blocking_poll()
         self._events: dict[int, int] = {}
 
     def register(self, fd: int, events: int) -> None:
@@ -55,8 +71,7 @@ class _GeventPoll:
             for fd, events in list(self._events.items()):
                 waiting.register(fd, events)
             waiting.poll(timeout)
-        ready: list[tuple[int, int]] = self._poll.poll(0)
-        return ready
+        return self._poll.poll(0)
 
 
 class _EventletPoll:
@@ -92,7 +107,7 @@ class _EventletPoll:
         global _thread
         mine = threading.get_native_id()
         _thread = _thread or mine
-        if _thread != mine:
+        if _thread != mine and mine not in _allowed:
             raise RuntimeError(
                 "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use"
                 " the lock in a green thread"
@@ -111,11 +126,18 @@ class _Over(BaseException):
 
 
 _thread = 0  # the id of the real thread in which all greenlets run
+_allowed: set[int] = set()  # other threads that may wait
+
+
+def allow_waits_here() -> None:
+    """Let the calling thread wait under eventlet. It must share no patched lock with other threads."""
+    _allowed.add(threading.get_native_id())
 
 
 def _after_fork() -> None:
     global _thread
     _thread = 0
+    _allowed.clear()
 
 
 process.on_fork(_after_fork)

@@ -15,6 +15,7 @@ import redbolt
 from redbolt._admin import sessions
 from redbolt._admin.servers import Server, address, reason, servers
 from redbolt._backends import backend_of
+from redbolt._cli.trials import unfit_types
 from redbolt.errors import RedboltError
 
 __all__ = ["examine", "examine_nodes", "examine_server"]
@@ -90,6 +91,8 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
                 lock.extend(1)
         except RedboltError as error:
             problems.append(f"{what} do not work: {error}")
+    if not problems:
+        hints += unfit_types(url, name, client)
     return found
 
 

@@ -41,14 +41,16 @@ class Block(Generic[LeaseT]):
         anchor: what identifies it; None after its end.
         caller: the thread or task that began it.
         lease: the lease that it owns; None if a replaced ``acquire`` has reported success without one.
+        watch: ends it if its exit is cut short; see `redbolt._holders.statements`.
     """
 
-    __slots__ = ("anchor", "caller", "lease")
+    __slots__ = ("anchor", "caller", "lease", "watch")
 
     def __init__(self, anchor: object, caller: Caller) -> None:
         self.anchor = anchor
         self.caller = caller
         self.lease: LeaseT | None = None
+        self.watch: Any = None
 
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.

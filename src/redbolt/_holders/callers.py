@@ -26,13 +26,16 @@ if TYPE_CHECKING:
     from redbolt._waiting.waiter import Waiter
 
 __all__ = [
-    "ANYBODY", "Caller", "Life", "Name", "Owned", "calling_thread", "lease_of", "remove_lease", "store_lease",
+    "ANYBODY", "Caller", "Life", "Name", "Owned", "calling_thread", "drop_expired", "lease_of",
+    "remove_lease", "store_lease",
 ]  # fmt: skip
 
 Name: TypeAlias = tuple[Any, bytes, bytes]
 """What makes two objects the same reentrant lock: its servers, its key, and its side if it has two."""
 ANYBODY: Final = 0
 """Stands for the owner of a lease that any thread or task may release."""
+
+_MOST_EXPIRED: Final = 32
 
 
 class Owned(Protocol[LeaseT]):
@@ -67,7 +70,7 @@ class Caller:
         may_wait: if set, gets each of its waiters, so that another thread can dismiss that; False gives up.
     """
 
-    __slots__ = ("life", "may_wait", "owner", "reentrant", "source")
+    __slots__ = ("life", "may_wait", "owner", "reentrant", "room", "source")
 
     noun = "thread"
     is_thread = True
@@ -75,6 +78,7 @@ class Caller:
     def __init__(self, source: Callable[[], Any], life: Callable[[], Life | None]) -> None:
         self.owner = process.number()
         self.reentrant: dict[Name, Any] = {}
+        self.room = 2 * _MOST_EXPIRED  # with so many reentrant leases, `drop_expired` looks at them
         self.source = source
         self.life = life
         self.may_wait: Callable[[Waiter], bool] | None = None
@@ -159,6 +163,18 @@ def store_lease(lock: Owned[LeaseT], caller: Caller, lease: LeaseT) -> None:
     else:
         lease._holder_key = name
         caller.reentrant[name] = lease
+
+
+def drop_expired(caller: Caller) -> None:
+    """Forget the oldest reentrant leases of a caller if they were left to expire. The latest ones stay, so
+    that a late release still reports the loss.
+    """
+    if len(caller.reentrant) < caller.room:
+        return
+    expired = [name for name, lease in caller.reentrant.copy().items() if not lease.blocks and not lease.held]
+    for name in expired[:-_MOST_EXPIRED]:
+        caller.reentrant.pop(name, None)
+    caller.room = max(2 * len(caller.reentrant), 2 * _MOST_EXPIRED)
 
 
 def remove_lease(lock: Owned[LeaseT], lease: LeaseT) -> None:

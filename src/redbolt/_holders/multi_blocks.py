@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from types import MethodType
 from typing import Any
 
 from redbolt._holders.any_lease import LeaseT
@@ -11,16 +12,20 @@ from redbolt._holders.callers import Caller, Owned, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import release_all
 from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.statements import watch_block
 from redbolt.errors import LockError
 
-__all__ = ["begin_blocks", "end_blocks"]
+__all__ = ["begin_blocks", "end_blocks", "remove_watches"]
 
 
-def begin_blocks(anchor: object, locks: Sequence[Owned[LeaseT]], caller: Caller) -> None:
-    """Begin a block on each lock that the caller has just acquired."""
+def begin_blocks(
+    anchor: object, locks: Sequence[Owned[LeaseT]], caller: Caller, bound: MethodType | None
+) -> None:
+    """Begin a block on each lock that the caller has just acquired. For ``bound``, see `watch_block`."""
     for lock in locks:
         block: Block[LeaseT] = Block(anchor, caller)
         begin_block(lock, block, lease_of(lock, caller))
+        watch_block(bound, lock, block)
 
 
 def end_blocks(
@@ -66,4 +71,13 @@ def end_blocks(
         else:
             yield from release_all([tuple(sorted(blocks))], None, lambda at: end_one(locks[at], blocks[at]))
     except LockError as problem:
+        remove_watches(blocks.values())
         report_release_error(problem, error)
+    remove_watches(blocks.values())
+
+
+def remove_watches(blocks: Iterable[Block[LeaseT] | None]) -> None:
+    """The exit of these blocks has run to its end; see `redbolt._holders.statements`."""
+    for block in blocks:
+        if block is not None:
+            block.watch = None

@@ -15,7 +15,14 @@ from redbolt.lease import Lease
 if TYPE_CHECKING:
     from redbolt._operations.lock_object import RedisLock
 
-__all__ = ["ReleaseReport", "outcome_of_release", "report_acquire", "report_failure", "while_waiting"]
+__all__ = [
+    "ReleaseReport",
+    "outcome_of_release",
+    "report_acquire",
+    "report_cut",
+    "report_failure",
+    "while_waiting",
+]
 
 T = TypeVar("T")
 
@@ -23,6 +30,7 @@ T = TypeVar("T")
 def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) -> None:
     """Report the result of an acquire."""
     lease.acquired_ns = ended_ns = now_ns()
+    lease._awaits_end_event = acquired and bool(lease.value)
     report("acquired" if acquired else "refused", lock, began_ns, ended_ns=ended_ns)
 
 
@@ -34,6 +42,20 @@ def report_failure(lock: Source, error: BaseException, began_ns: int) -> None:
         report("failed", lock, began_ns, 0, error)
     else:
         report_span(lock, began_ns, error)
+
+
+def report_cut(lock: Source, lease: Lease, has_expired: bool = False) -> None:
+    """Report the end of a lease that is given up after an interrupt or a cancellation. If it has ended
+    already, only the caller knows whether it had expired.
+    """
+    if not lease._awaits_end_event:
+        return
+    lease._awaits_end_event = False
+    lease._was_cut = True
+
+    is_lost = has_expired or lease.found_lost or (not lease.ended and now_ns() >= lease.valid_until_ns)
+    renewals = 0 if lease.renewal is None else lease.renewal.renewed
+    report("lost" if is_lost else "released", lock, lease.acquired_ns, renewals, is_release=True)
 
 
 def while_waiting(lock: Source, operation: Operation[T]) -> Operation[T]:
@@ -49,6 +71,7 @@ class _Ending(NamedTuple):
     """What is known of a lease just before its release."""
 
     lock: Source
+    lease: Lease
     acquired_ns: int
     renewal: Renewal | None
     is_lost: bool
@@ -60,16 +83,26 @@ class ReleaseReport:
     def __init__(self, held: Iterable[tuple[RedisLock, Lease | None]]) -> None:
         self._endings: list[_Ending] = []
         for lock, lease in held:
-            if lease is not None and lease.count == 1:
+            if lease is not None and lease.count == 1 and not lease._was_cut:
                 is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
-                self._endings.append(_Ending(lock, lease.acquired_ns, lease.renewal, is_lost))
+                lease._awaits_end_event = False
+                self._endings.append(_Ending(lock, lease, lease.acquired_ns, lease.renewal, is_lost))
 
     def ended(self, error: Exception | None = None) -> None:
         """Report the outcome."""
         what: What = "released" if error is None else outcome_of_release(error)
-        for lock, acquired_ns, renewal, is_lost in self._endings:
+        for lock, _, acquired_ns, renewal, is_lost in self._endings:
             renewals = 0 if renewal is None else renewal.renewed
             report("lost" if is_lost else what, lock, acquired_ns, renewals, error, is_release=True)
+
+    def cut(self) -> None:
+        """The release was interrupted. Report the leases that are given up, and leave the others to
+        `report_cut`.
+        """
+        for lock, lease, *_ in self._endings:
+            lease._awaits_end_event = True
+            if not lease.is_claimed():
+                report_cut(lock, lease)
 
     def after(self, operation: Operation[T]) -> Operation[T]:
         """Run the operation that releases, and report its outcome."""
@@ -77,6 +110,9 @@ class ReleaseReport:
             result = yield from operation
         except (LockError, ValueError) as error:
             self.ended(error)
+            raise
+        except BaseException:
+            self.cut()
             raise
         self.ended()
         return result

@@ -64,7 +64,8 @@ def check_function(function: Callable[..., Any], decorator: str) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(
             f"@{decorator} cannot hold a lock for a generator, whose body runs after the call: use a `with`"
-            " statement inside it"
+            " statement inside it, and see that it is closed if its consumer stops. For a streamed response,"
+            " docs/streaming.md has a recipe"
         )
 
 

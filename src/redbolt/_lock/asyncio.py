@@ -31,6 +31,7 @@ from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import AwaitableLoss, BlockGuard
 from redbolt._holders.helpers import helped_holder, number_acquire
 from redbolt._holders.labels import Holder
+from redbolt._holders.statements import exit_of_statement, watch_block, watched
 from redbolt._holders.tasks import Lost, awaiting, caller_and_engine, caller_of, running_task
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
@@ -254,6 +255,7 @@ class AsyncLock(LockBase, AsyncTransactions):
     __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
 
     async def __aenter__(self) -> Self:
+        bound = exit_of_statement(self)
         caller, engine = awaiting(self)
         block, lease = self._lock_steps.new_block(self, caller)
         lease._number = number_acquire(caller)
@@ -265,12 +267,15 @@ class AsyncLock(LockBase, AsyncTransactions):
                 self._refused_by_mock(self.acquire)
                 await run_async(raise_timeout(self, engine), engine)
             self._lock_steps.begin_block(self, block, lease)
+            watch_block(bound, self, block)
             return self
         except BaseException:
+            block.watch = None
             forget_block(self, block)
             undo(self, lease if is_original else acquired_since(self, lease), engine)
             raise
 
+    @watched
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -284,14 +289,23 @@ class AsyncLock(LockBase, AsyncTransactions):
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
             await (give(self, engine, block.lease) if is_original else self._end_block(block))
+            block.watch = None
         except LockError as problem:
+            block.watch = None
             self._report_release_error(problem, error)
+
+    def _end_cut_block(self, block: Block[Lease], count: int) -> None:
+        """Give up the lease of a task that has ended; see `redbolt._holders.statements`."""
+        if block.lease is not None and self._has_cut_hold(block, 1):
+            forget_block(self, block)
+            undo(self, block.lease, block.lease._engine)
 
     async def _exit_block(self, anchor: object, error: BaseException | None) -> None:
         """End the block of this anchor."""
         if self._is_task_destroyed(anchor, error):  # nothing can be awaited
             block = block_of_destroyed_task(self, anchor)
             if block is not None:
+                block.watch = None
                 forget_block(self, block)
                 if block.lease is not None:
                     block.lease.abandon()

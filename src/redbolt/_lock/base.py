@@ -453,8 +453,28 @@ class LockBase(ABC):
 
         try:
             yield from release_block(block, lease_of(self, block.caller), release_lease, self._lost_meanwhile)
+        except LockError:
+            block.watch = None
+            raise
+        else:
+            block.watch = None
         finally:
             guard_remaining(self, block.caller)
+
+    def _has_cut_hold(self, block: Block[Lease], count: int) -> bool:
+        """Whether the hold is still there with which a block began, as one of so many."""
+        lease = block.lease
+        return (
+            lease is not None
+            and not (lease.ended or lease.inherited)
+            and lease.owner == block.caller.owner
+            and lease.count >= count
+        )
+
+    def _renewed_lease_ns(self) -> int:
+        """The length of its lease if that is renewed, else 0."""
+        terms = self._lease_terms
+        return terms.lease_ms * 1_000_000 if terms.renewed else 0
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._server_key

@@ -187,6 +187,10 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
         if arguments is None:
             return False
         yield Round(*arguments)
+    except BaseException:
+        if report is not None:
+            report.cut()
+        raise
     finally:
         end_releases(pairs, votes)
     return (yield from go_on_releasing(pairs, engine, votes, report))

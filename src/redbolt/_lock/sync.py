@@ -18,6 +18,7 @@ from redbolt._holders.blocks import (
 from redbolt._holders.callers import Caller, calling_thread, lease_of
 from redbolt._holders.calls import make_calls
 from redbolt._holders.labels import Holder
+from redbolt._holders.statements import watched
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
 from redbolt._lock.transactions import SyncTransactions
@@ -203,10 +204,12 @@ class SyncLock(LockBase, SyncTransactions):
                 run(raise_timeout(self, self._lock_engine), self._lock_engine)
             return self
         except BaseException:
+            block.watch = None
             forget_block(self, block)
             undo(self, acquired_since(self, lease), self._lock_engine)
             raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -230,6 +233,21 @@ class SyncLock(LockBase, SyncTransactions):
     def _end_block(self, block: Block[Lease] | None) -> None:
         """End a block and release its lease; see `_end_calls`."""
         make_calls(self._end_calls(block, self.release, partial(self._lock_steps.give, self)))
+
+    def _end_cut_block(self, block: Block[Lease], count: int) -> None:
+        """Do what an interrupt has kept ``__exit__`` from; see `redbolt._holders.statements`."""
+        if (
+            block.anchor is not None
+            and block in self._open_blocks
+            and not (block.lease and block.lease.inherited)
+        ):
+            self._end_block(block)
+        elif block.lease is not None and self._has_cut_hold(block, count):
+            forget_block(self, block)
+            if block.lease.release_unknown:  # its delete may not have been sent
+                undo(self, block.lease, block.lease._engine)
+            else:
+                self._lock_steps.give(self, block.lease)
 
 
 # A ``with`` block calls these methods only if a subclass or a mock has replaced them.

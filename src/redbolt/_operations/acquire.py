@@ -200,6 +200,8 @@ class _Acquire:
             self._spec = self._spec._replace(new_token=partial(layout.token_beside, write_lease.value))
             self._first = first = None
 
+        if layout.is_shared and not lock._is_per_caller:  # such an object holds any number of permits
+            previous = None
         if first is None and previous is not None and is_held_by(lease._caller, previous):
             if not layout.is_reentrant:
                 _refuse_waiting_holder(lock, options)

@@ -93,6 +93,14 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
         lease.note_unanswered(now, valid_until_ns)
         raise
 
+    if (
+        not lease.is_claimed() and not lease.found_lost
+    ):  # a signal handler, or another thread, has released it
+        if not lease.inherited:
+            lock._lock_spec.undo(engine, lease.value, lease.maybe_written | votes.maybe_written)
+        raise lock._lock_errors.LockNotOwned(
+            f"cannot extend lock {lock._server_key!r}: it was released meanwhile", lock._server_key
+        )
     if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
         lease.renew(now, length_ms, valid_until_ns)
         return True

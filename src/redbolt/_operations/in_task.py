@@ -87,6 +87,8 @@ async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None
             engine.cancel(votes)
         if lease is not None:
             interrupt_release(lock, lease)
+        if report is not None:
+            report.cut()
         raise
     if report is not None:
         report.ended()

@@ -5,17 +5,29 @@ from __future__ import annotations
 import weakref
 from contextlib import ExitStack
 from functools import partial
+from types import MethodType
+from typing import Any
 
+from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Settings, Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Sender
 from redbolt._engine.settings import Grant
-from redbolt._holders import blocks
+from redbolt._holders import blocks, dropped
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
-from redbolt._holders.callers import ANYBODY, Caller, calling_thread, lease_of, remove_lease, store_lease
+from redbolt._holders.callers import (
+    ANYBODY,
+    Caller,
+    calling_thread,
+    drop_expired,
+    lease_of,
+    remove_lease,
+    store_lease,
+)
 from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import OnLost, losses_of
+from redbolt._holders.reports import report_cut
 from redbolt._operations.fence import counting, number_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
@@ -215,12 +227,17 @@ def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
         guard(lock, lease)
         if layout.is_reentrant:
             caller.note_request(lease)
+            drop_expired(caller)
 
 
 def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
     """Without ``thread_local``, keep the previous lease for its holder, who can still release it and must not
     release the next one instead. ``owner`` is the next holder.
     """
+    if lock._lock_layout.is_shared:
+        _keep_permit(lock, before)
+        return
+
     leases = lock._own_leases
     leases.pop(owner, None)
     if before is None or before.owner == owner or before.inherited:
@@ -233,6 +250,16 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
         leases.pop(oldest, None)
     before._holder_key = before.owner
     leases[before.owner] = before
+
+
+def _keep_permit(lock: RedisLock, before: Lease | None) -> None:
+    """One object may hold many permits: move the previous one to a key of its own."""
+    leases = lock._own_leases
+    if len(leases) > _MOST_EXPIRED_HOLDERS and not (oldest := next(iter(leases.copy().values()))).held:
+        remove_lease(lock, oldest)
+    if before is not None and not before.inherited:
+        before._holder_key = -process.number()
+        leases[before._holder_key] = before
 
 
 def guard(lock: RedisLock, lease: Lease) -> None:
@@ -249,6 +276,14 @@ def guard(lock: RedisLock, lease: Lease) -> None:
         else:
             of_caller = weakref.ref(life, callback)
     lease._guards = of_lock, of_caller
+    if lease.renewed and lease.is_claimed() and not lease._abandoned:
+        label = b"" if lock._token_label else lease._label
+        dropped.expect_release(lease, lease.key, label, MethodType(is_lost, lease.renewal))
+
+
+def is_lost(renewal: Any) -> bool:
+    """Whether a renewal has ended with a loss, of which its holder is told in other ways."""
+    return bool(renewal.lost)
 
 
 def guard_remaining(lock: RedisLock, caller: Caller) -> None:
@@ -263,9 +298,13 @@ def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
     lease = known()
     if lease is None or lease.blocks or RenewalGuard.over:  # a block may go on in a generator
         return
+    if lease._caller.life() is None and not lease._abandoned and not lease.ended:
+        dropped.warn(lease, f"the {lease._caller.noun} that holds it has ended")
     lease.abandon()
 
     lock = lease.lock
+    if lock is not None and lease._is_of_block and lease.release_unknown:  # nobody can repeat that release
+        remove_lease(lock, lease)
     if lock is not None and len(lock._own_leases) > _MOST_EXPIRED_HOLDERS:
         _drop_expired_orphans(lock)
 
@@ -305,7 +344,13 @@ def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
 
 def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = None) -> None:
     """Give up what an acquire has obtained, after an error or an interrupt at any point."""
-    spec = spec or lock._lock_spec
+    try:
+        report_cut(lock, lease)
+    finally:  # a signal handler may raise in an observer
+        _undo(lock, lease, sender, spec or lock._lock_spec)
+
+
+def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None:
     votes = lease._votes
     lease._undo_reentry()
     lease.end()  # first, so that it is not renewed during the undo
@@ -440,7 +485,9 @@ def forget(lock: RedisLock, lease: Lease) -> None:
     soon as it is free.
     """
     remove_lease(lock, lease)
-    lease._guards = None
+    if lease._guards is not None:
+        lease._guards = None
+        dropped.forget(lease)
     if not lease._is_busy:
         _unlist(lease)
 

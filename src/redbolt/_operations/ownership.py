@@ -30,8 +30,19 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
     """
     lease = lock._lock_steps.lease_of(lock, caller)
     if not lock._is_per_caller:
-        return lock._own_leases.get(caller.owner, lease)
+        return (
+            _permit_of(lock, caller)
+            if lock._lock_layout.is_shared
+            else lock._own_leases.get(caller.owner, lease)
+        )
     return None if lease is not None and lease.blocks and not caller.is_inside(lease) else lease
+
+
+def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
+    """Without ``thread_local``: the caller's latest permit, or else the oldest one that no block owns."""
+    permits = sorted(lock._own_leases.copy().values(), key=lambda lease: lease.acquired_ns)
+    own = [lease for lease in permits if lease.owner == caller.owner]
+    return next(iter(own[-1:] or [lease for lease in permits if not lease.blocks]), None)
 
 
 def is_held_by(caller: Caller, lease: Lease) -> bool:

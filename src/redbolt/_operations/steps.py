@@ -20,6 +20,7 @@ from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, forget_block
 from redbolt._holders.callers import calling_thread, lease_of
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._holders.statements import exit_of_statement, watch_block
 from redbolt._operations.acquire import acquire
 from redbolt._operations.leases import (
     after_attempt,
@@ -62,6 +63,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     """Acquire a lock and begin its `new_block`. It calls the lock's ``acquire`` if that is not the
     ``original`` method.
     """
+    bound = exit_of_statement(lock)
     if getattr(lock.acquire, "__func__", None) is not original:
         acquired = lock.acquire()
     elif events.observers:
@@ -71,6 +73,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     if not acquired:
         return False
     begin_block(lock, block, lease)
+    watch_block(bound, lock, block)
     return True
 
 
@@ -83,10 +86,15 @@ def leave(lock: BlockingLock, original: object) -> bool:
     block = end_usual_block(lock)
     if block is None:
         return False
-    if events.observers or block.lease is None:
-        give(lock, block.lease)
-    else:
-        delete(lock, block.lease)
+    try:
+        if events.observers or block.lease is None:
+            give(lock, block.lease)
+        else:
+            delete(lock, block.lease)
+    except LockError:
+        block.watch = None
+        raise
+    block.watch = None
     return True
 
 
@@ -137,6 +145,10 @@ def give(lock: RedisLock, lease: Lease | None) -> None:
     except LockError as error:
         if report is not None:
             report.ended(error)
+        raise
+    except BaseException:
+        if report is not None:
+            report.cut()
         raise
     if report is not None:
         report.ended()

@@ -93,8 +93,9 @@ def check_on_lost(on_lost: OnLost) -> OnLost:
 def _check_agent() -> None:
     if process.is_subinterpreter():
         raise RuntimeError(
-            "leases cannot be renewed or watched in a sub-interpreter: give a timeout, and leave out"
-            " renew=True and on_lost"
+            "leases cannot be renewed or watched in a sub-interpreter. Run the application in the main"
+            " interpreter: with mod_wsgi, set `WSGIApplicationGroup %{GLOBAL}`, and with uWSGI,"
+            " `--single-interpreter`. Or give a timeout, and leave out renew=True and on_lost"
         )
 
 

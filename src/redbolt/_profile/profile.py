@@ -116,7 +116,7 @@ class Profile:
 
 def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
     """The options as a type of lock applies them."""
-    if (layout.is_reentrant or layout.is_shared) and not options.thread_local:
+    if (layout.is_reentrant or layout.side) and not options.thread_local:
         raise ValueError("thread_local must be True: this lock belongs to the thread that holds it")
     if options.fence and not layout.has_fence and layout is not StringLayout:
         raise ValueError("fence=True is for Lock and RedLock; a reentrant lock with a fence is FencedLock")

@@ -1,8 +1,8 @@
 """The agent: the one background thread of a process. It does the work that no request waits for.
 
 It sleeps until the earliest time that a job has set, or until a descriptor is ready. It ends after a second
-without work, and is started again when there is work. It is a daemon thread: it never keeps the interpreter
-from ending.
+without work, and is started again when there is work. It is a real thread, also beside greenlets, and a
+daemon: it never keeps the interpreter from ending.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from typing import Final, Protocol
 
 from redbolt._base import clock, greenlets, process
+from redbolt._base.background import Background, real_lock, usable_wait
 from redbolt._base.clock import NEVER
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import register_at_fork, select
@@ -64,7 +65,7 @@ class Agent:
         self.wake_ns = NEVER  # when it next wakes by itself; 0 while it works
         self.missing = ""  # why no thread could be started
         self._pipe = Pipe()
-        self._only_one = threading.Lock()  # held by the thread as long as it runs
+        self._only_one = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
         self.ident = 0  # id of the thread, once it runs
         self._started: threading.Thread | None = None  # the last one started; if two start at once, one ends
@@ -120,14 +121,21 @@ class Agent:
         if not self._on_offset_set:
             self._on_offset_set = True
             clock.on_offset(self._on_offset)
+        is_beside_greenlets = bool(process.patched_by())
         try:
-            thread = threading.Thread(target=self._run, name="redbolt-agent", daemon=True)
-            thread.start()
+            # A side thread begins only when it gets the GIL. Until then, no second one must be started.
+            if is_beside_greenlets and not self._only_one.acquire(blocking=False):
+                return True
+            background = Background(self._work if is_beside_greenlets else self._run, "redbolt-agent")
+            background.start()
         except RuntimeError as error:  # at the end of the interpreter, or if the system allows no more
+            if is_beside_greenlets:
+                self._only_one.release()
             self.missing = str(error)
             return False
+
         self.missing = ""
-        self._started = thread
+        self._started = background.thread
         return True
 
     def _on_offset(self, offset_ns: int) -> None:
@@ -187,10 +195,13 @@ class Agent:
     # ---- working ----
 
     def _run(self) -> None:
-        if not self._only_one.acquire(blocking=False):
-            return
+        if self._only_one.acquire(blocking=False):
+            self._thread = threading.current_thread()
+            self._work()
+
+    def _work(self) -> None:
+        """The life of the thread. `_only_one` is held."""
         self.ident = threading.get_ident()
-        self._thread = threading.current_thread()
         self._called = True
         generation = process.generation
         while generation == process.generation:
@@ -240,7 +251,7 @@ class Agent:
                 self._only_one.release()
 
     def _sleep(self, reader: int) -> None:
-        poll = greenlets.poll()
+        poll = greenlets.blocking_poll()
         poll.register(reader, select.POLLIN)
         for job in list(self._jobs):
             for fd, events in job.descriptors.items():
@@ -248,7 +259,8 @@ class Agent:
         self.wake_ns = min(self._next_due(), self._rest_ns)  # work for a later time need not wake it
         next_ns = min(self._next_due(), self._rest_ns)  # again: while `wake_ns` was 0, `due` woke no thread
         timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
-        self._ready = {fd for fd, _ in poll.poll(min(timeout, _REST_NS // 1_000_000))}
+        timeout = round(1000 * usable_wait(min(timeout, _REST_NS // 1_000_000) / 1000))
+        self._ready = {fd for fd, _ in poll.poll(timeout)}
         if reader in self._ready and self._pipe.is_ours():
             self._pipe.drain()
 

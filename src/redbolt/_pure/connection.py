@@ -176,7 +176,7 @@ class Connection(Opening):
             self.proceed(now, 0)
 
     def extend_opening(self, more_ns: int) -> bool:
-        """Give it more time to become ready, because its event loop was late. Return whether it got that.
+        """Give it more time to become ready, because the process was late. Return whether it got that.
 
         A busy loop is always late. So each step is extended at most twice: once while it is under way, and
         once when only the loop holds it up.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from redbolt._base import greenlets
+from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._engine import Event
 from redbolt._pure.connection import (
@@ -20,7 +20,11 @@ from redbolt._pure.request import Request
 if TYPE_CHECKING:
     from redbolt._pure.loop_connections import LoopConnections
 
-__all__ = ["ConnectionSet"]
+__all__ = ["HELD_UP_NS", "ConnectionSet"]
+
+HELD_UP_NS: Final = 10_000_000
+"""If a poll or a turn of an event loop ends later by more than this, the delay is not the nodes' fault."""
+_AFTER_NS: Final = 50_000_000  # the additional time that connections get then
 
 
 class ConnectionSet:
@@ -41,7 +45,7 @@ class ConnectionSet:
         """Commands of other users, each with its node, to send behind an unanswered write of their token."""
         self.poll = greenlets.poll()
         self.by_fd: dict[int, Connection] = {}
-        self.lock = threading.RLock()  # held while sending; `Pool.unlock` releases it after an interrupt
+        self.lock = real_rlock()  # held while sending; `Pool.unlock` releases it after an interrupt
 
     def register(self, conn: Connection) -> None:
         """Make the poll wait for the events that the connection needs."""
@@ -95,6 +99,23 @@ class ConnectionSet:
         """Add an event, if the set is a key tracker's."""
         if self.tracking is not None:
             self.events.append((what, index, key_id, value))
+
+    def allow_for_delay(self, late_ns: int) -> None:
+        """This process has come late. Extend the deadlines of the connections that are being opened, and of
+        the requests that wait for them.
+        """
+        if late_ns <= HELD_UP_NS:
+            return
+        more_ns = late_ns + _AFTER_NS
+
+        extended = 0  # a bit for each node
+        for conn in self.conns:
+            if conn is not None and conn.state < READY and conn.extend_opening(more_ns):
+                extended |= 1 << conn.node.index
+
+        for request in self.requests():
+            if request.waiting & extended:
+                request.due_ns += more_ns
 
     # ---- unfinished work ----
 

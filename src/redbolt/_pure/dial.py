@@ -15,10 +15,12 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.background import start_helper
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._clients.dialer import Dialer
 from redbolt._pure.opening import is_to_itself, keep_alive
@@ -103,7 +105,7 @@ class Dialing:
             me = object()
             try:
                 workers[me] = None
-                threading.Thread(target=self._work, args=(me,), name="redbolt-dialer", daemon=True).start()
+                start_helper(partial(self._work, me), "redbolt-dialer")
             except BaseException as error:
                 workers.pop(me, None)
                 if not isinstance(error, RuntimeError):

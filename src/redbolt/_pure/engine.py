@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -173,6 +174,8 @@ class Engine:
         try:
             if prepared.writes:
                 votes.token = args[0]
+                if prepared.extends:
+                    request.extender = threading.get_ident()
             conn_set = self._pool.check_out(request, not prepared.writes)
             self._ask(votes, conn_set, request, DELETE_LIFE_NS, quorum)
             if prepared.deletes and None in request.written:
@@ -512,7 +515,10 @@ class Engine:
                 timeout = _SLICE_MS if left_ns >= _SLICE_NS else -(-left_ns // _MS)
                 if request.waiting:
                     timeout = self._tick(conn_set, request, timeout)
-                self._take_events(conn_set, request, conn_set.poll.poll(timeout))
+                ready = conn_set.poll.poll(timeout)
+                if request.waiting:  # the process may have stood still, as when one greenlet blocks all
+                    conn_set.allow_for_delay(now_ns() - now - timeout * _MS)
+                self._take_events(conn_set, request, ready)
                 now = now_ns()
             found = verdict(request.yes, request.no, request.open, request.asked, quorum)
 

@@ -20,7 +20,7 @@ from redbolt._engine import LoopAdapter
 from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE
 from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
-from redbolt._pure.connection_set import ConnectionSet
+from redbolt._pure.connection_set import HELD_UP_NS, ConnectionSet
 from redbolt._pure.request import (
     DELETE_LIFE_NS,
     ENDLESS_NS,
@@ -47,8 +47,6 @@ __all__ = ["LoopConnections"]
 
 _POLLIN: Final = select.POLLIN
 _POLLOUT: Final = select.POLLOUT
-_HELD_UP_NS = 10_000_000  # if a loop iteration takes longer, the delay is not the nodes' fault
-_AFTER_NS = 50_000_000  # the additional time that connections get then
 _STALE_NS = 2_000_000  # a key tracker that was not read for longer may have lost a connection
 _UNREAD_NS = 1_000_000_000  # if its timers are later than this, nobody has read it
 _MOST_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
@@ -514,7 +512,7 @@ class LoopConnections:
 
     def _give_time(self, late_ns: int) -> None:
         """Extend the deadlines of requests that the loop sent late, which is not the nodes' fault."""
-        if late_ns > _HELD_UP_NS:
+        if late_ns > HELD_UP_NS:
             for request, (votes, _) in self._requests.items():
                 if votes.started_ns >= self.turn_ns:
                     request.due_ns += late_ns
@@ -533,19 +531,9 @@ class LoopConnections:
         requests that wait for them.
         """
         late_ns = now_ns() - self._timers_ns
-        if late_ns <= _HELD_UP_NS:
-            return
-        self._timers_ns += late_ns  # this delay is accounted for
-        more_ns = late_ns + _AFTER_NS
-
-        extended = 0  # a bit for each node
-        for conn in conn_set.conns:
-            if conn is not None and conn.state < READY and conn.extend_opening(more_ns):
-                extended |= 1 << conn.node.index
-
-        for request in self._requests:
-            if request.waiting & extended:
-                request.due_ns += more_ns
+        if late_ns > HELD_UP_NS:
+            self._timers_ns += late_ns  # this delay is accounted for
+            conn_set.allow_for_delay(late_ns)
 
     def _expect_connections(self) -> None:
         """Have the loop run its timers when a connection that is being opened is due."""

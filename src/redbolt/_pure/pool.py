@@ -15,6 +15,7 @@ import weakref
 from functools import partial
 
 from redbolt._base import clock, process
+from redbolt._base.background import real_rlock
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import contract
 from redbolt._pure.agent import AGENT
@@ -62,7 +63,7 @@ class Pool:
         _pools.add(self)
 
     def _begin(self) -> None:
-        self.lock = threading.RLock()
+        self.lock = real_rlock()
         self.idle: list[
             ConnectionSet
         ] = []  # a stack; after an interrupt, it may contain one that has an owner
@@ -170,7 +171,7 @@ class Pool:
         token = request.follows
         assert token is not None
         for conn_set in self.conn_sets:
-            if conn_set is not mine and conn_set.may_hold(token):
+            if conn_set is not mine and conn_set.may_hold(token) and not _interrupts(request, conn_set.owner):
                 for index in range(len(self.nodes)):
                     if request.command.tries and request.answers[index] is not None:
                         continue  # this node is not asked
@@ -389,6 +390,7 @@ class Pool:
     def leave_to_agent(self, request: Request) -> None:
         """Have the agent clean up after a request whose thread was interrupted. It may be called again."""
         interrupted = self.maintenance.interrupted
+        request.extender = 0
         self.unlock()
         if request not in interrupted:
             interrupted.append(request)
@@ -479,9 +481,24 @@ class Pool:
         self.conn_sets.discard(conn_set)
 
 
+def _interrupts(request: Request, other: Request | None) -> bool:
+    """Whether a signal handler deletes while its thread extends. Nobody would read a reply behind that
+    extension. The order does not matter: the interrupted call sends another delete when it goes on.
+    """
+    return other is not None and request.command.deletes and other.extender == threading.get_ident()
+
+
 def _after_fork() -> None:
     for pool in list(_pools):
         pool.after_fork()
+
+
+def _after_patch() -> None:
+    """eventlet has replaced the locks of all pools by its own, for which the agent cannot wait."""
+    if process.patched_by() == "eventlet" and not AGENT.refusal:
+        for pool in list(_pools):
+            if type(pool.lock) is not type(real_rlock()):
+                pool.after_fork()
 
 
 def _on_offset(offset_ns: int) -> None:
@@ -503,4 +520,5 @@ def _at_exit() -> None:
 
 atexit.register(_at_exit)
 process.on_fork(_after_fork)
+process.on_patch(_after_patch)
 clock.on_offset(_on_offset)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt import _engine
 from redbolt._base import process
+from redbolt._base.background import in_foreground
 from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._engine.settings import Grant, Settings
 from redbolt._pure.agent import AGENT
@@ -165,9 +166,9 @@ class Renewal:
         if not self.lost:
             self.lost = reason
         if self.wake_event is not None:
-            self.wake_event.wake()
+            in_foreground(self.wake_event.wake)
         if self.is_awaited:
-            self.wake_waiters()
+            in_foreground(self.wake_waiters)
 
     def wait(self, until_ns: int, unless: Callable[[], bool]) -> bool:
         """Sleep once, at most until ``until_ns``. False, at once, if nothing would wake the thread."""

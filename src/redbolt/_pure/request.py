@@ -54,6 +54,7 @@ class Request:
     kept = False  # True: each reply is a vote, whichever call reads it; see `redbolt._pure.renewals`
 
     # Most requests never change these values.
+    extender = 0  # the thread or greenlet that waits for it, if it is an extension
     rejected = 0  # a bit for each node whose error proves that it was not executed
     grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
     is_hurried = False  # that has shortened its timeout

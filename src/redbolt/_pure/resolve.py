@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeAlias
 
 from redbolt._base import process
+from redbolt._base.background import start_helper
 from redbolt._base.system import AF_UNIX
 from redbolt.node import Node
 
@@ -108,8 +109,7 @@ class Resolver:
                 self._look_up(asking)
                 return asking
             try:
-                name = "redbolt-resolver"
-                threading.Thread(target=self._look_up, args=(asking,), name=name, daemon=True).start()
+                start_helper(partial(self._look_up, asking), "redbolt-resolver")
                 # Set last: an interrupt before this line must not leave a lookup without a thread.
                 self._asking = asking
             except RuntimeError as error:  # no thread can be started

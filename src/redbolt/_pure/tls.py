@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import ssl
-import threading
+
+from redbolt._base.background import real_lock
 
 __all__ = ["TlsSocket"]
 
@@ -17,7 +18,7 @@ class TlsSocket:
 
     def __init__(self, sock: ssl.SSLSocket) -> None:
         self._sock = sock
-        self._lock = threading.Lock()
+        self._lock = real_lock()
         self.family = sock.family
 
     def fileno(self) -> int:

@@ -83,6 +83,8 @@ TABLE: Final[tuple[tuple[bool, bytes, Meaning], ...]] = (
     (True, b"crossslot", Meaning.SETUP),
     (False, b"acl failure in script", Meaning.SETUP),
     (False, b"can't run this command", Meaning.SETUP),
+    (False, b"not allowed from script", Meaning.SETUP),
+    (False, b"bad lua script", Meaning.SETUP),  # a proxy that checks scripts, such as Alibaba Cloud's
     # A proxy has lost its server, which may have executed the command. So no other variant may follow.
     (False, b"timed out", Meaning.PASSING),
     (False, b" timeout", Meaning.PASSING),
@@ -167,7 +169,7 @@ def text_of(error: Exception) -> str:
 # A cause is a server's error text, maybe after text of redbolt, or names an error of a client's connection.
 _SETUP_WORDS = (
     r"(?:^|[\s:-])(?:NOAUTH|WRONGPASS|NOPERM|NOPROTO|DENIED|MOVED|ASK|CROSSSLOT)\b"
-    r"|ACL failure in script|can't run this command"
+    r"|ACL failure in script|can't run this command|not allowed from script|bad lua script"
     r"|(?i:invalid (?:username-)?password|without any password configured)"
     r"|(?i:DB index is out of range|un(?:known|supported) command|syntax error|wrong number of arguments)"
     r"|(?:^|\s)(?:Authentication\w*|Authorization|NoPermission|Data)Error: |has no socket that a lock can use"

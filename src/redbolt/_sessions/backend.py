@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple, Protocol
 
 from redbolt._base import process
+from redbolt._base.background import in_foreground
 from redbolt._base.clock import now_ns
+from redbolt._holders import dropped
 from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
 from redbolt._sessions.workers import Pauses, Wake, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
@@ -97,6 +99,7 @@ class SessionGrant:
     is_with_worker: bool = False
     _generation: int = field(default_factory=lambda: process.generation)
 
+    ends_when_freed: ClassVar[bool] = False  # whether it is renewed only while something refers to it
     _silence: ClassVar[str]  # the reason of a loss by the clock
     _gone: ClassVar[str]  # and of one that the servers report
 
@@ -152,6 +155,7 @@ class SessionGrant:
         if not self.ended and not self.lost:
             is_overdue = self.hold_until_ns is not None and now_ns() >= self.hold_until_ns
             self.lost = "max_hold has elapsed" if is_overdue else self._silence
+            dropped.forget(self)
         return False
 
     @property
@@ -163,7 +167,8 @@ class SessionGrant:
         """The servers no longer have it. That is a loss, unless it was released."""
         if not self.ended and not self.lost:
             self.lost = self._gone
-            self.over.set()
+            dropped.forget(self)
+            in_foreground(self.over.set)
 
     def release(self, record: bytes | None = None) -> None:
         """Release it. Without an answer, it is removed as soon as the servers are back."""
@@ -187,7 +192,8 @@ class SessionGrant:
     def end(self) -> None:
         """Note that it is no longer held."""
         self.ended = True
-        self.over.set()
+        dropped.forget(self)
+        in_foreground(self.over.set)
 
 
 class PendingAcquire:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from functools import partial
+from types import MethodType
 from typing import Any
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
+from redbolt._holders import dropped
 from redbolt._holders.blocks import (
     Block,
     begin_block,
@@ -23,6 +25,7 @@ from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import outcome_of_release, report_failure
+from redbolt._holders.statements import watch_block
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
@@ -104,6 +107,7 @@ class SessionLock(SessionBase):
                         break
                 if pending.granted is not None:
                     self._limit_hold(pending.granted)
+                    self._expect_release(pending.granted, label)
                     claim = self._keep_grant(pending.granted, caller)
 
             if events.observers:
@@ -133,6 +137,11 @@ class SessionLock(SessionBase):
             raise self._lost_error(claim.lost_reason)
         claim.grant.abandon()
         return None
+
+    def _expect_release(self, grant: SessionGrant, label: bytes) -> None:
+        """Have a warning logged if the renewal of a new grant ends without a release."""
+        if grant.ends_when_freed:
+            dropped.expect_release(grant, self._server_key, b"" if self._token_label else label)
 
     def _limit_hold(self, grant: SessionGrant) -> None:
         """Let ``max_hold`` begin for a new grant."""
@@ -195,6 +204,9 @@ class SessionLock(SessionBase):
             claim.found_lost = isinstance(error, LockLost)
             self._report_release(claim, error)
             raise
+        except BaseException:  # it is given up all the same
+            self._report_release(claim, self._lost_error(grant.lost) if grant.lost else None)
+            raise
         finally:
             if not grant.claims and not grant.ended and not grant.is_with_worker:
                 grant.abandon()
@@ -209,12 +221,13 @@ class SessionLock(SessionBase):
 
     # ---- blocks ----
 
-    def _enter_calls(self, anchor: object) -> Calls:
+    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
         if not (yield self.acquire):
             raise self._timeout_error((yield self.holder))
         caller = self._current_caller()
         block: Block[Claim] = Block(anchor, caller)
         begin_block(self, block, lease_of(self, caller))
+        watch_block(bound, self, block)
         return self
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
@@ -233,6 +246,7 @@ class SessionLock(SessionBase):
         block = block_of_destroyed_task(self, anchor)
         if block is None:
             return
+        block.watch = None
         forget_block(self, block)
 
         claim = block.lease
@@ -256,7 +270,50 @@ class SessionLock(SessionBase):
                 return self.release()  # a subclass may extend it
             return self._run_calls(self._release_calls(claim or block.lease))
 
-        yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
+        try:
+            yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
+        except LockError:
+            block.watch = None
+            raise
+        block.watch = None
+
+    def _end_cut_block(self, block: Block[Claim], count: int) -> None:
+        """Give up the hold of a block whose exit was cut short; see `redbolt._holders.statements`."""
+        forget_block(self, block)
+        if block.lease is not None:
+            self._give_up(block.lease, count if block.caller.is_thread else 1)
+
+    def _give_up(self, claim: Claim, count: int) -> None:
+        """Take back holds until a claim has fewer than ``count``. It does not wait for the servers."""
+        grant = claim.grant
+        if grant.is_inherited:
+            return
+        while claim.count >= count:
+            _drop(self, claim)
+            self._report_release(claim, self._lost_error(grant.reason) if grant.reason else None)
+        if not grant.claims and not grant.ended and not grant.is_with_worker:
+            grant.abandon()
+
+    def _undo_for_enter(self) -> Callable[[], None]:
+        """A function that takes back what the caller acquires from now on, with its block."""
+        caller = self._current_caller()
+        before = lease_of(self, caller)
+        count = 0 if before is None else before.count
+        earlier = {block for block in self._open_blocks.copy() if block.caller is caller}
+
+        def undo() -> None:
+            for block in self._open_blocks.copy():
+                if block.caller is caller and block not in earlier:
+                    block.watch = None
+                    forget_block(self, block)
+            claim = lease_of(self, caller)
+            if claim is not None and claim.owner == caller.owner:
+                self._give_up(claim, count + 1 if claim is before else 1)
+
+        return undo
+
+    def _renewed_lease_ns(self) -> int:
+        return int(self.timeout * 1e9)
 
 
 def _counted(lock: SessionLock, pauses: Pauses) -> Pauses:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import MethodType
 from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
@@ -46,10 +47,10 @@ class MultiBase(MultiLockBase[L]):
         locks = self.locks
         return release_all([tuple(range(len(locks)))], None, lambda index: locks[index].release())
 
-    def _enter_calls(self, anchor: object) -> Calls:
+    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
         if not (yield self.acquire):
             raise self._not_acquired([lock._server_key for lock in self.locks])
-        begin_blocks(anchor, self.locks, self.locks[0]._current_caller())
+        begin_blocks(anchor, self.locks, self.locks[0]._current_caller(), bound)
         return self
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:

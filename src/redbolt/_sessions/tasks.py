@@ -17,6 +17,7 @@ from redbolt._holders.callers import Caller
 from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
+from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._holders.tasks import NO_TASK, caller_of, running_task
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
@@ -147,8 +148,9 @@ class _WithBlocks:
 
     @coroutine_function
     def __aenter__(self) -> Coroutine[Any, Any, Self]:
-        return for_caller(self._enter_calls(anchor_of_block()))
+        return for_caller(self._enter_calls(anchor_of_block(), exit_of_statement(self)))
 
+    @watched
     @coroutine_function
     def __aexit__(
         self: Any,

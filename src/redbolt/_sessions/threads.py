@@ -12,6 +12,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
+from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
@@ -56,9 +57,18 @@ class _WithBlocks:
     _enter_calls: Callable[..., Calls]
 
     def __enter__(self) -> Self:
-        make_calls(self._enter_calls(anchor_of_block()))
-        return self
+        bound = exit_of_statement(self)
+        locks: Any = self.locks if isinstance(self, MultiBase) else (self,)
+        undos = [lock._undo_for_enter() for lock in locks]
+        try:
+            make_calls(self._enter_calls(anchor_of_block(), bound))
+            return self
+        except BaseException:
+            for undo in undos:
+                undo()
+            raise
 
+    @watched
     def __exit__(
         self: Any,
         kind: type[BaseException] | None,

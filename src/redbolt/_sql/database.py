@@ -8,9 +8,11 @@ import random
 import threading
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from redbolt._base import process
+from redbolt._base.background import Background, Signal, in_foreground, real_rlock
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import PendingAcquire, Unavailable
@@ -87,12 +89,12 @@ class Database:
         self._for_thread = Link(address, self.table)
         self._used_ns = 0
 
-        self._mutex = threading.RLock()
+        self._mutex = real_rlock()
         self._held: weakref.WeakSet[Duty] = weakref.WeakSet()  # renewed while somebody can release them
         self._abandoned: set[Duty] = set()
-        self._thread: threading.Thread | None = None
-        self._dismissed: threading.Thread | None = None  # it must send nothing more: the process ends
-        self._wake = threading.Event()
+        self._thread: Background | None = None
+        self._is_dismissed = False  # the thread must send nothing more: the process ends
+        self._wake = Signal()
         self._wake_ns = 0
 
     @property
@@ -159,7 +161,7 @@ class Database:
     def wake_first(self, row: bytes) -> None:
         """Have the first waiter for a row look at it now."""
         for waiter in self.lines.get(row, [])[:1]:
-            waiter.wake.set()
+            in_foreground(waiter.wake.set)
 
     def keep(self, lease: Duty, *, is_abandoned: bool = False) -> None:
         """Have the thread tend a lease."""
@@ -178,12 +180,14 @@ class Database:
     def _start(self) -> None:
         with self._mutex:
             if self._thread is None:
-                self._thread = threading.Thread(target=self._work, name="redbolt sql renewal", daemon=True)
+                self._is_dismissed = False
+                self._wake = wake = Signal()
+                self._thread = Background(partial(self._work, wake), "redbolt sql renewal")
                 self._thread.start()
 
-    def _work(self) -> None:
-        while self._thread is threading.current_thread():
-            self._wake.clear()
+    def _work(self, wake: Signal) -> None:
+        """Renew leases until there are none, or until another thread has taken over."""
+        while self._thread is not None and self._wake is wake:
             self._tend(_SLICE_NS)
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
@@ -192,9 +196,9 @@ class Database:
                 if not dues and not self.lines and now > self._used_ns + _IDLE_NS:
                     self._thread = None
                     break
-            self._wake.wait((self._wake_ns - now) / 1e9)
+            wake.wait((self._wake_ns - now) / 1e9)
 
-        self._for_callers.close()
+        in_foreground(self._for_callers.close)
         self._tend(_SECOND)
         self._for_thread.close()
 
@@ -221,7 +225,7 @@ class Database:
 
     def _tend_each(self, leases: Sequence[Duty], until_ns: int) -> None:
         for lease in leases:
-            if now_ns() >= until_ns or self._dismissed is threading.current_thread():
+            if now_ns() >= until_ns or self._is_dismissed:
                 return
             if not lease.tend():
                 self.forget(lease)
@@ -240,7 +244,7 @@ class Database:
 
     def _renew_all(self, leases: Sequence[Duty]) -> None:
         leases = [lease for lease in leases if lease.is_renewable(now_ns())]
-        if len(leases) < _FEW or self._dismissed is threading.current_thread():
+        if len(leases) < _FEW or self._is_dismissed:
             return
 
         row = leases[0].row
@@ -276,10 +280,9 @@ class Database:
 
     def close_at_exit(self) -> None:
         """As `close`, and end the statements that threads still wait for: the server would not notice."""
-        thread = self._thread
         self.close()
 
-        self._dismissed = thread
+        self._is_dismissed = True
         self.needs_sweep = False
         until_ns = now_ns() + _SECOND // 2
         self._for_callers.cancel(until_ns)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -10,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar, cast
 
+from redbolt._base.background import start_helper
 from redbolt._base.clock import now_ns
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.address import Address
@@ -84,7 +84,7 @@ class _Errand(Generic[T]):
             return False
 
         future: Future[T] = Future()
-        threading.Thread(target=self._work, args=[call, future], name="redbolt sql", daemon=True).start()
+        start_helper(partial(self._work, call, future), "redbolt sql")
         self._under_way.append(future)
         self.drop()
         self.current = future

@@ -9,7 +9,6 @@ gets a real lease again, with the same fence, since nobody else has held the loc
 
 from __future__ import annotations
 
-import threading
 import time
 import weakref
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from redbolt._base import process
+from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.callers import Caller
@@ -88,7 +88,7 @@ class Pin:
         is_shared = caller.is_thread and transaction.framework != "django"
         self._request: Request | None = current_request(caller.owner) if is_shared else None
 
-        self._mutex = threading.RLock()
+        self._mutex = real_rlock()
         self._releases = 0  # those that were sent, and not refused
 
     @property

@@ -162,6 +162,7 @@ class RowGrant(SessionGrant):
     is_abandoned: bool = False
     pin: Pin | None = None
 
+    ends_when_freed = True
     _silence = "it could not be renewed before its lease ended"
     _gone = "its row is gone from the database, or has another holder"
 

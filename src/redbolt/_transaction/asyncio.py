@@ -11,6 +11,7 @@ from typing import Any, Self, TypeVar, overload
 from redbolt._base import events
 from redbolt._engine.drivers import Operation, Sender, run_async
 from redbolt._engine.event_loop import loop_engine
+from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._holders.tasks import awaiting
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.in_task import take, try_first
@@ -55,6 +56,7 @@ class AsyncTransaction(BlockTransaction[Text_co]):
         return await _perform(self._call, self._was_written)
 
     async def __aenter__(self) -> Self:
+        bound = exit_of_statement(self)
         caller, engine = awaiting(self._call.locks[0])
         call = self._call
         locks = self._prepare(caller)
@@ -67,11 +69,13 @@ class AsyncTransaction(BlockTransaction[Text_co]):
                 await run_async(raise_timeout(locks.lock, engine), engine)
             if not self._begin_at_once(piggyback):
                 await run_async(self._begin(engine, piggyback), engine)
+            self._watch = watch(bound, None, caller, self._abort, locks.lock._lock_engine)
             return self
         except BaseException:
             self._abort(engine)
             raise
 
+    @watched
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -84,6 +88,7 @@ class AsyncTransaction(BlockTransaction[Text_co]):
             await run_async(
                 self._release_report().after(operation) if events.observers else operation, engine
             )
+            self._watch = None
         except BaseException:
             self._abort(engine)
             raise

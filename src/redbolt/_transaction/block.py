@@ -28,6 +28,7 @@ class BlockTransaction(Transaction[Text_co]):
     _locks: HeldLocks
     _blocks: list[tuple[RedisLock, Block]] | None = None
     _commit: Commit | None = None
+    _watch: object = None  # see `redbolt._holders.statements`
 
     @property
     def lease(self) -> Lease | None:
@@ -115,7 +116,7 @@ class BlockTransaction(Transaction[Text_co]):
 
     def _abort(self, engine: Sender) -> None:
         """Let go of the locks after an error or an interrupt at any point. Never blocks."""
-        self._data = None
+        self._data = self._watch = None
         if self._commit is not None:
             self._commit.discard()
         for lock, block in self._blocks or ():

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from functools import lru_cache, partial
 
 from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Votes
@@ -18,6 +19,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.callers import Caller, store_lease
+from redbolt._holders.reports import report_cut
 from redbolt._operations.leases import (
     acquired_since,
     report_loss,
@@ -298,6 +300,7 @@ class HeldLocks:
         elif lease not in self._over and lease.generation == process.generation:
             spec = lock._lock_spec
             heir = self.heirs.get(lease)
+            is_lost = not lease.ended and now_ns() >= lease.valid_until_ns
             lease.end()
             if heir is None or not heir.token:
                 spec.undo(engine, lease.value, lease.maybe_written)
@@ -307,6 +310,7 @@ class HeldLocks:
                     spec.key, heir.token, -1, COMMANDS[spec.hand_off.undo], (*spec.extra, lease.value)
                 )
             self._finish(engine, lock, lease)
+            report_cut(lock, lease, is_lost)
 
     def _finish(self, engine: Sender, lock: RedisLock, lease: Lease) -> None:
         """End a lease, and let the next waiter of the process go on."""

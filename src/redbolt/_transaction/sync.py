@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events
 from redbolt._engine.drivers import Operation, Sender, run
+from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import QueueEntry, TransactionCall
@@ -50,6 +52,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         return _perform(self._call, self._was_written)
 
     def __enter__(self) -> Self:
+        bound = exit_of_statement(self)
         call = self._call
         locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
         piggyback = QueueEntry(call)
@@ -62,11 +65,14 @@ class SyncTransaction(BlockTransaction[Text_co]):
                 run(raise_timeout(locks.lock, engine), engine)
             if not self._begin_at_once(piggyback):
                 run(self._begin(engine, piggyback), engine)
+            if bound is not None:
+                self._watch = watch(bound, sys._getframe().f_back, locks.lease._caller, self._abort, engine)
             return self
         except BaseException:
             self._abort(engine)
             raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -74,6 +80,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         try:
             operation = self._end(engine, error)
             run(self._release_report().after(operation) if events.observers else operation, engine)
+            self._watch = None
         except BaseException:
             self._abort(engine)
             raise

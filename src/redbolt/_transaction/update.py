@@ -122,6 +122,10 @@ class Update:
             if ending is not None:
                 ending.ended(error)
             raise
+        except BaseException:
+            if ending is not None:
+                ending.cut()
+            raise
 
         if ending is not None:
             ending.ended()

@@ -9,6 +9,7 @@ run. A lease that was handed to one of them, and not accepted yet, is released.
 from __future__ import annotations
 
 import weakref
+from asyncio import _get_running_loop
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 
@@ -78,7 +79,9 @@ class Lookouts:
         elif probe is None or probe.sender() is not other or probe.has_run:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
                 lookout.probe = _Probe(weakref.ref(other), now)
-                cast("LoopEngine", other).loop.soon(lookout.probe.run)
+                loop = cast("LoopEngine", other).loop
+                if loop.ref() is not _get_running_loop():  # else this call itself blocks that loop
+                    loop.soon(lookout.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)
             return now

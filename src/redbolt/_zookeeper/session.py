@@ -22,6 +22,7 @@ from kazoo.protocol.states import EventType, WatchedEvent
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._base.log import warn_once
 from redbolt._sessions.backend import Unavailable
 from redbolt._sessions.workers import Workers, patient_from
 from redbolt._zookeeper.address import Settings
@@ -34,6 +35,11 @@ T = TypeVar("T")
 PAUSE: Final = 0.02
 """Seconds until a request without an answer is sent again."""
 _log = logging.getLogger("redbolt")
+_UNDER_GREENLETS: Final = (
+    "under gevent and eventlet, the heartbeats to ZooKeeper are sent by a greenlet. A call that blocks all"
+    " greenlets for the timeout of a lock, such as a query by psycopg2, ends all ZooKeeper locks of this"
+    " process"
+)
 _FRESH: Final = 0.4  # of the timeout: the validity that lasts until heartbeats extend it
 _LONGEST_BEAT: Final = 1.0  # seconds
 _WORKERS: Final = 8  # for each kind of call; their requests are pipelined
@@ -45,6 +51,9 @@ class Session(Connection):
 
     def __init__(self, hosts: str, timeout: float, login: str, settings: Settings) -> None:
         super().__init__(hosts, timeout, login, settings)
+        if process.patched_by():
+            warn_once(_UNDER_GREENLETS)
+
         self.workers = Workers(_WORKERS)
         self._generation = process.generation
         self._watched: dict[

@@ -13,6 +13,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import Caller
 from redbolt._holders.calls import await_calls
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._holders.tasks import awaiting
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.multi import MultiBase
@@ -111,11 +112,13 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
             raise self._timeout_error()
 
     async def __aenter__(self) -> Self:
+        bound = exit_of_statement(self)
         anchor = anchor_of_block()
         await self._acquire_or_raise()
-        begin_blocks(anchor, self.locks, self.locks[0]._current_caller())
+        begin_blocks(anchor, self.locks, self.locks[0]._current_caller(), bound)
         return self
 
+    @watched
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

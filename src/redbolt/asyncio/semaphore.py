@@ -25,7 +25,7 @@ class Semaphore(PermitLock, AsyncLock):
             10 seconds while its holder lives. A permit whose lease has expired is free again.
         expire_idle: whether the counter on the server expires when the last permit is released. Default
             False. Not for a semaphore that is shared with Redisson.
-        thread_local: must be True; a permit always belongs to a task.
+        thread_local: if False, any task may release a permit of this object, and the object may hold several.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

@@ -167,8 +167,6 @@ def test_what_cannot_work(actors: Actors) -> None:
             actors.lock("Semaphore", permits=permits)
     with pytest.raises(TypeError, match="permits must be an int"):
         actors.lock("Semaphore", permits="3")
-    with pytest.raises(ValueError, match="thread_local"):
-        actors.lock("Semaphore", permits=3, thread_local=False)
     sem, actor = actors.lock("Semaphore", permits=3), actors.new()
     with pytest.raises(TypeError, match="has no transactions"):
         sem.transaction("stock")
@@ -326,3 +324,17 @@ def test_an_idle_counter_expires_on_request(actors: Actors) -> None:
     actor.do(sem.acquire)
     actor.do(sem.release)
     assert actor.do(sem.available) == 1
+
+
+def test_without_thread_local_any_caller_releases_any_permit(actors):
+    semaphore = actors.lock("Semaphore", permits=3, thread_local=False)
+    endpoint, other_endpoint, stream = actors.new(), actors.new(), actors.new()
+    assert [
+        who.do(lambda: semaphore.acquire(blocking=False))
+        for who in (endpoint, endpoint, other_endpoint, stream)
+    ] == [True, True, True, False]
+    for free in (1, 2, 3):
+        stream.do(semaphore.release)
+        assert stream.do(semaphore.available) == free
+    with pytest.raises(redbolt.LockNotOwned):
+        stream.do(semaphore.release)

@@ -20,11 +20,13 @@ import pytest
 from redbolt._base import process as _process
 from redbolt.local import LocalCluster, LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
+from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.processes import needs_epoll
 from tests.support.programs import finish, program
 from tests.support.programs.greenlets import FIRST, IMPORTED, MADE, before_all
 from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES
+from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
 MOMENTS = (FIRST, IMPORTED, MADE)
@@ -148,6 +150,48 @@ def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str,
     waiters, free, again = 0, True, True
     seen = told("leaves", library, when, urls=three_urls(valkeys))
     assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@pytest.mark.skipif(sys.platform != "linux", reason="threads are counted in /proc")
+@libraries
+@pytest.mark.parametrize(
+    "way", ["patched first", "patched later", "reconnects", "dials", "postgresql", "mariadb"]
+)
+def test_a_lease_is_renewed_while_all_greenlets_stand_still(library, way, valkey, request):
+    url = request.getfixturevalue(way).url if way in ("postgresql", "mariadb") else valkey.url
+    url = url.replace("127.0.0.1", "localhost") if way == "reconnects" else url
+    when = IMPORTED if way == "patched later" else FIRST
+    is_kept, new_threads = told(
+        "stands_still", library, when, url=url, cuts=way in ("reconnects", "dials"), dials=way == "dials"
+    )
+    assert is_kept
+    assert new_threads <= 2  # gevent has one to resolve names
+
+
+@pytest.mark.slow
+@libraries
+def test_a_standstill_does_not_count_against_the_server(library, valkey):
+    assert told("connects_late", library, FIRST, url=valkey.url) == [True] * 10
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_zookeeper_warns_about_greenlets(request):
+    [message] = told("warns", "gevent", FIRST, url=request.getfixturevalue("zookeepers").url)
+    assert "the heartbeats to ZooKeeper are sent by a greenlet" in message
+
+
+@pytest.mark.slow
+def test_a_celery_worker_keeps_its_lock_through_a_query_of_three_leases(valkey, request):
+    command = ["celery", "-A", "tests.support.programs.jobs:celery", "worker", "-P", "gevent", "-l", "error"]
+    database = request.getfixturevalue("postgresql").url
+    with (
+        server(valkey.url, *command, stdout=subprocess.DEVNULL),
+        program("jobs", "ask_for_query", environment={"LOCKS": valkey.url}, database=database) as client,
+    ):
+        assert json.loads(finish(client, 120)) is True
 
 
 @pytest.mark.slow

@@ -55,18 +55,18 @@ def three(servers, name):
 
 
 LINES = {
-    "url": (3, lambda to: block(redbolt.Lock, to.urls[0])),
-    "client": (3, lambda to: block(redbolt.Lock, to.client)),
-    "lock_class": (3, lambda to: block(to.client.lock, lock_class=redbolt.Lock)),
-    "connect": (4, lambda to: block(redbolt.connect(to.client).lock)),
-    "max_hold": (3, lambda to: block(redbolt.Lock, to.client, max_hold=600)),
-    "beside a kept object": (3, lambda to: beside_a_kept_object(to.client)),
-    "RedLock": (3, lambda to: block(redbolt.RedLock, to.urls, node_timeout=5)),
+    "url": (4, lambda to: block(redbolt.Lock, to.urls[0])),
+    "client": (4, lambda to: block(redbolt.Lock, to.client)),
+    "lock_class": (4, lambda to: block(to.client.lock, lock_class=redbolt.Lock)),
+    "connect": (5, lambda to: block(redbolt.connect(to.client).lock)),
+    "max_hold": (4, lambda to: block(redbolt.Lock, to.client, max_hold=600)),
+    "beside a kept object": (4, lambda to: beside_a_kept_object(to.client)),
+    "RedLock": (4, lambda to: block(redbolt.RedLock, to.urls, node_timeout=5)),
     "acquire": (5, lambda to: calls(to.client)),
     "blocking=False": (6, lambda to: calls(to.client, blocking=False)),
     "blocking_timeout": (10, lambda to: calls(to.client, blocking_timeout=3)),
     "refused": (10, lambda to: refused(to.client)),
-    "locked": (8, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
+    "locked": (9, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
     "skip": (25, lambda to: redbolt.locked(to.client, "{name}", busy="skip")(lambda name: None)),
     "on_lost": (25, lambda to: block(redbolt.Lock, to.client, on_lost=print)),
     "lost": (25, lambda to: block(redbolt.Lock, to.client, inside=lambda lock: lock.lost.is_set())),
@@ -77,7 +77,7 @@ LINES = {
     "Semaphore": (25, lambda to: block(redbolt.Semaphore, to.client, permits=2)),
     "transaction": (41, lambda to: block(transaction, to.client, inside=sell)),
     "update": (44, lambda to: lambda name: redbolt.Lock(to.client, name).update(sell, "stock")),
-    "MultiLock": (24, lambda to: block(three, redbolt.connect(to.client))),
+    "MultiLock": (30, lambda to: block(three, redbolt.connect(to.client))),
 }
 
 
@@ -106,7 +106,7 @@ async def async_calls(lock, **how):
 
 @pytest.mark.parametrize(
     ("most", "line"),
-    [(15, async_with), (21, async_calls), (22, partial(async_calls, blocking=False))],
+    [(17, async_with), (21, async_calls), (22, partial(async_calls, blocking=False))],
     ids=["with", "acquire", "blocking=False"],
 )
 def test_a_line_of_a_task(valkey, most, line):

@@ -6,6 +6,7 @@ import contextlib
 import gc
 import importlib
 import io
+import logging
 import os
 import sys
 import time
@@ -298,6 +299,75 @@ def losses(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     return told
 
 
+def own_client(url: str) -> Any:
+    import redis
+
+    class Own(redis.Connection):
+        def _connect(self) -> Any:
+            return super()._connect()
+
+    return redis.Redis(connection_pool=redis.ConnectionPool.from_url(url, connection_class=Own))
+
+
+def stands_still(library: str, when: str, url: str, cuts: bool, dials: bool) -> list[Any]:
+    """All greenlets stand still for two leases, in a forked child too. With ``cuts``, the server hangs up on
+    the renewing connection meanwhile. With ``dials``, only the client's own class can connect. Returns
+    whether the lock was kept, and the number of new threads.
+    """
+    greenlets = Greenlets(library, when)
+    import redbolt
+    from redbolt._base.greenlets import original
+
+    block = original("time", "sleep")
+    killer = Client(cast(Any, redbolt.Node.from_url(url))) if cuts else None
+    options = {"renew": True} if url.startswith("redis") else {}
+
+    servers = redbolt.connect(own_client(url) if dials else url)
+
+    def hold(name: str) -> bool:
+        with servers.lock(name, 3, **options) as lock:
+            block(1.5)
+            if killer is not None:
+                killer.ask("CLIENT", "KILL", "TYPE", "normal")
+            block(4.5)
+            return bool(lock.owned())
+
+    threads = len(os.listdir("/proc/self/task"))
+    with servers.lock("first"):
+        pass
+    if not cuts and (child := os.fork()) == 0:
+        os._exit(0 if hold("child") else 1)
+    is_kept = greenlets.wait(greenlets.spawn(hold, "parent"))
+    return [is_kept and (cuts or os.waitpid(child, 0)[1] == 0), len(os.listdir("/proc/self/task")) - threads]
+
+
+def connects_late(library: str, when: str, url: str) -> list[bool]:
+    """A neighbour blocks all greenlets, for longer than a node may take, while they are connecting."""
+    greenlets = Greenlets(library, when)
+    import redbolt
+    from redbolt._base.greenlets import original
+
+    locks = [redbolt.Lock(url, f"order:{number}", 60) for number in range(10)]
+    requests = [greenlets.spawn(lock.acquire, None, False) for lock in locks]
+    greenlets.spawn(original("time", "sleep"), 1.5)
+    return [greenlets.wait(request) for request in requests]
+
+
+def warns(library: str, when: str, url: str) -> list[str]:
+    """What the log gets when two locks are used."""
+    Greenlets(library, when)
+    import redbolt
+
+    messages: list[str] = []
+    handler: Any = logging.Handler()
+    handler.emit = lambda record: messages.append(record.getMessage())
+    logging.getLogger("redbolt").addHandler(handler)
+    for name in "ab":
+        with redbolt.connect(url).lock(name):
+            pass
+    return messages
+
+
 def leaves(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     """Greenlets that wait for a lock are killed, or reach a timeout of gevent or eventlet."""
     greenlets = Greenlets(library, when)
@@ -409,6 +479,20 @@ if __name__ == "__main__":
     main(
         {
             each.__name__: each
-            for each in (values, choice, waits, releases, older, losses, leaves, servers, refused, crowd)
+            for each in (
+                values,
+                choice,
+                waits,
+                releases,
+                older,
+                losses,
+                leaves,
+                servers,
+                refused,
+                crowd,
+                stands_still,
+                connects_late,
+                warns,
+            )
         }
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Any
 
 from redis import Redis
@@ -25,6 +26,18 @@ def add() -> str:
     return str(redbolt.engine(lock))
 
 
+def query(database: str) -> bool:
+    """Hold a lock through a query of three lease lengths, which blocks all greenlets."""
+    import psycopg2
+
+    with (
+        closing(psycopg2.connect(database)) as connection,
+        redbolt.Lock(URL, "report", 3, renew=True) as report,
+    ):
+        connection.cursor().execute("SELECT pg_sleep(9)")
+        return report.owned()
+
+
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
     """The WSGI application: each request is a job."""
     answer = add().encode()
@@ -39,6 +52,7 @@ def tasks() -> Any:
     app = Celery("jobs", broker=URL, backend=URL)
     app.conf.broker_connection_retry_on_startup = True
     app.task(name="add")(add)
+    app.task(name="query")(query)
     return app
 
 
@@ -49,6 +63,10 @@ def ask(count: int, limit: float) -> list[str]:
     return [result.get(timeout=limit) for result in results]
 
 
+def ask_for_query(database: str) -> Any:
+    return tasks().send_task("query", [database]).get(timeout=100)
+
+
 def __getattr__(name: str) -> Any:
     if name == "celery":  # only a Celery worker reads it
         return tasks()
@@ -56,4 +74,4 @@ def __getattr__(name: str) -> Any:
 
 
 if __name__ == "__main__":
-    main({"ask": ask})
+    main({"ask": ask, "ask_for_query": ask_for_query})

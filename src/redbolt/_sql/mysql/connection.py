@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 import pymysql
 from pymysql.constants.COMMAND import COM_QUERY
 
+from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
 from redbolt._sessions.backend import Unavailable
@@ -67,7 +68,7 @@ class Connection:
         self._opened._write_timeout = 1.0
         self.id = self._opened.thread_id()
         self.is_busy = False
-        self._poll = select.poll()
+        self._poll = greenlets.poll()
         self._poll.register(self._opened._sock.fileno(), select.POLLIN)
 
         try:

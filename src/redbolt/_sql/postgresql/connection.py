@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
 from redbolt._sessions.backend import NoEffect, Unavailable
@@ -61,7 +62,7 @@ class Connection:
         self.id = self._link.backend_pid
         self.is_busy = False
         self._results: list[PGresult] = []
-        self._poll = select.poll()
+        self._poll = greenlets.poll()
         self._poll.register(self._link.socket, select.POLLIN)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:

@@ -111,7 +111,7 @@ class Common(LockSender, ABC, Generic[C]):
         self._limit_ns = route.limit_ns
         self.engine_choice = route.choice
         self.redis: Any = redis
-        self._routed = redis, client  # as it was given, and without its wrapper
+        self._routed_clients = redis, client  # as it was given, and without its wrapper
         if route.library is not REDIS:
             self.valkey = redis
 
@@ -151,7 +151,7 @@ class Common(LockSender, ABC, Generic[C]):
 
     def _leaves_its_engine(self) -> bool:
         """Hand the work to the library's lock if a test has patched the client since the constructor."""
-        given, client = self._routed
+        given, client = self._routed_clients
         reason = why_patched(client if self.redis is given else client_behind(self.redis) or self.redis)
         if reason:
             hand_to_own_lock(self, self.redis, reason)

@@ -1,0 +1,240 @@
+"""Background threads that are real threads, also where gevent or eventlet has made threads greenlets.
+
+All greenlets of a thread stand still while one of them computes or waits in C, and renewals must not. So
+there a `Background` runs in a *side thread*, which the library's original ``start_new_thread`` starts. Two
+rules keep it independent of the program's greenlets:
+
+- What they share is guarded by the real locks of this module, and nobody switches greenlets while holding
+  one.
+- A side thread wakes a greenlet only through `in_foreground`.
+
+Code that uses patched sockets, such as a client's connection class, gives a side thread a hub of its own. A
+hub cannot be freed while its sockets live. So a side thread never ends, and is used for the next
+`Background`.
+"""
+
+from __future__ import annotations
+
+import _thread
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from typing import Any, Final
+
+from redbolt._base import greenlets, process
+from redbolt._base.greenlets import original
+from redbolt._base.pipe import Pipe
+from redbolt._base.system import select
+
+__all__ = ["Background", "Signal", "in_foreground", "real_lock", "real_rlock", "start_helper", "usable_wait"]
+
+_Call = Callable[[], object]
+_TURN_S: Final = 0.001  # for so long a side thread waits, or lets its helpers run, while it has any
+
+
+def real_lock() -> _thread.LockType:
+    """A lock for threads, which knows nothing of greenlets."""
+    lock: _thread.LockType = original("_thread", "allocate_lock")()
+    return lock
+
+
+def real_rlock() -> threading.RLock:
+    """The same for a reentrant lock."""
+    lock: threading.RLock = original("_thread", "RLock")()
+    return lock
+
+
+class Signal:
+    """An event for which one `Background` waits. Any thread or greenlet may set it."""
+
+    def __init__(self) -> None:
+        self._unset = real_lock()
+        self._unset.acquire()
+
+    def set(self) -> None:
+        """End the wait that runs, or else the next one."""
+        try:
+            self._unset.release()
+        except RuntimeError:
+            pass  # it is set already
+
+    def wait(self, seconds: float) -> None:
+        """Wait until it is set, and clear it. It may return earlier."""
+        self._unset.acquire(timeout=usable_wait(max(0.0, seconds)))
+
+
+class Background:
+    """A daemon thread that runs one function. Starting it switches no greenlets."""
+
+    def __init__(self, target: _Call, name: str) -> None:
+        self._target = target
+        self._is_done = False
+        self.thread = (
+            None if process.patched_by() else threading.Thread(target=target, name=name, daemon=True)
+        )
+        """None if it runs in a side thread."""
+
+    def start(self) -> None:
+        """Raises RuntimeError if no thread can be started."""
+        if self.thread is not None:
+            self.thread.start()
+            return
+
+        _open_foreground()
+        try:
+            side = _idle.pop()
+        except IndexError:
+            side = _SideThread()
+        side.run(self._run)
+
+    def _run(self) -> None:
+        try:
+            self._target()
+        finally:
+            self._is_done = True
+
+    def join(self, seconds: float) -> None:
+        """Wait until its function has returned, at most for that long."""
+        if self.thread is not None:
+            self.thread.join(seconds)
+            return
+
+        end = time.monotonic() + seconds
+        while not self._is_done and time.monotonic() < end:
+            time.sleep(_TURN_S)
+
+
+class _SideThread:
+    """A real thread beside the greenlets, which runs one function after another."""
+
+    def __init__(self) -> None:
+        self.helpers: set[object] = set()  # one entry for each greenlet in it that has not ended
+        self._calls: deque[_Call] = deque()
+        self._has_call = Signal()
+        original("_thread", "start_new_thread")(self._serve, ())
+
+    def run(self, call: _Call) -> None:
+        self._calls.append(call)
+        self._has_call.set()
+
+    def _serve(self) -> None:
+        _side_threads[threading.get_native_id()] = self
+        greenlets.allow_waits_here()
+        while True:
+            while not self._calls:
+                self._has_call.wait(3600)
+            self._calls.popleft()()
+            _idle.append(self)
+
+
+_side_threads: dict[int, _SideThread] = {}  # by their native ids
+_idle: list[_SideThread] = []
+
+
+def _this_side_thread() -> _SideThread | None:
+    return _side_threads.get(threading.get_native_id()) if _side_threads else None
+
+
+# ---- helpers ----
+
+
+def start_helper(target: _Call, name: str) -> None:
+    """Make a call that may hang in a daemon thread, or in a greenlet of the calling thread.
+
+    Raises:
+        RuntimeError: no thread can be started.
+    """
+    if not process.patched_by():
+        threading.Thread(target=target, name=name, daemon=True).start()
+        return
+
+    side, mark = _this_side_thread(), object()
+    helpers = set() if side is None else side.helpers
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            helpers.discard(mark)
+
+    helpers.add(mark)
+    _thread.start_new_thread(run, ())  # unlike `Thread.start`, it does not switch greenlets
+
+
+def usable_wait(seconds: float) -> float:
+    """For how much of that time a `Background` may block now. Its helpers, if they are greenlets, run
+    first.
+    """
+    side = _this_side_thread()
+    if side is None or not side.helpers:
+        return seconds
+    time.sleep(_TURN_S)
+    return min(seconds, _TURN_S)
+
+
+# ---- the program's greenlets ----
+
+_deliver: Callable[[_Call], object] | None = None  # has the hub of the program make a call
+
+
+def in_foreground(call: _Call) -> None:
+    """Make a call that may touch the program's greenlets: at once, or from a side thread when they run
+    next.
+    """
+    if _deliver is not None and _this_side_thread() is not None:
+        _deliver(call)
+    else:
+        call()
+
+
+def _open_foreground() -> None:
+    """Find the way to the program's hub. Until the main thread has asked, gevent's own locks are that way."""
+    global _deliver
+    if _deliver is not None or _this_side_thread() is not None:
+        return
+
+    if process.patched_by() == "eventlet":
+        _deliver = _Mailbox().send
+    else:
+        gevent: Any = import_module("gevent")
+        if (hub := gevent.get_hub()).main_hub:
+            _deliver = partial(hub.loop.run_callback_threadsafe, gevent.spawn_raw)
+
+
+class _Mailbox:
+    """A greenlet that makes calls for other threads. The hub of eventlet has no method for that."""
+
+    def __init__(self) -> None:
+        self._calls: deque[_Call] = deque()
+        self._pipe = Pipe()
+        self._reader = self._pipe.open()
+        _thread.start_new_thread(self._serve, (process.generation,))
+
+    def send(self, call: _Call) -> None:
+        self._calls.append(call)
+        self._pipe.wake()
+
+    def _serve(self, generation: int) -> None:
+        poll = greenlets.poll()
+        poll.register(self._reader, select.POLLIN)
+        while True:
+            is_readable = poll.poll()
+            if generation != process.generation:
+                return
+            if is_readable:
+                self._pipe.drain()
+            while self._calls:
+                _thread.start_new_thread(self._calls.popleft(), ())
+
+
+def _after_fork() -> None:
+    global _deliver
+    _deliver = None
+    _side_threads.clear()
+    _idle.clear()
+
+
+process.on_fork(_after_fork)

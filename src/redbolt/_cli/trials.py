@@ -1,0 +1,71 @@
+"""One short use of each type beside the plain locks, for ``redbolt doctor``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import redis
+
+import redbolt
+from redbolt._operations.once import record_key
+
+__all__ = ["unfit_types"]
+
+
+def _hold(lock: Any) -> None:
+    with lock:
+        lock.extend(1)
+
+
+def _read_and_write(url: str, name: str) -> None:
+    lock = redbolt.ReadWriteLock(url, name, 5, blocking_timeout=1)
+    _hold(lock.read)
+    _hold(lock.write)
+
+
+def _commit(url: str, name: str) -> None:
+    with redbolt.Lock(url, name, 5, blocking_timeout=1).transaction(
+        data := f"{{{name}}}:data"
+    ) as transaction:
+        del transaction[data]
+
+
+def _reserve(url: str, name: str) -> None:
+    with suppress(redbolt.OutOfStock):  # so it leaves only a receipt, which expires
+        redbolt.Stock(url, f"{{{name}}}:", keep=60).reserve({"article": 1}, id="order", ttl=1)
+
+
+def _limit(url: str, name: str) -> None:
+    limiter = redbolt.RateLimiter(url, name, "1/s")
+    limiter.acquire(blocking=False)
+    limiter.reset()
+
+
+_TRIALS: Final[dict[str, Callable[[str, str], object]]] = {
+    "FairLock": lambda url, name: _hold(redbolt.FairLock(url, name, 5, blocking_timeout=1)),
+    "ReadWriteLock": _read_and_write,
+    "Semaphore": lambda url, name: _hold(
+        redbolt.Semaphore(url, name, permits=1, timeout=5, blocking_timeout=1)
+    ),
+    "transactions": _commit,
+    "Stock": _reserve,
+    "RateLimiter": _limit,
+    "once": lambda url, name: redbolt.once(url, name, every=1, at_most=2)(lambda: None)(),
+}
+
+
+def unfit_types(url: str, name: str, client: Any) -> list[str]:
+    """A sentence for each type that does not work with this name. ``client`` removes what they leave."""
+    record = record_key(name.encode())
+    found = []
+    for what, trial in _TRIALS.items():
+        try:
+            trial(url, name)
+        except (redbolt.RedboltError, ValueError) as error:
+            found.append(f"{what} cannot be used: {error}")
+        for key in name, record, record + b":last":
+            with suppress(redis.RedisError):
+                client.delete(key)
+    return found

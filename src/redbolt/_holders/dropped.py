@@ -1,0 +1,70 @@
+"""Warns when the renewal of a lock ends without a release, because its object or its holder is gone."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+import weakref
+from collections.abc import Callable
+from types import MethodType
+from typing import Any
+
+from redbolt._base import process
+from redbolt._holders.labels import is_library
+from redbolt.errors import quoted
+
+__all__ = ["expect_release", "expected", "forget", "on_freed", "warn"]
+
+_log = logging.getLogger("redbolt")
+
+expected: dict[int, weakref.ref[Any]] = {}
+"""By the id of each lease that is to be released. The garbage collector calls back only for a weak reference
+that is no garbage itself, so a lease cannot keep its own.
+"""
+
+
+def expect_release(lease: object, key: bytes, label: bytes, is_lost: Callable[[], object] = bool) -> None:
+    """Warn if a lease is freed before `forget`. ``label`` ends with the place of its acquire, or is empty."""
+    details = id(lease), key, label or _place_of_caller(), is_lost
+    expected[id(lease)] = weakref.ref(lease, MethodType(on_freed, details))
+
+
+def forget(lease: object) -> None:
+    """A lease needs no warning any more."""
+    expected.pop(id(lease), None)
+
+
+def warn(lease: object, why: str) -> None:
+    """Log the warning for a lease now, if it is expected to be released."""
+    known = expected.get(id(lease))
+    if known is not None and isinstance(known.__callback__, MethodType):
+        details: Any = known.__callback__.__self__
+        on_freed(details, known, why)
+
+
+def on_freed(
+    details: tuple[Any, ...], known: object, why: str = "nothing refers to the lock any more"
+) -> None:
+    """The callback of a reference in `expected`."""
+    number, key, label, is_lost = details
+    if expected.pop(number, None) is None or process.fork_is_pending() or is_lost():
+        return
+    place = b":".join(label.split(b":")[-2:]).decode(errors="replace")
+    _log.warning(
+        "lock %s, acquired at %s, was not released and is no longer renewed: %s. It expires with its lease",
+        quoted(key),
+        place,
+        why,
+    )
+
+
+def _place_of_caller() -> bytes:
+    frame = sys._getframe(1)
+    while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
+        frame = outer
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}".encode(errors="replace")
+
+
+atexit.register(expected.clear)
+process.on_fork(expected.clear)

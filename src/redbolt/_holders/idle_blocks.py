@@ -1,0 +1,145 @@
+"""Warns about a renewed lock whose block is in a generator that nobody runs any more.
+
+A web framework drops the generator of a streamed response when the client hangs up, and only a later garbage
+collection closes it. Such a lock is not released here, because a slow consumer may still go on.
+"""
+
+from __future__ import annotations
+
+import dis
+import logging
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.background import real_rlock, start_helper
+from redbolt._base.clock import now_ns
+from redbolt._holders.blocks import Block
+from redbolt.errors import quoted
+
+__all__ = ["add"]
+
+_log = logging.getLogger("redbolt")
+_PAUSE_S: Final = 0.25
+_AFTER_YIELD, _AFTER_YIELD_FROM = 1, 2  # the low bits in the argument of RESUME
+
+
+@dataclass
+class _Seen:
+    """A block in a generator, and where that was when it last seemed to run."""
+
+    name: bytes
+    line: int
+    lease_ns: int
+    moved_ns: int
+    state: object = None
+
+
+_blocks: dict[Block[Any], _Seen] = {}
+_mutex = real_rlock()
+_is_running = False
+
+
+def add(lock: Any, block: Block[Any], frame: FrameType) -> None:
+    """Look at a block in the generator of this frame from now on."""
+    global _is_running
+    lease_ns = lock._renewed_lease_ns()
+    if not lease_ns or _is_context_manager(frame):
+        return
+
+    with _mutex, suppress(RuntimeError):  # no thread can be started
+        _blocks[block] = _Seen(lock._server_key, frame.f_lineno, lease_ns, now_ns())
+        if not _is_running:
+            start_helper(_look, "redbolt-idle-blocks")
+            _is_running = True
+
+
+def _is_context_manager(frame: FrameType) -> bool:
+    """Whether contextlib runs the generator. It then rests while the body of another block runs."""
+    outer = frame.f_back
+    return outer is not None and outer.f_globals.get("__name__") == "contextlib"
+
+
+def _look() -> None:
+    global _is_running
+    generation = process.generation
+    while generation == process.generation:
+        time.sleep(_PAUSE_S)
+        for block, seen in _blocks.copy().items():
+            try:
+                if not _needs_another_look(block, seen):
+                    del _blocks[block]
+            except Exception:
+                _blocks.pop(block, None)
+                _log.exception("cannot tell whether the block of lock %s goes on", quoted(seen.name))
+
+        with _mutex:
+            if not _blocks:
+                _is_running = False
+                return
+
+
+def _needs_another_look(block: Block[Any], seen: _Seen) -> bool:
+    frame = block.anchor
+    if not isinstance(frame, FrameType) or block.lease is None or not block.lease.held:
+        return False
+
+    # A generator has no counter of its steps. One that has made a step has usually changed a variable.
+    state = (frame.f_lasti, *map(id, list(frame.f_locals.values()))) if _rests_at_yield(frame) else None
+    if state is None or state != seen.state:
+        seen.state = state
+        seen.moved_ns = now_ns()
+    if now_ns() - seen.moved_ns < seen.lease_ns:
+        return True
+
+    if _is_stream(frame.f_code):
+        _log.warning(
+            "lock %s is still renewed for the block at %s:%d, whose generator has not run for %g s. If nobody"
+            " reads a generator any more, close it; see docs/streaming.md",
+            quoted(seen.name),
+            frame.f_code.co_filename,
+            seen.line,
+            seen.lease_ns / 1e9,
+        )
+    return False
+
+
+def _rests_at_yield(frame: FrameType) -> bool:
+    """Whether a generator waits for its consumer: it neither runs nor awaits."""
+    code = frame.f_code.co_code
+    at = frame.f_lasti
+    if dis.opname[code[at]] == "YIELD_VALUE":  # since Python 3.13 the next instruction is the current one
+        at += 2
+    is_at_yield = dis.opname[code[at]] == "RESUME" and code[at + 1] & 3 in (_AFTER_YIELD, _AFTER_YIELD_FROM)
+    return is_at_yield and frame.f_back is None
+
+
+def _is_stream(code: CodeType) -> bool:
+    """Whether it may yield more than once. A dependency or a fixture does not, and rests while others
+    work.
+    """
+    instructions = list(dis.get_instructions(code))
+    resumes = [(one.offset, (one.arg or 0) & 3) for one in instructions if one.opname == "RESUME"]
+    yields = [(offset, kind) for offset, kind in resumes if kind in (_AFTER_YIELD, _AFTER_YIELD_FROM)]
+    if len(yields) != 1:
+        return True
+
+    [(offset, kind)] = yields
+    loops = [one for one in instructions if one.opname.startswith(("JUMP_BACKWARD", "POP_JUMP_BACKWARD"))]
+    loops = [
+        one for one in loops if "NO_INTERRUPT" not in one.opname
+    ]  # those belong to an await or a handler
+    return kind == _AFTER_YIELD_FROM or any(one.argval <= offset < one.offset for one in loops)
+
+
+def _after_fork() -> None:
+    global _mutex, _is_running
+    _mutex = real_rlock()
+    _is_running = False
+    _blocks.clear()
+
+
+process.on_fork(_after_fork)

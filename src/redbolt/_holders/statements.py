@@ -1,0 +1,107 @@
+"""Notices a ``with`` statement that has ended although its ``__exit__`` has not run to its end.
+
+Python may raise the exception of a signal handler at the first instruction of ``__exit__``, before any
+``try``. But a statement binds ``__exit__`` before it calls ``__enter__``, and drops that bound method however
+it ends. So ``__enter__`` makes a *watch*, a weak reference with a callback, and ``__exit__`` removes it when
+it is done.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+from types import FrameType, MethodType
+from typing import Any, TypeVar, cast
+
+from redbolt._base.greenlets import original
+from redbolt._holders import idle_blocks
+from redbolt._holders.blocks import Block
+from redbolt._holders.callers import Caller
+from redbolt.errors import LockError
+
+__all__ = ["bound_exits", "end_block", "exit_of_statement", "on_drop", "watch", "watch_block", "watched"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+bound_exits = original("_thread", "_local")()
+"""``last`` refers weakly to the exit that a thread has bound last. No greenlet runs before its
+``__enter__``.
+"""
+
+
+class _WatchedExit:
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__ = function
+
+    def __get__(self, manager: object, kind: object = None) -> Callable[..., Any]:
+        if manager is None:
+            return self.__wrapped__
+        bound = MethodType(self.__wrapped__, manager)
+        bound_exits.last = weakref.ref(bound)
+        return bound
+
+
+def watched(method: F) -> F:
+    """Decorate ``__exit__`` or ``__aexit__``, so that `exit_of_statement` finds it."""
+    return cast("F", _WatchedExit(method))
+
+
+def exit_of_statement(manager: object) -> MethodType | None:
+    """The bound exit of the statement that is entering a context manager. None for any other caller."""
+    known = vars(bound_exits).pop("last", None)
+    bound: MethodType | None = None if known is None else known()
+    return bound if bound is not None and bound.__self__ is manager else None
+
+
+def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
+    """Have a function called if a statement ends while the result is kept.
+
+    Args:
+        bound: see `exit_of_statement`.
+        anchor: the frame of the statement.
+        caller: the thread or task that runs it.
+        call: the function and its arguments. For a task it must not block.
+    """
+    if bound is None:
+        return None
+    if caller.is_thread:
+        return weakref.ref(bound, MethodType(on_drop, (anchor, *call)))
+
+    # ``async with`` drops the method before it awaits the exit, so look when the task has ended.
+    life = caller.life()
+    return life and weakref.ref(life, MethodType(_on_end_of_task, (weakref.ref(bound), *call)))
+
+
+def on_drop(details: tuple[Any, ...], gone: object) -> None:
+    """The callback of a thread's watch. A method that any other frame drops was not a statement's."""
+    anchor, function, *arguments = details
+    with suppress(ValueError, LockError):
+        if sys._getframe(1) is anchor:
+            function(*arguments)
+
+
+def _on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
+    bound, function, *arguments = details
+    if bound() is None:  # else the block goes on in a generator
+        function(*arguments)
+
+
+def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
+    """`watch` a block that has just begun. If it is in a generator, also look whether that goes on."""
+    anchor = block.anchor
+    if block.lease is None or not isinstance(anchor, FrameType):
+        block.watch = None
+        return
+
+    block.watch = watch(bound, anchor, block.caller, end_block, lock, block, block.lease.count)
+    if anchor.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
+        idle_blocks.add(lock, block, anchor)
+
+
+def end_block(lock: Any, block: Block[Any], count: int) -> None:
+    """End a block whose exit was cut short. ``count`` were the holds of its lease when it began."""
+    block.watch = None
+    lock._end_cut_block(block, count)

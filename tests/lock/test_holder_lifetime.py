@@ -1,0 +1,228 @@
+"""A renewal lasts as long as its holder: signals, dropped locks, and generators that nobody runs."""
+
+import asyncio
+import gc
+import signal
+import sys
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+import redis
+
+import redbolt
+import redbolt.asyncio
+from redbolt._holders import idle_blocks
+from redbolt._holders.callers import calling_thread
+from redbolt.compat.redis_py import Lock as CompatLock
+from tests.support.clients import eventually, raw
+from tests.support.programs import finish, program
+from tests.support.proxy import FaultProxy
+
+pytestmark = pytest.mark.usefixtures("_engine")
+
+
+@pytest.fixture
+def _engine(engine_kind, monkeypatch):
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_signals_at_random_moments_leave_no_lease_renewed(valkey, engine_kind):
+    with program("signals_in_blocks", "run", url=valkey.url, engine_kind=engine_kind, times=1500) as process:
+        assert finish(process, 120).strip() == "[]"
+
+
+def test_a_bound_exit_that_no_statement_has_releases_nothing(valkey):
+    def enter(manager):
+        protocol = manager.__exit__, manager.__enter__
+        protocol[1]()
+
+    lock = redbolt.ReentrantLock(valkey.url, "name")
+    enter(lock)
+    assert lock.held
+    with lock:
+        assert hasattr(lock, "__exit__")
+        with ExitStack() as stack:
+            stack.enter_context(lock)
+        assert lock.hold_count == 2
+    lock.__exit__(None, None, None)
+    assert not raw(valkey, "EXISTS", "name")
+
+
+@pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.ReentrantLock, CompatLock])
+def test_a_handler_releases_during_an_extension(valkey, kind):
+    outcomes = []
+
+    def handler(number, frame):
+        proxy.heal()
+        lock.release()
+        outcomes.append(raw(valkey, "EXISTS", "name"))
+
+    def interrupt():
+        eventually(lambda: raw(valkey, "PTTL", "name") > 100_000)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    with FaultProxy(valkey) as proxy, redis.Redis.from_url(proxy.url) as client:
+        lock = kind(client, "name", timeout=50)
+        assert lock.acquire()
+        lock.extend(1)
+        proxy.hold("down")
+        before = signal.signal(signal.SIGUSR1, handler)
+        sender = threading.Thread(target=interrupt)
+        sender.start()
+        try:
+            with suppress(redbolt.LockNotOwned):
+                lock.extend(500)
+        finally:
+            sender.join()
+            signal.signal(signal.SIGUSR1, before)
+    assert outcomes == [0]
+    assert not getattr(lock, "held", False)
+
+
+def in_thread(function):
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
+
+
+@pytest.mark.parametrize("in_cycle", [False, True])
+def test_a_dropped_lock_is_named_with_the_place_of_its_acquire(valkey, caplog, in_cycle):
+    lock = redbolt.Lock(valkey.url, "scheduler")
+    lock.itself = lock if in_cycle else None
+    line = lock.acquire() and sys._getframe().f_lineno
+    del lock
+    gc.collect()
+    [message] = caplog.messages
+    assert f"'scheduler', acquired at test_holder_lifetime.py:{line}, was not released" in message
+
+
+@pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.ReentrantLock])
+def test_a_thread_that_ends_with_a_lock_is_reported_once(valkey, caplog, kind):
+    lock = kind(valkey.url, "job")
+    in_thread(lambda: lock.acquire())
+    eventually(lambda: caplog.messages)
+    lock = None
+    gc.collect()
+    [message] = caplog.messages
+    assert "'job', acquired at " in message
+    assert "test_holder_lifetime.py:" in message
+
+
+def test_a_task_that_ends_with_a_lock_is_reported(valkey, caplog):
+    async def take():
+        await lock.acquire()
+
+    lock = redbolt.asyncio.Lock(valkey.url, "job")
+    asyncio.run(take())
+    [message] = caplog.messages
+    assert "the task that holds it has ended" in message
+
+
+def test_no_warning_follows_a_release_a_fixed_lease_or_a_hand_over(valkey, caplog):
+    redbolt.Lock(valkey.url, "fixed", 50).acquire()
+    lock, heir, offers = redbolt.Lock(valkey.url, "name"), redbolt.Lock(valkey.url, "name"), []
+    lock.acquire()
+    lock.release()
+    in_thread(lambda: lock.acquire() and offers.append(lock.lease.hand_over()))
+    heir.adopt(offers.pop())
+    heir.release()
+    lock = heir = None
+    gc.collect()
+    assert caplog.messages == []
+
+
+def test_reentrant_locks_that_expire_are_forgotten(valkey):
+    with redbolt.ReentrantLock(valkey.url, "held") as held:
+        for number in range(200):
+            lock = redbolt.ReentrantLock(valkey.url, f"message:{number}", timeout=50)
+            assert lock.acquire()
+            lock.lease.shorten(1)
+        assert len(calling_thread().reentrant) < 100
+        assert held.held
+
+
+class TestGenerators:
+    @pytest.fixture
+    def lock(self, valkey, monkeypatch):
+        """A lock whose lease seems short to the thread that looks at generators."""
+        monkeypatch.setattr(idle_blocks, "_PAUSE_S", 0.005)
+        for kind in redbolt.Lock, redbolt.asyncio.Lock:
+            monkeypatch.setattr(kind, "_renewed_lease_ns", lambda lock: 30_000_000)
+        return redbolt.Lock(valkey.url, "chat")
+
+    def test_a_stream_that_nobody_reads_is_reported_and_keeps_its_lock(self, lock, valkey, caplog):
+        def words():
+            with lock:
+                yield from "abc"
+
+        stream = words()
+        next(stream)
+        eventually(lambda: not idle_blocks._blocks)
+        [message] = caplog.messages
+        assert f"test_holder_lifetime.py:{words.__code__.co_firstlineno + 1}, whose generator" in message
+        assert list(stream) == ["b", "c"]
+        assert not raw(valkey, "EXISTS", "chat")
+
+    def test_a_dependency_and_a_context_manager_are_not(self, lock, caplog):
+        def dependency():
+            with lock:
+                yield
+
+        @contextmanager
+        def manager():
+            with lock:
+                for _ in "a":
+                    yield
+
+        for _ in dependency():
+            eventually(lambda: not idle_blocks._blocks)
+        with manager():
+            assert not idle_blocks._blocks
+        assert caplog.messages == []
+
+    def test_an_asynchronous_stream_is_reported_only_while_it_waits_for_its_reader(
+        self, lock, valkey, caplog
+    ):
+        async def words(source):
+            async with redbolt.asyncio.Lock(valkey.url, "chat"):
+                while True:
+                    yield await source.get()
+
+        async def main():
+            source = asyncio.Queue()
+            stream = words(source)
+            first = asyncio.ensure_future(anext(stream))
+            await asyncio.to_thread(eventually, lambda: idle_blocks._blocks)
+            [seen] = idle_blocks._blocks.values()
+            until_ns = seen.moved_ns + 3 * seen.lease_ns
+            await asyncio.to_thread(eventually, lambda: seen.moved_ns > until_ns)
+            assert caplog.messages == []
+
+            source.put_nowait("word")
+            await first
+            await asyncio.to_thread(eventually, lambda: caplog.messages)
+            await stream.aclose()
+
+        asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_blocking_call_passes_a_task_of_its_own_loop(valkey):
+    async def wait():
+        async with redbolt.asyncio.Lock(valkey.url, "name"):
+            pass
+
+    async def main():
+        raw(valkey, "SET", "name", "another process")
+        task = asyncio.create_task(wait())
+        lock = redbolt.Lock(valkey.url, "name", blocking_timeout=15)
+        await asyncio.to_thread(eventually, lambda: lock._wait_queue.waiters)
+        raw(valkey, "PEXPIRE", "name", 100)
+        with lock:
+            pass
+        await task
+
+    asyncio.run(main())
