@@ -55,7 +55,7 @@ $(VENV)/.core: $(VENV)/.deps $(CORE)
 	@touch $@
 
 bench: setup
-	$(BIN)/python -m bench --quick $(ARGS)
+	@$(BIN)/python -m bench --quick $(ARGS)
 
 bench-micro: setup
 	$(PYTEST) bench/micro --benchmark-warmup=on --benchmark-disable-gc --benchmark-max-time=0.5 \

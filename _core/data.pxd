@@ -132,6 +132,11 @@ cdef struct ServerRun:          # one run of a server, from start to exit; never
     int64_t replied_ns          # when it last replied (atomic)
     ServerRun* next
 
+cdef struct Miss:               # see `Engine.missed_undos`
+    uint64_t key_hash
+    uint64_t tag
+    int64_t sent_ns
+
 cdef struct PendingReply:       # a reply that is expected, and what it is for
     uint64_t request            # number of the request that waits for it, 0: none
     uint64_t tag                # of the token written, 0 for reads
@@ -141,6 +146,7 @@ cdef struct PendingReply:       # a reply that is expected, and what it is for
     uint32_t size               # of the command
     int8_t command              # below 0: a handshake command
     uint8_t variant
+    uint8_t is_first_undo       # no repetition, so its reply tells whether the token was there
     uint8_t shares              # the reply, that of a WAIT, also belongs to the next pending reply
     PackedCommand* undo         # for an attempt its undo, for other writes the command itself: sent if necessary
     uint64_t key_id             # for a TTL query: the id of the key in the event, 0: no event
@@ -261,6 +267,7 @@ cdef struct NodeState:
     int64_t lacks_ns            # since when it is known to lack a feature, 0: it lacks none
     PackedCommand* pending_undo[MOST_PENDING_UNDOS]
     int pending_undos
+    Text misses                 # a Miss for each of the latest such undos that have not found their token
     PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done,
                                 # unless it waits to be repeated
 

@@ -323,6 +323,29 @@ cdef class Engine:
                 if self.e.node[i].discovery != NULL:
                     node_follow_change(self.e.node[i])
 
+    def missed_undos(self):
+        """Return and forget the latest undos that have not found their token."""
+        cdef Text taken
+        cdef Miss* miss
+        cdef size_t at
+        cdef int i
+        if delegate is not None:
+            return delegate(self.nodes).missed_undos()
+
+        found = []
+        for i in range(self.e.nodes if self.generation == rb_generation else 0):
+            pthread_mutex_lock(&self.e.node[i].mutex)
+            taken = self.e.node[i].misses
+            memset(&self.e.node[i].misses, 0, sizeof(Text))
+            pthread_mutex_unlock(&self.e.node[i].mutex)
+            try:
+                for at in range(taken.length // sizeof(Miss)):
+                    miss = <Miss*>taken.bytes + at
+                    found.append((miss.key_hash, miss.tag, i, miss.sent_ns))
+            finally:
+                text_free(&taken)
+        return found
+
     def key_id(self, bytes key not None):
         """The id of a key in the events of a key tracker; never 0."""
         if delegate is not None:

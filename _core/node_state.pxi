@@ -168,6 +168,7 @@ cdef void node_free(NodeState* node) noexcept nogil:
         packed_free(node.pending_undo[i])
     for i in range(8):
         text_free(&node.handshake[i])
+    text_free(&node.misses)
     rb_tls_free(node.tls)
     free(node)
 

@@ -3,6 +3,7 @@
 
 cdef enum:
     FALL_BACK = 4       # in addition to OPEN, YES, NO, FAULT: the node does not know this variant
+    MOST_MISSES = 1024
     BROKEN = 5          # not a valid reply to this command
 
 cdef const char* UNASKED = b"a reply that nobody asked for"
@@ -248,6 +249,16 @@ cdef void void_votes(Engine_* e, ConnectionSet* cs, Connection* conn, const Pack
             set_fault(r, conn.node, LATE_UNDO)
 
 
+cdef void note_miss(NodeState* node, const PendingReply* reply_slot) noexcept nogil:
+    """An undo has not found its token. The oldest such notes are dropped if nobody asks for them."""
+    cdef Miss miss = Miss(reply_slot.undo.key_hash, reply_slot.tag, reply_slot.sent_ns)
+    pthread_mutex_lock(&node.mutex)
+    if node.misses.length >= 2 * MOST_MISSES * sizeof(Miss):
+        text_drop(&node.misses, MOST_MISSES * sizeof(Miss))
+    text_add(&node.misses, <const char*>&miss, sizeof(Miss))
+    pthread_mutex_unlock(&node.mutex)
+
+
 cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
     """Process the reply in ``conn.reply``; ``cs`` is NULL in the agent."""
     cdef Request* r
@@ -376,6 +387,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         if is_worth_repeating(meaning, text, strlen(text)):
             void_votes(e, cs, conn, reply_slot.undo)
             node_repeat_later(node, reply_slot.undo)
+    elif reply_slot.is_first_undo and vote == YES and not deletes_one and reply_slot.undo != NULL:
+        note_miss(node, &reply_slot)
     packed_free(reply_slot.undo)
     if reply_slot.lease != NULL:
         take_vote(e, conn.node, &reply_slot, vote)

@@ -88,6 +88,7 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
     reply_slot.undo = r.undo
+    reply_slot.is_first_undo = not r.waits and prepared[r.command].deletes
     if node.late_undo != NULL and prepared[r.command].deletes:
         node_cancel_repeat(node, prepared[r.command].undo, &r.arg[0], r.tag)
     elif node.late_undo != NULL and r.waits and promises(r.command):

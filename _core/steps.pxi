@@ -153,6 +153,7 @@ cdef class Steps:
     cdef int renew_index, restore_index, generation
     cdef int64_t hold_ns
     cdef bint is_plain, is_renewed, is_reentrant, is_shared, is_per_caller, has_queue, has_options, labels_tokens
+    cdef bint confirms_release
 
     def __cinit__(self, profile, layout):
         from redbolt._holders.callers import lives
@@ -168,7 +169,7 @@ cdef class Steps:
         self.renew_index, self.restore_index = renew_index(self.settings.renew), restore_index(self.settings.restore)
         self.is_plain, self.is_reentrant, self.is_shared = profile.is_plain, layout.is_reentrant, layout.is_shared
         self.is_per_caller, self.has_queue = options.thread_local, options.local_queue
-        self.labels_tokens = layout.labels_tokens
+        self.labels_tokens, self.confirms_release = layout.labels_tokens, options.confirm_release
         self.has_options = options.fence or options.replicas is not None
         self.thread_kind, self.of_thread = lives.storage()
         if self.is_reentrant and self.hold_ns == NEVER and not self.has_options:
@@ -565,6 +566,8 @@ cdef class Steps:
 
     cpdef delete(self, lock, lease):
         engine = get(checked(lease, Lease), L._engine)
+        if not self.confirms_release:
+            return steps.delete(lock, lease)
         if type(engine) is not Engine or delegate is not None or (<Engine>engine).generation != rb_generation:
             return steps.delete(lock, lease)
         try:

@@ -1,8 +1,9 @@
-"""``python -m bench``: compares redbolt with a C baseline on this machine and with its peers."""
+"""``python -m bench``: compares redbolt with other lock libraries and with a C baseline."""
 
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import resource
 import sys
@@ -50,27 +51,42 @@ QUICK = Plan(passes=12, seconds=0.09)
 FULL_WORKERS, QUICK_WORKERS = Plan(passes=3, seconds=1.0), Plan(passes=1, seconds=0.5)
 EMBEDDED = 5
 OPEN_FILES = 4096
+OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
+"""Without a command, any other option asks for the detailed tables."""
+COMMANDS = """\
+commands:
+  overview      should I switch? One screen, in a minute. It is the default, and takes --nodes,
+                --engine, and if it is named also --json and --seconds (of a busy row; 4)
+  tables        all detailed tables of single locks; the default with any other option
+  usage         a new lock and name each time, as applications write it, and a rate limiter
+                beside its peers; half a minute. Its passes and slices are multiples of --passes
+                and --seconds
+  sales         transactions of 100 contenders beside a Lua script; half a minute, likewise
+  workers       processes sell one article, also behind gunicorn; four minutes, --quick seconds
+
+commands with options of their own:
+  python -m bench switch --help        each way of switching from redis-py; confirm_release=False
+  python -m bench stock --help         many contenders for one lock
+  python -m bench handoff --help       how fast a lock is passed on
+  python -m bench renew --help         what it costs that leases are renewed
+  python -m bench instructions --help  what each usual line costs, counted by valgrind
+"""
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench",
         description=__doc__,
-        epilog="`python -m bench stock --help`: many contenders for one lock; "
-        "`python -m bench handoff --help`: how fast a lock is passed on; "
-        "`python -m bench renew --help`: what it costs that leases are renewed; "
-        "`python -m bench instructions --help`: what each usual line costs, counted by valgrind",
+        epilog=COMMANDS,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
     add(
         "tables",
         nargs="?",
-        choices=("usage", "sales", "workers"),
-        help="run only these tables, in half a minute. usage: a new lock and name each time, as applications "
-        "write it, and a rate limiter beside its peers, which are installed when first needed; "
-        "sales: transactions of 100 contenders beside a Lua script. Their passes and slices are "
-        "multiples of --passes and --seconds. workers: processes sell one article, also behind gunicorn; "
-        "three passes of a second, about four minutes in all, --quick a few seconds",
+        choices=("overview", "tables", "usage", "sales", "workers"),
+        metavar="COMMAND",
+        help="see below",
     )
     add(
         "--rows",
@@ -78,7 +94,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         metavar="REGEX",
         help='with a table: only the rows of redbolt whose "table: row" matches, and their peers',
     )
-    add("--quick", action="store_true", help="about a minute in all; without it about seven")
+    add("--quick", action="store_true", help="the tables in about a minute; without it about seven")
     add(
         "--peers",
         action="store_true",
@@ -145,6 +161,12 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="draw how the durations of the cycles are distributed; with workers: their sales and fairness",
     )
     args = parser.parse_args(argv)
+    given = {name for name, value in vars(args).items() if value != parser.get_default(name)}
+    if args.tables == "overview" and (unknown := given - OF_OVERVIEW - {"json", "seconds"}):
+        parser.error(f"overview does not take --{min(unknown)}")
+    args.is_overview = args.tables == "overview" or (not args.tables and given <= OF_OVERVIEW)
+    if args.tables in ("overview", "tables"):
+        args.tables = None
     if args.rows and not args.tables:
         parser.error("--rows is for `python -m bench usage`, `sales` and `workers`")
     others = args.peers, args.types, args.zookeeper, args.sql, args.ways, args.asyncio is not None
@@ -193,7 +215,7 @@ def check(urls: Sequence[str]) -> None:
     """Raise an error that names a server that does not answer."""
     for url in urls:
         try:
-            with redis.Redis.from_url(url) as client:
+            with redis.Redis.from_url(url, socket_timeout=5, retry=None) as client:
                 client.ping()
         except (ValueError, redis.RedisError) as error:
             raise environments.Unavailable(f"--nodes {without_credentials(url)}: {error}") from error
@@ -331,6 +353,20 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
     return int(any(row.get("wrong") for result in results for row in result["rows"]))
 
 
+def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
+    from bench.overview import command, sections
+
+    check(args.nodes or ())
+    if args.engine != "both":
+        os.environ["REDBOLT_ENGINE"] = args.engine
+    try:
+        return command.run(
+            args.nodes or (), (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS, args.json, argv
+        )
+    except (redis.RedisError, RuntimeError) as error:  # a server has refused or failed, or a worker says so
+        raise environments.Unavailable(" ".join(str(error).split())) from error
+
+
 def main(argv: Sequence[str]) -> int:
     if argv[:1] == ["stock"]:
         from bench.stock import command as stock
@@ -354,7 +390,7 @@ def main(argv: Sequence[str]) -> int:
         return instructions.main(list(argv[1:]))
     args = arguments(argv)
     try:
-        return measure(args, argv)
+        return overview(args, argv) if args.is_overview else measure(args, argv)
     except environments.Unavailable as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1

@@ -16,7 +16,7 @@ from bench.harness.cores import Cores, can_pin
 from bench.harness.delay import delayed
 from bench.harness.report import Progress, json_file
 from bench.harness.runner import Plan
-from bench.switch import busy, shapes
+from bench.switch import busy, release, shapes
 from redbolt.local import LocalNodes
 
 DELAY = 0.0005  # seconds
@@ -25,7 +25,7 @@ BUSY_ROWS = busy.REDIS_PY, busy.INSTALLED, busy.COMPAT, busy.HALF
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
-    parser.add_argument("--only", choices=("clients", "busy"), help="one of the two tables")
+    parser.add_argument("--only", choices=("clients", "busy", "release"), help="one of the three tables")
     parser.add_argument("--passes", type=int, default=2, metavar="N", help="default: 2")
     parser.add_argument("--seconds", type=float, default=6.0, metavar="S", help="of a busy row in a pass; 6")
     parser.add_argument("--json", type=json_file, metavar="FILE", help="write all figures; - for stdout")
@@ -54,13 +54,23 @@ def table_of_waits(waits: dict[str, busy.Waits]) -> Table:
     return table
 
 
+def table_of_releases(times: dict[str, float]) -> Table:
+    title = f"A free lock {DELAY * 1000} ms away"
+    table = Table("lock", "microseconds", "speed", title=title, box=None)
+    firsts: dict[str, float] = {}
+    for row, time in times.items():
+        table.add_row(row, f"{time:,.0f}", f"{firsts.setdefault(row.partition(':')[0], time) / time:.2f}")
+    return table
+
+
 def main(argv: Sequence[str]) -> int:
     args = arguments(argv)
     console = Console(file=sys.stderr if args.json == "-" else sys.stdout)
     figures: dict[str, object] = {}
     with ExitStack() as stack:
-        [node] = stack.enter_context(LocalNodes())
-        if args.only != "busy":
+        nodes = stack.enter_context(LocalNodes(5))
+        node = nodes[0]
+        if args.only in (None, "clients"):
             plan = Plan(5 * args.passes, args.seconds / 100)
             progress = Progress(shapes.STEPS * (plan.passes + 1))
             with ExitStack() as pinned:
@@ -70,13 +80,21 @@ def main(argv: Sequence[str]) -> int:
             progress.end()
             console.print(table_of_clients(speeds))
 
-        if args.only != "clients":
+        if args.only in (None, "busy"):
             [url] = delayed(stack, DELAY, [str(node.port)])
             progress = Progress(len(BUSY_ROWS) * args.passes)
             waits = busy.measure(url, "article", BUSY_ROWS, args.passes, args.seconds, "", progress.step)
             progress.end()
             figures["busy"] = {row: each._asdict() for row, each in waits.items()}
             console.print(table_of_waits(waits))
+
+        if args.only in (None, "release"):
+            urls = delayed(stack, DELAY, [str(each.port) for each in nodes])
+            plan = Plan(5 * args.passes, args.seconds / 60)
+            progress = Progress(release.ROWS * (plan.passes + 1))
+            figures["release"] = times = release.measure(urls, plan, progress.step)
+            progress.end()
+            console.print(table_of_releases(times))
 
     if args.json == "-":
         print(json.dumps(figures))

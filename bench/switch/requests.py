@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
-from time import perf_counter_ns
+from time import perf_counter_ns, sleep
 from typing import Any
 
 import redbolt.compat
 from bench.harness.runner import Slice
 
-__all__ = ["LEASE", "Requests", "installed"]
+__all__ = ["LEASE", "WORK", "Requests", "TaskRequests", "installed"]
 
 LEASE = 30  # seconds, for the peers: redbolt's default
+WORK = 0.001
+"""Seconds between two requests to a distant server. The relay would else delay one behind the other."""
 
 
 @contextmanager
@@ -43,7 +46,10 @@ class Requests:
         make: Callable[[str], Any],
         prefix: str,
         setting: Callable[[], AbstractContextManager[object]] = nullcontext,
+        pause: float = 0.0,
     ) -> None:
+        """``pause`` are the seconds of other work between two requests."""
+        self._pause = pause
         self.name = name
         self._make = make
         self._names = map(f"{prefix}{id(self):x}:{{}}".format, count())
@@ -60,7 +66,35 @@ class Requests:
                     pass
                 now = perf_counter_ns()
                 took_ns.append(now - start)
+                if self._pause:
+                    sleep(self._pause)
         return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)
 
     def close(self) -> None:
         """Its clients belong to the caller."""
+
+
+class TaskRequests(Requests):
+    """The same for ``async with``, in a loop that the caller owns."""
+
+    def __init__(
+        self, name: str, make: Callable[[str], Any], prefix: str, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        super().__init__(name, make, prefix, pause=WORK)
+        self._loop = loop
+
+    def run(self, seconds: float, limit: int) -> Slice:
+        return self._loop.run_until_complete(self._run(seconds, limit))
+
+    async def _run(self, seconds: float, limit: int) -> Slice:
+        took_ns = array("q")
+        begin = now = perf_counter_ns()
+        while now < begin + seconds * 1e9 and len(took_ns) < limit:
+            name = next(self._names)
+            start = perf_counter_ns()
+            async with self._make(name):
+                pass
+            now = perf_counter_ns()
+            took_ns.append(now - start)
+            await asyncio.sleep(self._pause)
+        return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)

@@ -35,6 +35,8 @@ class Lock(SyncLock):
             can release it. False: the object has one current lease, which any thread may release.
         raise_on_release_error: False: the end of a ``with`` block logs a failed release instead of raising
             the error. Default True.
+        confirm_release: False: a release is sent, and the caller does not wait for the reply. A loss that
+            only this reply shows is logged, and reported to ``on_lost`` and to observers. Default True.
         prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
             given to `connect`. Default: none.
         retry: a `Retry` that sets the number of attempts and the pauses between them; replaces ``sleep``.
@@ -88,7 +90,8 @@ class RedLock(QuorumLock, Lock):
         clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
             best.
         name: name of the lock; None (the default): only the manager style can be used.
-        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, prefix, retry,
+        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, confirm_release,
+        prefix, retry,
             engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
             replicas, replica_timeout, replica_fsync: as for `Lock`.
         node_timeout: seconds that a node may take to answer. Default: as for `Lock`, but only 0.05 more

@@ -183,7 +183,7 @@ class Counts:
         self.renewed += event.renewals
         if event.what == "acquired":
             self.waited.add(event.seconds)
-        elif event.what in ("released", "lost"):
+        elif event.what in ("released", "lost") and event.seconds:
             self.held.add(event.seconds)
 
 

@@ -152,7 +152,7 @@ def _lock_observer(
             counters[event.what].add(1, values)
         if event.what == "acquired":
             waited.record(event.seconds, values)
-        elif event.what in ("released", "lost"):
+        elif event.what in ("released", "lost") and event.seconds:
             held.record(event.seconds, values)
             if event.renewals:
                 renewed.add(event.renewals, values)

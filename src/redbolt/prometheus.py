@@ -121,7 +121,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
         waits, holds = series(name, kind)
         if what == "acquired":
             waits.observe(seconds)
-        elif what == "released" or what == "lost":
+        elif (what == "released" or what == "lost") and seconds:
             holds.observe(seconds)
             if renewals:
                 renewed.labels(name, kind).inc(renewals)

@@ -28,6 +28,7 @@ class LockType:
         rival: the type that it excludes, if that is not its own.
         leased: whether it has a holder, and so can be lost.
         permanent: how many keys without a time to live it has while it is held, and afterwards, at most.
+        kind: the name of its class, if that is not its own.
     """
 
     name: str
@@ -40,6 +41,15 @@ class LockType:
     rival: str | None = None
     leased: bool = True
     permanent: tuple[int, int] = (0, 0)
+    kind: str = ""
+
+    @property
+    def class_name(self):
+        return self.kind or self.name
+
+    @property
+    def confirms_release(self):
+        return self.arguments.get("confirm_release", True)
 
     def address(self, servers):
         return servers.urls if self.needs == "quorum" else servers.urls[0]
@@ -47,7 +57,7 @@ class LockType:
     def new(self, api, servers, name, **options):
         if self.make is not None:
             return self.make(api, servers, name, **options)
-        return getattr(api, self.name)(self.address(servers), name, **self.arguments, **options)
+        return getattr(api, self.class_name)(self.address(servers), name, **self.arguments, **options)
 
 
 def lock(api, servers, name, **options):
@@ -82,6 +92,12 @@ def compat(api, servers, name, **options):
     return servers.async_client.lock(name, lock_class=redbolt.compat.redis_py.AsyncLock, **options)
 
 
+def unconfirmed(kind, **fields):
+    """A type with ``confirm_release=False``."""
+    arguments = {"confirm_release": False}
+    return LockType(f"unconfirmed {kind}", arguments=arguments, kind=kind, **fields)
+
+
 TYPES = [
     LockType("Lock", features=SINGLE | FENCE_OPTION),
     LockType("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
@@ -99,5 +115,8 @@ TYPES = [
     LockType("mixed MultiLock", multi(side("write")), needs="shared", features=RENEWED),
     LockType("compat", compat, needs="redis", features=frozenset({"extend"}), permanent=(1, 0)),
     LockType("transaction", lock, needs="redis", features=RENEWED | FENCE_OPTION, block=transaction),
+    unconfirmed("Lock", needs="redis", features=SINGLE | FENCE_OPTION),
+    unconfirmed("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
+    unconfirmed("ReentrantLock", needs="redis", features=REENTRANT),
 ]
 BY_NAME = {lock_type.name: lock_type for lock_type in TYPES}

@@ -152,7 +152,11 @@ class Scene:
         async def async_work(name, body):
             await body(None)
 
-        options = {"lock_class": getattr(self._api, self.type.name), **self.type.arguments, **self._options}
+        options = {
+            "lock_class": getattr(self._api, self.type.class_name),
+            **self.type.arguments,
+            **self._options,
+        }
         locked = redbolt.locked(self.type.address(self.servers), "{name}", **options)
         return locked(async_work if self._loop else work)
 

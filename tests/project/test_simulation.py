@@ -20,6 +20,7 @@ from tests.simulation import (
     play_turns,
 )
 from tests.support.programs import finish
+from tests.simulation.play import play_unconfirmed
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",
@@ -84,3 +85,9 @@ def test_mistakes_are_found(mutant: str) -> None:
     first = str(FIRST_SEEDS.get(mutant, 0))
     with simulate("--first", first, "--seeds", "200", "--processes", "1", "--mutant", mutant) as process:
         finish(process, 250)
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_releases_whose_replies_nobody_waits_for():
+    assert sum(play_unconfirmed(seed).seen["grants"] for seed in range(3)) > 10

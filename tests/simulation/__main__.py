@@ -16,6 +16,8 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
+from tests.simulation.play import play_unconfirmed
+
 from . import (
     MUTANTS,
     Violation,
@@ -45,7 +47,15 @@ class Result(NamedTuple):
 def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
     """Return the scene that can find the mutant, or all scenes if there is no mutant."""
     if mutant is None:
-        return [play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop]
+        return [
+            play,
+            play_unconfirmed,
+            play_late_undos,
+            play_transactions,
+            play_hot_lock,
+            play_turns,
+            play_blocked_loop,
+        ]
     if mutant in TURN_MUTANTS:
         return [play_turns]
     if mutant in BLOCKED_LOOP_MUTANTS:

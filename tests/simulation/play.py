@@ -17,9 +17,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import redbolt.asyncio
 from redbolt import LockError
+from redbolt._operations import unconfirmed
 from redbolt.asyncio import Lock, RedLock
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -44,6 +46,8 @@ class Play(Simulation):
     leases_ms = (200, 500, 1000, 2000)
     renewed_share = 0.3
     renewed_holds = (0.0, 2.0)  # the shortest and the longest, in leases
+
+    confirms_release = True
 
     def __init__(self, seed: int, events: int, mutant: str | None = None) -> None:
         super().__init__(seed, events)
@@ -114,6 +118,7 @@ class Play(Simulation):
         ]
         grace = 2 * self.lease_ms / 1000 if self.forgets else None
         options = {"engine": "pure", "node_timeout": LIMIT, "restart_grace": grace, **options}
+        options["confirm_release"] = self.confirms_release
         if self.of == 1:
             return Lock(nodes[0], NAME, self.lease_ms / 1000, **options)
         return RedLock(nodes, NAME, self.lease_ms / 1000, **options)
@@ -152,7 +157,8 @@ class Play(Simulation):
         except LockError:
             self.seen["unavailable"] += 1
             granted = False
-        self.in_time(begun, wait + LIMIT, f"an acquire that waits for {wait} s")
+        for_releases = 0 if self.confirms_release else 2 * LIMIT  # it waits for one, and tries again
+        self.in_time(begun, wait + LIMIT + for_releases, f"an acquire that waits for {wait} s")
         if not granted:
             return
         self.got(lock.lease)
@@ -291,3 +297,31 @@ def play(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
         Violation: a condition of this module does not hold.
     """
     return Play(seed, events, mutant).result(seed, mutant)
+
+
+class Unconfirmed(Play):
+    """The same with ``confirm_release=False``."""
+
+    confirms_release = False
+
+    def look_at_replies(self) -> None:
+        """The work of the library's thread, in the time of the simulation."""
+        state = unconfirmed._state
+        unconfirmed._settle(state)
+        self.seen["lost, by a late reply"] += len(state.lost)
+        state.lost.clear()
+        if state.pending:
+            self.world.at(self.world.now + 50 * MS, self.look_at_replies)
+        else:
+            state.has_thread.release()
+
+
+def play_unconfirmed(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """As `play`, with releases whose replies nobody waits for."""
+    scene = Unconfirmed(seed, events, mutant)
+
+    def start(*thread: object) -> None:
+        scene.world.at(scene.world.now + 50 * MS, scene.look_at_replies)
+
+    with mock.patch.multiple(unconfirmed, start_helper=start, _state=unconfirmed._State(), was_used=False):
+        return scene.result(seed, mutant)

@@ -74,7 +74,8 @@ class Event(NamedTuple):
 
     Attributes:
         what: "acquired"; "refused": somebody else had the lock, for as long as the caller has waited;
-            "released"; "lost": found out at the release; "failed": the servers were not available.
+            "released"; "lost": found out at the release, or with ``confirm_release=False`` after its
+            "released", and then with 0 seconds; "failed": the servers were not available.
         name: the key of the lock.
         type: the name of its class.
         seconds: how long the caller waited for, or held, the lock.

@@ -486,6 +486,12 @@ class Engine(Protocol):
     def unavailable(self) -> int:
         """A bit for each node that is unresponsive, or backs off after a failed connect."""
 
+    def missed_undos(self) -> list[tuple[int, int, int, int]]:
+        """Return and forget the latest undos that a node has answered, at the first try, with "no such
+        token". Each has the `key_id` of its key and of its token, the index of the node, and the time of its
+        sending.
+        """
+
     def key_id(self, key: bytes) -> int:
         """The id of a key in the events of a tracker; never 0."""
 

@@ -50,7 +50,7 @@ __all__ = ["OPTIONS", "LockBase", "with_prefix_of"]
 OPTIONS = (
     "timeout", "sleep", "blocking", "thread_local", "raise_on_release_error", "prefix", "node_timeout",
     "engine", "max_handoffs", "local_queue", "waiting", "renew", "max_hold", "restart_grace", "fence",
-    "replicas", "replica_timeout", "replica_fsync",
+    "replicas", "replica_timeout", "replica_fsync", "confirm_release",
 )  # fmt: skip
 """The options of a profile, in the order in which the constructor lists them."""
 _PREFIX = OPTIONS.index("prefix")
@@ -132,6 +132,7 @@ class LockBase(ABC):
         replicas: int = 0,
         replica_timeout: Seconds | None = None,
         replica_fsync: bool = False,
+        confirm_release: bool = True,
         **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown or client is NOT_GIVEN or name is NOT_GIVEN:
@@ -139,7 +140,7 @@ class LockBase(ABC):
         options = (
             timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
-            replica_timeout, replica_fsync,
+            replica_timeout, replica_fsync, confirm_release,
         )  # fmt: skip
 
         # The native constructor sets up a lock whose nodes and options it has seen before.

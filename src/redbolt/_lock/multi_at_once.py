@@ -220,6 +220,9 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundArguments
     """Begin the release of all leases, and return the arguments of the round that deletes their keys. If one
     needs more than that, take it back for the others, and return None. `end_releases` has to follow.
     """
+    if not pairs[0][0]._lock_profile.options.confirm_release:
+        return None
+
     keys: list[bytes] = []
     for lock, lease in pairs:
         if lock._lock_steps.begin_release(lock, lease, sender) is None:

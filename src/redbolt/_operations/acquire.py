@@ -15,7 +15,7 @@ from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller, Name
 from redbolt._holders.reports import while_waiting
-from redbolt._operations import leases
+from redbolt._operations import leases, unconfirmed
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
 from redbolt._operations.hot_turn import LEAST_WAIT, take_hot_turn
@@ -190,18 +190,19 @@ class _Acquire:
         layout = lock._lock_layout
         self._first = first = lease._pop_votes() if lease._votes is not None else None  # saves a call
         self._write_lease = write_lease = _other_side(lock, lease._caller, options) if layout.side else None
+        if (first is None or first.verdict == REFUSED) and unconfirmed.was_used:
+            first = yield from self._after_own_releases(first)
         if first is not None and first.verdict == REFUSED and not options.blocking and write_lease is None:
             return _Start.REFUSED
 
-        previous = lock._lock_steps.lease_of(lock, lease._caller)
+        holds_many = layout.is_shared and not lock._is_per_caller  # any number of permits
+        previous = None if holds_many else lock._lock_steps.lease_of(lock, lease._caller)
         self._queue = lock._lock_steps.queue_of(lease)
         self._spec = self._given_spec or lock._lock_spec
         if write_lease is not None:  # only a token that names the write lease is granted beside it
             self._spec = self._spec._replace(new_token=partial(layout.token_beside, write_lease.value))
             self._first = first = None
 
-        if layout.is_shared and not lock._is_per_caller:  # such an object holds any number of permits
-            previous = None
         if first is None and previous is not None and is_held_by(lease._caller, previous):
             if not layout.is_reentrant:
                 _refuse_waiting_holder(lock, options)
@@ -223,6 +224,16 @@ class _Acquire:
         if self._first is not None and self._first.verdict == REFUSED:
             return _Start.REFUSED
         raise unavailable_error(self._engine, self._first, self._spec, "cannot acquire")
+
+    def _after_own_releases(self, first: Votes | None) -> Operation[Votes | None]:
+        """Wait for the releases of this process that an attempt could overtake, and drop one that may
+        have.
+        """
+        key = self._lease.key
+        if unconfirmed.may_have_met(key, self._started_ns if first is None else first.started_ns):
+            yield from unconfirmed.wait_for_releases(key)
+            self._first = None
+        return self._first
 
     def _reenter(self, previous: Lease) -> Operation[bool]:
         """Add a hold to the lease that the caller has. False if that lease turns out to be lost."""

@@ -11,6 +11,7 @@ from redbolt._operations.acquire import acquire
 from redbolt._operations.leases import interrupt_release
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
+from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
 from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
@@ -72,7 +73,13 @@ async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:
         is_released = False
-        if lease is not None and (arguments := lock._lock_steps.begin_release(lock, lease, engine)):
+        if lease is not None and not lock._lock_profile.options.confirm_release:
+            is_released = send_release(lock, engine, lease)
+        if (
+            lease is not None
+            and not is_released
+            and (arguments := lock._lock_steps.begin_release(lock, lease, engine))
+        ):
             votes = arguments[0]
             await engine.round(*arguments)
             is_released = lock._lock_steps.after_release(lock, lease, engine, votes)

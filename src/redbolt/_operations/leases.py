@@ -324,10 +324,10 @@ def listen(lease: Lease, on_lost: OnLost) -> None:
 
 def report_loss(lease: Lease) -> None:
     """Have the listeners of a lease called when it is lost."""
-    losses_of(lease._engine).listen(lease, _notify)
+    losses_of(lease._engine).listen(lease, call_listeners)
 
 
-def _notify(lease: Lease, reason: str) -> None:
+def call_listeners(lease: Lease, reason: str) -> None:
     """Call the ``on_lost`` callbacks of a lease, all of them even if one fails."""
     with ExitStack() as calls:
         for on_lost in reversed(lease.listeners):
@@ -400,7 +400,8 @@ def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | No
 
 def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundArguments | None:
     """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
-    nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
+    nothing is changed, if there is more to do: for waiters, another engine, or see
+    `Lease.begin_release`.
     """
     queue = queue_of(lease) if lease._table.queues else None
     if queue is not None and queue.waiters:

@@ -78,6 +78,7 @@ class OnceLayout(StringLayout):
     restore = None
     has_related_keys = True
     has_transactions = False
+    needs_release_reply = True
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule) -> None:
         self._memory = record_key(key)

@@ -15,6 +15,7 @@ from redbolt._holders.callers import Caller
 from redbolt._holders.labels import Holder
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import lease_of_caller
+from redbolt._operations.unconfirmed import wait_for_releases
 from redbolt._redis.commands import EXISTS, Command
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
@@ -51,6 +52,7 @@ def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
     options = lock._lock_profile.options
     enough = len(engine.nodes) - options.quorum + 1  # so many keys leave no quorum for anybody else
     command, args = lock._lock_layout.is_locked
+    yield from wait_for_releases(lock._server_key)
     yield Round(votes, command, lock._server_key, args, enough, options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED
@@ -85,6 +87,7 @@ def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
     query = lock._lock_layout.holder_query
     if query is None:
         raise TypeError(f"the servers do not know who holds {lock._server_key!r}")
+    yield from wait_for_releases(lock._server_key)
 
     words = tuple(lock._server_key if word is None else word for word in query)
     reads = partial(engine.votes, pack_command(words, (b"PTTL", lock._server_key)), 2)

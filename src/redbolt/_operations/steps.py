@@ -40,6 +40,7 @@ from redbolt._operations.leases import (
 )  # fmt: skip
 from redbolt._operations.lock_object import BlockingLock, RedisLock
 from redbolt._operations.release import release
+from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.packing import pack_arguments
 from redbolt._waiting.waiter import Piggyback
@@ -158,6 +159,8 @@ def delete(lock: RedisLock, lease: Lease) -> None:
     """Release a lease."""
     engine = lock._lock_engine
     try:
+        if not lock._lock_profile.options.confirm_release and send_release(lock, engine, lease):
+            return
         arguments = lock._lock_steps.begin_release(lock, lease, engine)
         if arguments is None:
             go_on_giving(lock, lease, None)

@@ -67,6 +67,7 @@ class LeaseKeywords(_Server, total=False):
     replicas: int
     replica_timeout: Seconds | None
     replica_fsync: bool
+    confirm_release: bool
 
 
 class _Common(LeaseKeywords, total=False):

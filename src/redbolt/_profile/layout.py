@@ -43,6 +43,7 @@ class Layout:
         has_queue: whether waiting processes join redbolt's queue on the server.
         has_related_keys: whether it needs keys besides its own.
         has_transactions: whether data can be changed together with the release.
+        needs_release_reply: whether its release also stores something, so that it is always confirmed.
         fence: the purpose of the fence counter in its name.
         has_fence: whether the lock always counts its holders.
         is_locked: what asks whether an attempt to acquire the lock would fail.
@@ -69,6 +70,7 @@ class Layout:
     has_queue: ClassVar[bool] = False
     has_related_keys: ClassVar[bool] = True
     has_transactions: ClassVar[bool] = False
+    needs_release_reply: ClassVar[bool] = False
     fence: ClassVar[str] = "redbolt_fence"
     has_fence: ClassVar[bool] = False
     is_locked: ClassVar[CommandCall] = (EXISTS, ())

@@ -50,7 +50,7 @@ _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
 _OF_LOCKS: Final = frozenset((
     "timeout", "blocking", "blocking_timeout", "thread_local", "raise_on_release_error", "retry",
-    "max_handoffs", "local_queue", "renew", "max_hold", "on_lost", "restart_grace",
+    "max_handoffs", "local_queue", "renew", "max_hold", "on_lost", "restart_grace", "confirm_release",
 ))  # fmt: skip
 
 
@@ -183,6 +183,7 @@ class LockOptions(NamedTuple):
         replicas: how many replicas have to confirm a write, within how many milliseconds, and whether they
             must have it on disk; None if none has to.
         errors: the classes that the lock raises.
+        confirm_release: whether a release waits for its reply.
     """
 
     terms: Terms
@@ -196,6 +197,7 @@ class LockOptions(NamedTuple):
     fence: bool
     replicas: ReplicaOptions | None
     errors: Errors
+    confirm_release: bool
 
     @classmethod
     def check(
@@ -250,4 +252,5 @@ class LockOptions(NamedTuple):
             fence=fence,
             replicas=replicas,
             errors=errors_for(nodes),
+            confirm_release=check_bool(given["confirm_release"], "confirm_release"),
         )

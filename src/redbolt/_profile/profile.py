@@ -124,6 +124,8 @@ def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
         raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
     if options.waiting == "queue" and not ((layout.has_queue or layout.side) and options.local_queue):
         raise ValueError("waiting='queue' needs local_queue=True, and is not for fair locks or latches")
+    if layout.needs_release_reply:
+        options = options._replace(confirm_release=True)
     if layout.has_fence or layout.hand_off is None:
         return options._replace(fence=layout.has_fence, max_handoffs=0)
     return options

@@ -393,7 +393,15 @@ class Connection(Opening):
     def put_safely(self, request: Request) -> None:
         """Queue a command whose reply is not awaited, in a variant that was answered here, or the last."""
         variant = request.command.safe_variant(self.proven)
+        self.note_if_first(request)
         self.put(request, variant, request.command.packers[variant](request.arguments))
+
+    def note_if_first(self, request: Request) -> None:
+        """Mark an undo that is about to be sent to this node for the first time."""
+        unsent = self.node.unsent_undos
+        if unsent and request.command.deletes and (undo := request.pending_undo()) in unsent:
+            unsent.discard(undo)
+            request.first_sent_ns = now_ns()
 
     def send_pending_undos(self, now: int) -> None:
         """Send the node its pending undos. A key tracker carries none."""
@@ -466,8 +474,8 @@ class Connection(Opening):
                 if proof and not proof & self.proven and answer[0] != FAULT:
                     self.proven |= proof
                     node.proven |= proof
-                if node.failed_undos and prepared.deletes and answer[0] == YES:
-                    node.cancel_repeat(request.pending_undo())
+                if (node.failed_undos or request.first_sent_ns) and prepared.deletes and answer[0] == YES:
+                    self._note_delete(request, answer)
                 if request is current or request.kept:
                     too_young = request.begun_ns < self.grants_ns and prepared.begins and answer[0] == YES
                     request.count_vote(node.index, _TOO_YOUNG if too_young else answer)
@@ -483,6 +491,13 @@ class Connection(Opening):
             elif not unanswered and self.state == HANDSHAKE and not self._finish_handshake():
                 return False
         return True
+
+    def _note_delete(self, request: Request, answer: Answer) -> None:
+        """A node has executed a delete, which so needs no repetition."""
+        if self.node.failed_undos:
+            self.node.cancel_repeat(request.pending_undo())
+        if request.first_sent_ns and not answer[1]:
+            self.node.note_miss(request.key, request.arguments[1], request.first_sent_ns)
 
     def _note_node_is_back(self) -> None:
         """A node that was in doubt has replied."""

@@ -267,6 +267,10 @@ class Engine:
         now = now_ns()
         return sum(1 << node.index for node in self._nodes if not node.grants(now))
 
+    def missed_undos(self) -> list[tuple[int, int, int, int]]:
+        """Return and forget the latest undos that have not found their token."""
+        return [node.misses.popleft() for node in self._nodes for _ in range(len(node.misses))]
+
     def key_id(self, key: bytes) -> int:
         """Return the number that stands for a key in the events of a key tracker."""
         return key_id_of(key)

@@ -220,6 +220,7 @@ class Maintenance:
         delete = delete_request(pending_undo, now, _LIMIT_NS, now + DELETE_LIFE_NS)
         for node in self._pool.nodes:
             if maybe_written >> node.index & 1:
+                node.note_new_undo(pending_undo)
                 self._send_undo_on(node, delete, now, mine)
 
     def _send_undo_on(
@@ -241,6 +242,8 @@ class Maintenance:
             return
         if mine is not None and mine.holds(node.index, token):
             conn_sets.append(mine)
+        if len(conn_sets) + len(retired) > 1:  # any of the copies may come first
+            node.unsent_undos.discard(delete.pending_undo())
         for conn_set in conn_sets:
             if conn_set is mine and own is not None:
                 self._send_here(own, delete, now)

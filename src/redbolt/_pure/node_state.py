@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import HUNG_UP
-from redbolt._pure.request import PendingUndo
+from redbolt._pure.request import PendingUndo, key_id_of
 from redbolt._pure.resolve import Resolver
 from redbolt._redis.commands import COMMANDS
 from redbolt.node import Node
@@ -32,6 +33,9 @@ _REMEMBERED_NS = 300_000_000_000  # missing features are tested again after this
 
 def _after_pause(now: int, bound_ns: int) -> int:
     return now + _APART_NS + int(random.uniform(0, bound_ns))
+
+
+_MOST_MISSES = 2048
 
 
 class NodeState:
@@ -68,6 +72,10 @@ class NodeState:
         self._turned_ns = 0  # when `moved_ns` was last set to a time
         self.forget()
         self.pending_undos: dict[PendingUndo, int] = {}
+        self.unsent_undos: set[PendingUndo] = set()  # new ones that no connection has got yet
+        self.misses: deque[tuple[int, int, int, int]] = deque(
+            maxlen=_MOST_MISSES
+        )  # see `Engine.missed_undos`
         """Deletes to send on the next connection, each with the time until which it is needed."""
         self.failed_undos: dict[PendingUndo, tuple[int, int]] = {}
         """Deletes that were answered with an error and are not done yet, each with the time until which it is
@@ -216,6 +224,16 @@ class NodeState:
     def grants(self, now: int) -> bool:
         """Whether the node would be asked now, and its yes vote would count."""
         return now >= self.grants_ns and not self.is_absent(now)
+
+    def note_new_undo(self, undo: PendingUndo) -> None:
+        """An undo is to be sent that repeats no other."""
+        if len(self.unsent_undos) >= _MOST_MISSES:
+            self.unsent_undos.clear()
+        self.unsent_undos.add(undo)
+
+    def note_miss(self, key: bytes, token: bytes, sent_ns: int) -> None:
+        """Such an undo has not found its token."""
+        self.misses.append((key_id_of(key), key_id_of(token), self.index, sent_ns))
 
     def add_undo(self, pending_undo: PendingUndo, expires_ns: int) -> None:
         """Add a pending undo."""

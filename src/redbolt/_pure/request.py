@@ -55,6 +55,9 @@ class Request:
 
     # Most requests never change these values.
     extender = 0  # the thread or greenlet that waits for it, if it is an extension
+    first_sent_ns = (
+        0  # for an undo that is no repetition, and whose reply so tells whether the token was there
+    )
     rejected = 0  # a bit for each node whose error proves that it was not executed
     grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
     is_hurried = False  # that has shortened its timeout

@@ -21,7 +21,8 @@ class Lock(AsyncLock):
     Args:
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a client of redis-py or valkey-py,
             for threads or asyncio, whose settings are copied, or a `Node`.
-        name, timeout, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
+        name, timeout, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
+        retry, node_timeout,
             engine, max_handoffs, local_queue, waiting, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync: as for `redbolt.Lock`.
         thread_local: True (the default): a lease belongs to the task that acquired it, and no other task
@@ -43,7 +44,8 @@ class RedLock(QuorumLock, Lock):
 
     Args:
         clients: the nodes, each as for `Lock`; an odd number is best.
-        name, timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, prefix, retry,
+        name, timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error,
+        confirm_release, prefix, retry,
             engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
             replicas, replica_timeout, replica_fsync: as for `Lock`.
         node_timeout, quorum, retry_count, retry_delay, clock_drift_factor: as for `redbolt.RedLock`.

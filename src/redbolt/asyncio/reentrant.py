@@ -19,7 +19,8 @@ class ReentrantLock(AsyncLock):
     object of the same server and name. The key has Redisson's layout; see `redbolt.ReentrantLock`.
 
     Args:
-        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
+        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
+        retry, node_timeout,
             engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas,
             replica_timeout, replica_fsync: as for `Lock`.
         timeout: length of the lease in seconds, which restarts whenever the hold count changes; rounded up to
@@ -72,7 +73,8 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     Args:
         clients: the nodes, as for `RedLock`.
         name: name of the lock.
-        timeout, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
+        timeout, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix, retry,
+        node_timeout,
             engine, quorum, clock_drift_factor, max_handoffs, local_queue, waiting, renew, max_hold, on_lost,
             restart_grace, replicas, replica_timeout, replica_fsync: as for `RedLock`.
 

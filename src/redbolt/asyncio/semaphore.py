@@ -16,7 +16,8 @@ class Semaphore(PermitLock, AsyncLock):
     through an object; see `redbolt.Semaphore`.
 
     Args:
-        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
+        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
+        retry, node_timeout,
             engine, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas, replica_timeout,
             replica_fsync: as for `Lock`.
         permits: the maximum number of holders, unless the server already has a limit for this name; see

@@ -146,6 +146,7 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
                 "slow": engine_kind == "pure" and number % 2 == 1,
                 "stubborn": STUBBORN if mistake is None else STUBBORN_FOR_MISTAKES,
                 "mistake": mistake if mistake in MISTAKES else None, "fenced": NAMES[-1],
+                "options": {"confirm_release": number % 3 != 0},
             }  # fmt: skip
             workers.append(start_worker(stack, settings))
         trouble = Trouble(list(nodes), list(zip(near, far, strict=True)), workers)

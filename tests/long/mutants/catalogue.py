@@ -513,4 +513,11 @@ MUTANTS = (
         ),
         tests=(f"{RULES}::test_an_undo_is_repeated_before_the_server_ends_the_old_connection",),
     ),
+    _both(
+        "a pending release is forgotten",
+        Change("src/redbolt/_operations/unconfirmed.py", "    state.pending.append(pending)\n", ""),
+        tests=(
+            "tests/operations/test_unconfirmed_release.py::test_a_process_never_meets_its_own_released_token",
+        ),
+    ),
 )

@@ -1,0 +1,1 @@
+"""``python -m bench``: one screen that answers whether a switch from redis-py's lock is worth it."""

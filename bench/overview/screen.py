@@ -1,0 +1,89 @@
+"""The results of the overview, and how they are drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from rich.bar import Bar
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+__all__ = ["Row", "Section", "draw", "verdict"]
+
+WIDTH = 100
+EVEN = 1.05  # a smaller ratio is within the noise
+COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
+
+
+@dataclass
+class Row:
+    """One contender. ``value`` gives the bar its length; without one, ``text`` says why it did not run."""
+
+    name: str
+    kind: Literal["ours", "peer", "limit"]
+    value: float | None
+    text: str
+
+
+@dataclass
+class Section:
+    """Rows that were measured in one interleaved run. The first peer is the one that users have today."""
+
+    title: str
+    rows: list[Row] = field(default_factory=list)
+    more_is_better: bool = False
+
+
+def verdict(section: Section, row: Row) -> str:
+    """How a row of redbolt compares: with the best peer if it loses to that, and else with the first."""
+    peers = [each for each in section.rows if each.kind == "peer" and each.value]
+    if row.kind != "ours" or not row.value or not peers:
+        return ""
+
+    def lead_over(peer: Row) -> float:
+        assert row.value and peer.value  # noqa: PT018
+        return row.value / peer.value if section.more_is_better else peer.value / row.value
+
+    best = min(peers, key=lead_over)
+    if lead_over(best) < 1 / EVEN:
+        return f"loses to {best.name}"
+    return f"{lead_over(peers[0]):.1f} x {peers[0].name}"
+
+
+def draw(console: Console, head: Sequence[str], sections: Sequence[Section], foot: str) -> None:
+    """Print the whole screen."""
+    for line in head:
+        console.print(Text(line), no_wrap=True, overflow="ellipsis")
+    for section in sections:
+        console.print()
+        console.print(Text(section.title, "bold"), no_wrap=True, overflow="ellipsis")
+        if section.rows:
+            console.print(_table(section, can_draw=not console.options.ascii_only))
+    console.print()
+    console.print(Text(foot), no_wrap=True, overflow="ellipsis")
+
+
+def _table(section: Section, can_draw: bool) -> Table:
+    table = Table.grid(padding=(0, 1, 0, 0))
+    for width in 32, 16, 17, 31:
+        table.add_column(
+            width=width, no_wrap=True, justify="right" if width == 17 else "left", overflow="crop"
+        )
+
+    longest = max(row.value or 0 for row in section.rows)
+    for row in section.rows:
+        share = max(row.value / longest, 0.01) if row.value else 0
+        bar = (
+            Bar(1, 0, share, color=COLOURS[row.kind])
+            if can_draw
+            else Text("#" * max(round(16 * share), share > 0))
+        )
+        said = verdict(section, row)
+        figure, remark = ("not run", row.text) if row.value is None else (row.text, said)
+        table.add_row(
+            Text(f"  {row.name}"), bar, Text(figure), Text(f" {remark}", "red" if "loses" in said else "")
+        )
+    return table

@@ -1,0 +1,233 @@
+"""Releases whose replies nobody waits for (``confirm_release=False``).
+
+Such a release is an undo of the engine, which keeps it in order, repeats it after a fault, and sends it
+before the process exits. This module only lists the releases that may be unanswered: to bound their number,
+to let an acquire wait for them, and to report a loss that a reply shows.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from redbolt._base import events, process
+from redbolt._base.background import real_lock, start_helper
+from redbolt._base.clock import now_ns
+from redbolt._engine.contract import GONE
+from redbolt._engine.drivers import Operation, Sender, Sleep
+from redbolt._engine.registry import on_close
+from redbolt._operations import leases
+from redbolt._operations.lock_object import RedisLock
+from redbolt._redis.commands import COMMANDS
+from redbolt._redis.timeouts import longest_ns
+from redbolt.errors import quoted
+from redbolt.lease import Lease
+
+__all__ = ["may_have_met", "send_release", "wait_for_releases", "was_used"]
+
+_log = logging.getLogger("redbolt")
+MOST_PENDING: Final = 1024
+_PAUSE_S: Final = 0.05  # between two looks at the replies
+_POLL_NS: Final = 200_000  # the same for a caller that waits
+_MINORITY_NS: Final = 50_000_000  # for so long an acquire waits for all of several nodes
+
+
+@dataclass(slots=True, eq=False)
+class _Pending:
+    """A release that was sent at ``sent_ns``. ``absent`` has a bit for each node that did not have the
+    token.
+    """
+
+    lock: RedisLock
+    lease: Lease
+    sent_ns: int
+    absent: int
+    is_with_engine: bool = False
+
+    @property
+    def is_unanswered(self) -> bool:
+        if not self.is_with_engine:
+            return now_ns() < self.limit_ns  # else an interrupt has come in between
+        return self.lease._engine.pending(self.lease.value)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no reply matters any more: the key has expired, or only a minority can be missing."""
+        if len(self.lease._engine.nodes) > 1:
+            return now_ns() >= self.limit_ns
+        return now_ns() >= self.sent_ns + self.lease.length_ms * 1_000_000
+
+    @property
+    def limit_ns(self) -> int:
+        """When its nodes should have answered."""
+        return self.sent_ns + longest_ns(self.lock._lock_profile.options.node_timeout_ns)
+
+
+class _State:
+    """What a process has. A forked child begins with a new one."""
+
+    def __init__(self) -> None:
+        self.pending: deque[_Pending] = deque()
+        self.lost: deque[_Pending] = deque()  # not reported yet
+        self.settled_ns = 0  # when releases were last taken off the list
+        self.settling = real_lock()
+        self.has_thread = real_lock()
+
+
+_state = _State()
+was_used = False
+"""Whether this process has ever sent such a release. If not, an acquire saves its checks."""
+
+
+# ---- releasing ----
+
+
+def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
+    """Release a valid lease for which nobody in this process waits. False, and nothing is changed, if the
+    caller has to wait for the reply.
+    """
+    global was_used
+    was_used = True
+    state = _state
+    steps = lock._lock_steps
+    if len(state.pending) >= MOST_PENDING:
+        _settle(state, oldest_only=True)
+    queue = steps.queue_of(lease)
+    if len(state.pending) >= MOST_PENDING or (queue is not None and queue.ticket) or not steps.is_held(lease):
+        return False
+    release = steps.begin_release(lock, lease, engine)
+    if release is None:
+        return False
+
+    _, command, key, arguments, _, _, written = release
+    undo = COMMANDS[command.undo]
+    pending = _Pending(lock, lease, now_ns(), ~written & ((1 << len(engine.nodes)) - 1))
+    state.pending.append(pending)
+    engine.undo(key, lease.value, written, undo, arguments[1 : undo.argument_count - 1])
+    pending.is_with_engine = True
+
+    steps.note_release(lease)
+    if lock._lock_layout.after_release is None:
+        steps.end_lease(lease)
+    else:
+        leases.end_release(lock, lease, engine)
+    if state.has_thread.acquire(blocking=False):
+        _start_thread(state)
+    return True
+
+
+def _start_thread(state: _State) -> None:
+    try:
+        start_helper(lambda: _look_at_replies(state), "redbolt-releases")
+    except BaseException as error:
+        state.has_thread.release()
+        if not isinstance(error, RuntimeError):  # without a thread, callers do its work at the bound
+            raise
+
+
+# ---- acquiring ----
+
+
+def may_have_met(key: bytes, sent_ns: int) -> bool:
+    """Whether a request that was sent at that time may have overtaken a release of this process."""
+    state = _state
+    is_listed = bool(state.pending) and any(one.lease.key == key for one in state.pending.copy())
+    return is_listed or state.settled_ns >= sent_ns  # last, since it is set before the list changes
+
+
+def wait_for_releases(key: bytes) -> Operation[None]:
+    """Wait until the releases of a key are answered, or overdue."""
+    for one in _state.pending.copy():
+        if one.lease.key != key:
+            continue
+        until_ns = one.limit_ns
+        if len(one.lease._engine.nodes) > 1:
+            until_ns = min(until_ns, one.sent_ns + _MINORITY_NS)
+        while now_ns() < until_ns and one.is_unanswered:
+            yield Sleep(now_ns() + _POLL_NS)
+
+
+# ---- the replies ----
+
+
+def _look_at_replies(state: _State) -> None:
+    while state is _state:
+        time.sleep(_PAUSE_S)
+        try:
+            _settle(state)
+            while state.lost:
+                _report_loss(state.lost.popleft())
+        except Exception:
+            _log.exception("the replies to releases could not be examined")
+
+        if not state.pending:
+            state.has_thread.release()
+            if not state.pending or not state.has_thread.acquire(blocking=False):
+                return
+
+
+def _settle(state: _State, oldest_only: bool = False) -> None:
+    """Take the releases off the list that are answered, and find those whose lock was lost."""
+    if not state.settling.acquire(blocking=False):
+        return
+    try:
+        listed = list(state.pending)
+        answered = []
+        for one in listed:
+            if one.is_over or not one.is_unanswered:
+                answered.append(one)
+            elif oldest_only:
+                break
+        if not answered:
+            return
+
+        _note_misses(listed)
+        state.settled_ns = now_ns()
+        for one in answered:
+            state.pending.remove(one)
+            if one.absent.bit_count() >= one.lock._lock_profile.options.quorum:
+                state.lost.append(one)
+    finally:
+        state.settling.release()
+
+
+def _note_misses(listed: list[_Pending]) -> None:
+    """Ask the engines which nodes did not have the token."""
+    for engine in {one.lease._engine for one in listed}:
+        for key_id, token_id, index, sent_ns in engine.missed_undos():
+            for one in reversed([*listed, *_state.pending.copy()]):  # a reentrant lock uses its token again
+                lease = one.lease
+                if one.sent_ns <= sent_ns and (engine.key_id(lease.key), engine.key_id(lease.value)) == (
+                    key_id,
+                    token_id,
+                ):
+                    one.absent |= 1 << index
+                    break
+
+
+def _report_loss(one: _Pending) -> None:
+    lock, lease = one.lock, one.lease
+    lease._loss_code = GONE
+    reason = lease.found_lost
+    _log.warning("lock %s was lost before it was released: %s", quoted(lease.key), reason)
+
+    if events.observers:
+        now = now_ns()
+        events.report("lost", lock, now, ended_ns=now, is_release=True)
+    try:
+        leases.call_listeners(lease, reason)
+    except Exception:
+        _log.exception("on_lost of lock %s has failed", quoted(lease.key))
+
+
+def _forget_all() -> None:
+    """The engines are closed, or belong to the parent of this process."""
+    global _state
+    _state = _State()
+
+
+process.on_fork(_forget_all)
+on_close(_forget_all)
