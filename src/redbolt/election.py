@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.log import Survivor
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.callers import ANYBODY, calling_thread
@@ -133,6 +134,7 @@ class Leader(LeaderBase):
             self._on_lost(lease, reason)
 
     def _work(self) -> None:
+        survivor = Survivor(self._thread.name)
         while not self._closed:
             self._pause = 0.0
             try:
@@ -144,7 +146,8 @@ class Leader(LeaderBase):
                 self._failure = None
                 if won:
                     self._holds = self.lock._own_leases.get(ANYBODY)
-                    self._lead()
+                    with survivor:
+                        self._lead()
                     self._holds = None
                 elif self._backend.is_redis:  # its tries are used up
                     self._pause = self.lock.retry.pause(1)
@@ -169,25 +172,31 @@ class Leader(LeaderBase):
     def _lead(self) -> None:
         """Lead until the lock is lost or given up."""
         self._changed.clear()
-        if not self._closed:
-            returned = threading.Event()
-            self._watcher = threading.Thread(
-                target=self._watch, args=(returned,), name=f"{self._thread.name} watcher", daemon=True
-            )
-            with self._leading:  # the watcher must not find the lease missing
-                self._watcher.start()
-                self._lease = self.lock._own_leases.get(ANYBODY)
-            failed = not self._notify(True)
-            with self._leading:
-                returned.set()
-                if failed:
-                    self.step_down()
-            self._watcher.join()
-            self._notify(False)  # even if the watcher has: the callback may have started work since
         try:
-            self.lock.release()
-        except LockError as error:
-            _log.debug("the lock of the leader was not released: %s", error)
+            if not self._closed:
+                self._serve()
+        finally:
+            try:
+                self.lock.release()
+            except LockError as error:
+                _log.debug("the lock of the leader was not released: %s", error)
+
+    def _serve(self) -> None:
+        """Tell the application of the beginning and the end of a term."""
+        returned = threading.Event()
+        self._watcher = threading.Thread(
+            target=self._watch, args=(returned,), name=f"{self._thread.name} watcher", daemon=True
+        )
+        with self._leading:  # the watcher must not find the lease missing
+            self._watcher.start()
+            self._lease = self.lock._own_leases.get(ANYBODY)
+        failed = not self._notify(True)
+        with self._leading:
+            returned.set()
+            if failed:
+                self.step_down()
+        self._watcher.join()
+        self._notify(False)  # even if the watcher has: the callback may have started work since
 
     def _watch(self, returned: threading.Event) -> None:
         """Wait for the end of leadership, and report it if ``on_change(True)`` has not returned."""

@@ -173,14 +173,15 @@ class PgBouncer(Server):
 
     kind, fatal = "postgresql", signal.SIGKILL
 
-    def __init__(self, server):
+    def __init__(self, server, databases="[databases]\nshop = host=db\n"):
+        """In the section ``databases``, ``host=db`` stands for the server."""
         super().__init__()
-        self._server = server
+        self._databases = databases.replace("host=db", f"host=127.0.0.1 port={server.port}")
 
     def create(self):
         (self.home / "users").write_text('"shop" "secret"\n')
         (self.home / "ini").write_text(
-            f"[databases]\nshop = host=127.0.0.1 port={self._server.port}\n[pgbouncer]\n"
+            f"{self._databases}[pgbouncer]\nmax_client_conn = 200\n"
             f"listen_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\nauth_file = users\n"
             "auth_type = scram-sha-256\npool_mode = transaction\n"
             "default_pool_size = 4\nserver_login_retry = 1\n"

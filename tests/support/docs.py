@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
-__all__ = ["ROOT", "Block", "Runner", "blocks"]
+__all__ = ["ROOT", "Block", "Runner", "block_with", "blocks"]
 
 ROOT = Path(__file__).parents[2]
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -48,6 +48,12 @@ def blocks(page: str) -> Iterator[Block]:
     text = (ROOT / page).read_text()
     for found in FENCE.finditer(text):
         yield Block(page, text.count("\n", 0, found.start()) + 1, found[1], found[2])
+
+
+def block_with(page: str, text: str) -> str:
+    """The code of the one block of a page that contains this text."""
+    [code] = [block.code for block in blocks(page) if text in block.code]
+    return code
 
 
 class Expectations(ast.NodeTransformer):

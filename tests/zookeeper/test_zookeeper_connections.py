@@ -101,3 +101,33 @@ def test_locks_work_within_two_seconds_after_a_long_outage(server, monkeypatch):
         with check_of_time():
             assert lock.acquire(blocking_timeout=2)
         zookeeper.close()
+
+
+def test_a_node_that_is_created_late_is_removed(server, operator):
+    url = f"zk://{server.host}:{server.port}/late"
+    lock = zookeeper.Lock(url, "job", blocking_timeout=30)
+    with lock:
+        session = lock._shared_session
+    folder, mark = "/late/redbolt/job", "f" * 32
+
+    session.expect_late_node(folder, mark)
+    late = operator.create(f"{folder}/{mark}__lock__", sequence=True, makepath=True)
+    eventually(lambda: not operator.exists(late), 30, "the node is removed")
+
+
+def test_a_session_survives_an_unexpected_error(server, monkeypatch, caplog):
+    def fail_twice():
+        calls.append(None)
+        if len(calls) <= 2:
+            raise RuntimeError("xids do not match")
+        send_heartbeat()
+
+    lock = zookeeper.Lock(f"zk://{server.host}:{server.port}/odd", "job", blocking_timeout=30)
+    with lock:
+        session = lock._shared_session
+    calls, send_heartbeat = [], session._send_heartbeat
+    monkeypatch.setattr(session, "_send_heartbeat", fail_twice)
+
+    eventually(lambda: len(calls) > 2, 30, "the heartbeats go on")
+    with lock:
+        assert caplog.text.count("continues after an error") == 1

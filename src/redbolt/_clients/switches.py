@@ -7,12 +7,14 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Container
+from contextlib import suppress
 from typing import Any, Final
 
 import redis
 from redis.exceptions import NoPermissionError, RedisError
 
 from redbolt._base import process
+from redbolt._base.log import Survivor
 from redbolt._clients.sentinel import SentinelPrimary
 
 __all__ = ["end_watches", "watch"]
@@ -39,12 +41,11 @@ class _Watch:
         self._thread.start()
 
     def _run(self) -> None:
+        survivor = Survivor(f"the thread that listens to {self._primary.label}")
         while not self._over.is_set():
             for address in self._primary.in_order():
-                try:
+                with survivor, suppress(RedisError, OSError, ValueError):  # the next one may answer
                     self._listen(address)
-                except (RedisError, OSError, ValueError):
-                    pass  # the next one may answer
                 if self._over.is_set():
                     return
             self._over.wait(_PAUSE)

@@ -10,6 +10,7 @@ from redis.crc import key_slot
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.log import Survivor
 from redbolt._clients.cluster import SLOTS, Group, read_slots
 from redbolt._engine.registry import on_close
 from redbolt._engine.slot_engine import SlotEngine
@@ -142,12 +143,14 @@ class Cluster:
         until no renewal has failed for a whole lease.
         """
         failed_ns, thread = now_ns(), threading.current_thread()
+        survivor = Survivor("the renewal of locks whose slots move")
         while self._renewing is thread:
             renewals = self._renewals()
             for renewal in renewals:
                 if renewal.is_stuck():
                     failed_ns = now_ns()
-                    renewal.renew_here()
+                    with survivor:
+                        renewal.renew_here()
             lengths_ns = [renewal.length_ms * 1_000_000 for renewal in renewals]
             with self._lock:
                 if not renewals or now_ns() > failed_ns + max(lengths_ns):

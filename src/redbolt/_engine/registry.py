@@ -15,6 +15,7 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.log import Survivor
 from redbolt._base.system import register_at_fork
 from redbolt._engine.contract import Engine
 from redbolt.node import Node
@@ -157,6 +158,7 @@ def _start_sweeper() -> None:
 
 def _keep_sweeping() -> None:
     global _sweeper
+    survivor = Survivor("the thread that closes idle connections")
     while True:
         sleep_until(now_ns() + _CHECK_NS, unless=_is_ended)
         with _lock:
@@ -167,7 +169,8 @@ def _keep_sweeping() -> None:
                 _sweeper = None
                 return
         while crowded:
-            _sweep(crowded.pop(), _MOST_KEPT)
+            with survivor:
+                _sweep(crowded.pop(), _MOST_KEPT)
 
 
 def _is_ended() -> bool:

@@ -17,14 +17,14 @@ __all__ = ["Holder", "is_library", "label_for", "place_label"]
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
-def place_label(caller: str, depth: int = 1) -> bytes:
+def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
     """The label for a caller of this name, with the innermost place in the code that is not redbolt's. The
-    search begins ``depth`` frames above this function.
+    search begins ``depth`` frames above this function. ``warns``: about a Django transaction that is open.
     """
     frame = sys._getframe(depth)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
         frame = outer
-    return label_for(caller, frame.f_code.co_filename, frame.f_lineno)
+    return (label_for if warns else _label)(caller, frame.f_code.co_filename, frame.f_lineno)
 
 
 @lru_cache(1024)
@@ -41,6 +41,11 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
     """
     if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
         warn_if_in_transaction()
+    return _label(caller, file, line)
+
+
+@lru_cache(1024)
+def _label(caller: str, file: str, line: int | None) -> bytes:
     return b":%b:%b" % (clean(caller, 24), _file_and_line(file, line))
 
 

@@ -15,6 +15,7 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
+from redbolt._base.log import Survivor
 from redbolt._engine import Engine, WakeEvent
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -84,9 +85,11 @@ class Losses:
             self.wake_tasks_at_loss(lease)  # they wait for the lease, whichever lock it belongs to
 
     def _run(self) -> None:
+        survivor = Survivor("the thread that reports lost locks")
         while not self._over:
             woken = self.wake_event.wait(now_ns() + _LINGER_NS)
-            self._notify()
+            with survivor:
+                self._notify()
             if not woken and not self._known:
                 with self._lock:
                     self._thread = None  # first: a concurrent `listen` sees this, or its lease is seen here

@@ -11,7 +11,8 @@ __all__ = ["warn_if_in_transaction"]
 _INSIDE = (
     "a lock is acquired inside a Django transaction (atomic, or ATOMIC_REQUESTS). If it is released before"
     " the commit, the next holder reads old data: open the transaction inside the lock, as in `with lock,"
-    " transaction.atomic():`, and mark the view with @transaction.non_atomic_requests"
+    " transaction.atomic():`, and mark the view with @transaction.non_atomic_requests. On a"
+    " database, lock.verify() in that transaction is enough"
 )
 
 

@@ -7,7 +7,6 @@ daemon: it never keeps the interpreter from ending.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
@@ -17,6 +16,7 @@ from typing import Final, Protocol
 from redbolt._base import clock, greenlets, process
 from redbolt._base.background import Background, real_lock, usable_wait
 from redbolt._base.clock import NEVER
+from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import register_at_fork, select
 
@@ -25,8 +25,6 @@ __all__ = ["AGENT", "Agent", "Job"]
 _REST_NS: Final = 1_000_000_000  # it ends after this time without work
 _PAUSE_S = 0.1  # pause after an error, so that it does not repeat at once
 _FORK_S = 0.1  # longest wait of a fork for the end of the thread
-
-_log = logging.getLogger("redbolt")
 
 
 class Job(Protocol):
@@ -65,6 +63,7 @@ class Agent:
         self.wake_ns = NEVER  # when it next wakes by itself; 0 while it works
         self.missing = ""  # why no thread could be started
         self._pipe = Pipe()
+        self._survivor = Survivor("the agent")
         self._only_one = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
         self.ident = 0  # id of the thread, once it runs
@@ -201,6 +200,7 @@ class Agent:
 
     def _work(self) -> None:
         """The life of the thread. `_only_one` is held."""
+        self._survivor = Survivor("the agent")
         self.ident = threading.get_ident()
         self._called = True
         generation = process.generation
@@ -211,8 +211,8 @@ class Agent:
                 if self._ends():
                     return
                 self._sleep(reader)
-            except BaseException:
-                _log.exception("the agent continues after an error")
+            except BaseException as error:
+                self._survivor.note(error)
                 time.sleep(_PAUSE_S)
 
     def _check_pipe(self) -> int:
@@ -232,8 +232,8 @@ class Agent:
                 job.descriptors = {}
                 try:
                     job.do_work()
-                except BaseException:
-                    _log.exception("the agent continues after an error")
+                except BaseException as error:
+                    self._survivor.note(error)
                     job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
             if _is_quiet(job):  # it may be so since before its first run
                 self._jobs.pop(job, None)

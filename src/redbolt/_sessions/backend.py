@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple, Protocol
 
@@ -94,6 +95,7 @@ class SessionGrant:
     ended: bool = False
     lost: str = ""
     over: threading.Event = field(default_factory=threading.Event)
+    on_over: Callable[[], object] | None = None  # is called when the servers report that it is gone
     hold_until_ns: int | None = None
     claims: int = 0
     is_with_worker: bool = False
@@ -169,6 +171,8 @@ class SessionGrant:
             self.lost = self._gone
             dropped.forget(self)
             in_foreground(self.over.set)
+            if self.on_over is not None:
+                in_foreground(self.on_over)
 
     def release(self, record: bytes | None = None) -> None:
         """Release it. Without an answer, it is removed as soon as the servers are back."""

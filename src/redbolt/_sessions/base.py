@@ -39,6 +39,7 @@ class SessionBase:
     _lifetime_hint: ClassVar[str]  # explains why there is no such method as {what}
     _own_options: ClassVar[str] = ""
     _is_reentrant: ClassVar[bool] = False
+    _can_verify: ClassVar[bool] = False  # so a transaction around it may be safe
     # Pickles of earlier versions lack these.
     _token_label = b""
     _lock_steps: None = None

@@ -5,18 +5,23 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, TypeAlias
 
+from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._base.log import Survivor
 from redbolt._holders.callers import Caller, Name
 from redbolt._holders.requests import Request
 from redbolt._sessions.backend import SessionGrant
+from redbolt._sessions.workers import Lane
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
 
 _log = logging.getLogger("redbolt")
-_CHECK_S = 0.2  # the end of a session wakes nobody, so a loss is looked for this often
+_CALLBACK_THREADS = 4
+_CHECK_NS = 200_000_000  # the end of a session wakes nobody, so a loss is looked for this often
 
 
 class Claim:
@@ -72,21 +77,74 @@ class Claim:
         if self.ended:
             self.grant.claims -= 1
 
-    def supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
-        """Start a thread that reports a loss, and gives the lock up at the end of ``max_hold``."""
-        threading.Thread(target=self._supervise, args=(on_lost,), name="redbolt loss", daemon=True).start()
+    def supervise(self, on_lost: OnLost | None) -> None:
+        """Have a loss reported, and the lock given up at the end of ``max_hold``."""
+        _supervisor.add(self, on_lost)
 
-    def _supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
-        grant = self.grant
-        while self.held:
-            grant.over.wait(min(_CHECK_S, (grant.valid_until_ns() - now_ns()) / 1e9))
-        if self.ended:
+
+OnLost: TypeAlias = Callable[[Any, str], object]
+
+
+class _Supervisor:
+    """One thread looks at all claims, and a few others call ``on_lost``, which may block."""
+
+    def __init__(self) -> None:
+        self._claims: dict[Claim, OnLost | None] = {}
+        self._changed = threading.Event()
+        self._looks = Lane(1)
+        self._calls = Lane(_CALLBACK_THREADS)
+        self._mutex = threading.RLock()
+        self._is_looking = False
+
+    def add(self, claim: Claim, on_lost: OnLost | None) -> None:
+        claim.grant.on_over = self._changed.set
+        with self._mutex:
+            self._claims[claim] = on_lost
+            if not self._is_looking:
+                self._looks.book(self._look)
+                self._is_looking = True
+        if claim.grant.valid_until_ns() < now_ns() + _CHECK_NS:
+            self._changed.set()
+
+    def _look(self) -> None:
+        survivor = Survivor("the thread that reports lost locks")
+        while True:
+            self._changed.clear()
+            until_ns = now_ns() + _CHECK_NS
+            for claim in self._claims.copy():
+                with survivor:
+                    if claim.held:
+                        until_ns = min(until_ns, claim.grant.valid_until_ns())
+                    else:
+                        self._end(claim, self._claims.pop(claim))
+
+            with self._mutex:
+                if not self._claims:
+                    self._is_looking = False
+                    return
+            self._changed.wait((until_ns - now_ns()) / 1e9)
+
+    def _end(self, claim: Claim, on_lost: OnLost | None) -> None:
+        if claim.ended:
             return
+        if claim.grant.hold_until_ns is not None:
+            claim.grant.abandon()
+        if on_lost is not None:
+            self._calls.book(partial(_call, on_lost, claim))
 
-        if grant.hold_until_ns is not None:
-            grant.abandon()
-        try:
-            if on_lost is not None:
-                on_lost(self, self.lost_reason)
-        except Exception:
-            _log.exception("on_lost of lock %s has failed", quoted(self.key))
+
+def _call(on_lost: OnLost, claim: Claim) -> None:
+    try:
+        on_lost(claim, claim.lost_reason)
+    except Exception:
+        _log.exception("on_lost of lock %s has failed", quoted(claim.key))
+
+
+def _new_supervisor() -> None:
+    global _supervisor
+    _supervisor = _Supervisor()
+
+
+_supervisor = _Supervisor()
+process.on_fork(_new_supervisor)
+process.on_patch(_new_supervisor)

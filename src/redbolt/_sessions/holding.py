@@ -96,7 +96,7 @@ class SessionLock(SessionBase):
                 caller.note_reentry(outer)
                 claim = self._keep_grant(outer.grant, caller)
             elif self._may_try(mine, caller, deadline_ns):
-                label = self._token_label or place_label(caller.name)
+                label = self._token_label or place_label(caller.name, 1, not self._can_verify)
                 if resume := self._way_back_in(caller, deadline_ns):
                     yield partial(self._call_blocking, partial(resume, label, pending))
                     self._discard_lost_grant(pending)

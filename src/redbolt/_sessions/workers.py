@@ -9,13 +9,14 @@ from __future__ import annotations
 import heapq
 import itertools
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from redbolt._base.clock import now_ns
+from redbolt._base.log import Survivor
+from redbolt._base.system import CLOCK_ID, clock_gettime_ns
 
 __all__ = ["Lane", "Pauses", "Report", "Waiting", "Wake", "Workers", "patient_from", "time_in_line"]
 
@@ -32,6 +33,11 @@ class _Current(threading.local):
 
 
 _current: Final = _Current()
+
+
+def _real_seconds() -> float:
+    """A clock that no test moves. freezegun has `time.monotonic` stand still in only some threads."""
+    return clock_gettime_ns(CLOCK_ID) / 1e9
 
 
 def patient_from(replied_ns: int) -> int:
@@ -98,7 +104,7 @@ class Lane:
     def book(self, call: Callable[[], None], seconds: float = 0.0) -> _Booking:
         """Have a thread make a call that raises nothing, after so many seconds."""
         booking = _Booking(
-            time.monotonic() + seconds, next(self._numbers), now_ns() + int(seconds * 1e9), call
+            _real_seconds() + seconds, next(self._numbers), now_ns() + int(seconds * 1e9), call
         )
         with self._changed:
             if seconds > 0:
@@ -128,16 +134,18 @@ class Lane:
             self._threads += 1
 
     def _work(self) -> None:
+        survivor = Survivor("a thread for the calls of tasks")
         while call := self._next_call():
-            call()
+            with survivor:
+                call()
             del call  # it may be all that keeps a lock alive
 
     def _next_call(self) -> Callable[[], None] | None:
         """Wait for a call that is due. None ends the thread."""
-        end_s = time.monotonic() + _IDLE_S
+        end_s = _real_seconds() + _IDLE_S
         with self._changed:
             while True:
-                now_s = time.monotonic()
+                now_s = _real_seconds()
                 while self._later and (self._later[0].due_s <= now_s or self._later[0].call is None):
                     self._ready.append(heapq.heappop(self._later))
 

@@ -16,7 +16,7 @@ from redbolt._sql.dialect import Borrow, Connection, Settings
 from redbolt._sql.frameworks import AlchemyEngine, DjangoConnection, is_django
 from redbolt._sql.logins import ENCODE, Logins
 
-__all__ = ["Address", "read_address"]
+__all__ = ["Address", "occupies_pooled_connection", "read_address"]
 
 _FORMS: Final = "postgresql://user:password@host/database or mysql://user:password@host/database"
 # An @ that follows a character which ends the login, unless it is in the value of an option.
@@ -222,6 +222,12 @@ class _Follower:
         settings = address.dialect.read_settings(address.settings)
         key = f"{address.kind} {settings} {address.schema!r}"
         return _unpickle, (self._wrapper.alias, address._replace(settings=settings, key=key, borrow=None))
+
+
+def occupies_pooled_connection(address: Address) -> bool:
+    """Whether the caller is in a transaction of Django behind a pooler, whose pool the locks use as well."""
+    follower = address.follow
+    return isinstance(follower, _Follower) and django_login.is_in_pooled_transaction(follower._wrapper.alias)
 
 
 def _unpickle(alias: str, plain: Address) -> Address:

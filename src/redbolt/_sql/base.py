@@ -12,15 +12,17 @@ from redbolt._base.connected import Connected, one_server, prefix_for, schema_fo
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._clients.client_types import DatabaseClient
 from redbolt._holders.callers import Caller
+from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt._profile.keywords import SessionKeywords
-from redbolt._sessions.backend import PendingAcquire
+from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.jobs import OnceLock
-from redbolt._sql.address import read_address
+from redbolt._sessions.workers import Pauses
+from redbolt._sql.address import occupies_pooled_connection, read_address
 from redbolt._sql.database import database_at
 from redbolt._sql.pins import pins_by_owner
-from redbolt._sql.row import Row
+from redbolt._sql.row import Row, RowGrant
 from redbolt._sql.schemas import check_schema
 
 __all__ = ["SqlBase"]
@@ -32,6 +34,7 @@ class SqlBase(SessionLock):
     """A lock on PostgreSQL or MySQL. Its fence is the server's time in microseconds, or the last one + 1."""
 
     _own_options = "schema, "
+    _can_verify = True
     _lifetime_hint = (
         "a lock on a database is renewed until its release, so it has no {what}: use max_hold to limit"
         " how long it is held"
@@ -76,6 +79,16 @@ class SqlBase(SessionLock):
     def _lock_identity(self) -> tuple[str, bytes]:
         address = self._address
         return (address.follow() if address.follow else address).table, self._server_key
+
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
+        row = self._session_backend
+        row.may_block_pool = occupies_pooled_connection(self._address)
+        return row.acquire(label, deadline_ns, pending)
+
+    def _release_grant(self, grant: SessionGrant) -> None:
+        if isinstance(grant, RowGrant) and grant.pin is None:
+            warn_if_in_transaction()
+        grant.release()
 
     def _way_back_in(
         self, caller: Caller, deadline_ns: int | None

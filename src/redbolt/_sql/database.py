@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from redbolt._base import process
 from redbolt._base.background import Background, Signal, in_foreground, real_rlock
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.log import Survivor
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sessions.workers import Lane, Workers
@@ -187,8 +188,10 @@ class Database:
 
     def _work(self, wake: Signal) -> None:
         """Renew leases until there are none, or until another thread has taken over."""
+        survivor = Survivor(f"the renewal of locks on {self.shown}")
         while self._thread is not None and self._wake is wake:
-            self._tend(_SLICE_NS)
+            with survivor:
+                self._tend(_SLICE_NS)
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
@@ -199,7 +202,8 @@ class Database:
             wake.wait((self._wake_ns - now) / 1e9)
 
         in_foreground(self._for_callers.close)
-        self._tend(_SECOND)
+        with survivor:
+            self._tend(_SECOND)
         self._for_thread.close()
 
     def _tend(self, slice_ns: int) -> None:

@@ -108,15 +108,18 @@ class Statements(NamedTuple):
         renew_all: str,
         delete: str,
         quote: Callable[[str], str],
+        may_renew: str = "",
         **own: str,
     ) -> Statements:
-        """Add the common statements. ``update(changes, condition)`` changes the row with ``%(id)s``."""
+        """Add the common statements. ``update(changes, condition)`` changes the row with ``%(id)s``,
+        and ``may_renew`` continues the condition of a renewal.
+        """
         mine = "token = %(token)s"
         common = {
             "resume": resume,
             "renew_all": renew_all,
             "delete": f"{delete} WHERE id IN ({{ids}}) AND {_STALE}",
-            "renew": update("expires = {now} + %(length)s", mine),
+            "renew": update("expires = {now} + %(length)s", mine + may_renew),
             "release": update("token = '', expires = {now}, record = COALESCE(%(record)s, record)", mine),
             "sign_in": update(
                 "heir = %(heir)s, heir_since = {now} - %(waited)s, heir_until = {now} + %(length)s",

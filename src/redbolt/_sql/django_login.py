@@ -10,10 +10,11 @@ from typing import Any, Final
 from redbolt._sql.frameworks import DjangoConnection, DjangoConnections
 from redbolt._sql.logins import Logins
 
-__all__ = ["Login", "configured", "unwrap"]
+__all__ = ["Login", "configured", "is_in_pooled_transaction", "unwrap"]
 
 _SERVER: Final = ("host", "hostaddr", "unix_socket", "port", "service")
 _PLACE: Final = (*_SERVER, "dbname", "database", "options")
+_HIGHEST_PID: Final = 1 << 22  # on Linux
 _SECRETS: Final = ("password", "passwd")
 _CREDENTIALS: Final = ("user", *_SECRETS)
 
@@ -49,7 +50,9 @@ class Login:
             params = self.params | credentials
 
         options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
-        own = type(self._wrapper)({**settings, "OPTIONS": options, "AUTOCOMMIT": True}, self._wrapper.alias)
+        own = _without_pool(type(self._wrapper))(
+            {**settings, "OPTIONS": options, "AUTOCOMMIT": True}, self._wrapper.alias
+        )
         own.get_connection_params = params.copy
         own.isolation_level = getattr(self._wrapper, "isolation_level", None)  # set along with the params
 
@@ -61,6 +64,13 @@ class Login:
             raise
         finally:
             own.connection = None
+
+
+def _without_pool(backend: type[DjangoConnection]) -> type[DjangoConnection]:
+    """The backend of Django from which a pooling one derives; any other as it is."""
+    if not any("pool" in kind.__module__ and "get_new_connection" in vars(kind) for kind in backend.__mro__):
+        return backend
+    return next(kind for kind in backend.__mro__ if kind.__module__.startswith("django."))
 
 
 def _place(params: Mapping[str, Any], names: tuple[str, ...] = _PLACE) -> list[object]:
@@ -77,6 +87,18 @@ def unwrap(given: DjangoConnection) -> tuple[DjangoConnection, int]:
 def configured(alias: str) -> DjangoConnection | None:
     """The wrapper for an alias, if this process has set up Django with it."""
     return _connections()[alias] if _is_configured(alias) else None
+
+
+def is_in_pooled_transaction(alias: str) -> bool:
+    """Whether this thread has an open transaction behind PgBouncer, which makes up a random process id."""
+    wrapper = configured(alias)
+    if not getattr(wrapper, "in_atomic_block", False):
+        return False
+    info = getattr(wrapper.connection, "info", None) if wrapper else None
+    try:
+        return not 0 < getattr(info, "backend_pid", 1) <= _HIGHEST_PID
+    except Exception:  # the driver's error for a connection that is closed
+        return False
 
 
 def _is_configured(alias: str) -> bool:

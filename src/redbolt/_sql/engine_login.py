@@ -81,8 +81,7 @@ def connect(engine: AlchemyEngine, dialect: Logins) -> object:
 
 def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
     pool = engine.pool.recreate()  # works even while the engine's pool is exhausted
-    if engine.dialect.is_async:
-        _leave_first_connection_to_application(pool)
+    _leave_first_connection_to_application(pool)
 
     pooled = pool.connect()
     driver = pooled.driver_connection

@@ -13,7 +13,7 @@ from redbolt._base.background import start_helper
 from redbolt._base.clock import now_ns
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
+from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Settings, Values
 from redbolt._sql.table import Table
 from redbolt._sql.turns import Purpose, Turns
 from redbolt.errors import SetupError
@@ -23,7 +23,7 @@ __all__ = ["Link"]
 T = TypeVar("T")
 _MS: Final = 1_000_000
 _LEAST_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
-_CONNECT_NS: Final = 10_000 * _MS  # after that, a new attempt to connect replaces the one under way
+_CONNECT_NS: Final = 10_000 * _MS  # for a login to one server
 _IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
 _GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
 _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
@@ -136,6 +136,7 @@ class Link:
 
         self._opening: _Errand[Session] = _Errand(lambda session: session.close())
         self._opening_ns = 0
+        self._connect_ns = _time_to_connect_ns(address.settings)
         self._login_ns = 0  # how long the latest login took: a measure of the distance
 
         self._ending: _Errand[tuple[Session, bool]] = _Errand(lambda ended: ended[0].close())
@@ -231,7 +232,7 @@ class Link:
         return self._opening.take()
 
     def _begin_opening(self) -> None:
-        is_due = self._opening.current is None or now_ns() > self._opening_ns + _CONNECT_NS
+        is_due = self._opening.current is None or now_ns() > self._opening_ns + self._connect_ns
         if is_due and self._opening.start(self._connect):
             self._opening_ns = now_ns()
 
@@ -338,6 +339,16 @@ class Link:
             self._checked = None
             if idle is not None:
                 idle.close()
+
+
+def _time_to_connect_ns(settings: Settings) -> int:
+    """After this time a new attempt to connect replaces the one under way. A driver may try several
+    servers.
+    """
+    servers = 1 + max(str(settings.get(name) or "").count(",") for name in ("host", "hostaddr"))
+    timeout = str(settings.get("connect_timeout", ""))
+    each_ns = int(timeout) * 1000 * _MS if timeout.isdigit() else _CONNECT_NS
+    return _CONNECT_NS + (servers - 1) * each_ns
 
 
 def _is_running(session: Session, other_id: int, until_ns: int) -> bool:

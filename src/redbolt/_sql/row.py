@@ -33,6 +33,10 @@ _RETRY_NS: Final = 50 * _MS  # after a fault
 _HEIR_AFTER_NS: Final = 100 * _MS  # a waiter has waited so long before it asks to be the next
 _HEIR_US: Final = 1_000_000  # for so long nobody else may acquire; a live waiter signs in again
 _BUSY_NS: Final = 250 * _MS  # a row that is locked for longer belongs to a user's transaction
+_POOL_IS_FULL: Final = (
+    ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
+    " callers: give the locks a pool of their own, as in docs/sql-connections.md"
+)
 _SWEEP_EVERY: Final = 101  # acquisitions, on average; a prime, since some clocks count in coarse steps
 
 
@@ -64,6 +68,7 @@ class Row:
         self.key = key
         self.id = hashlib.sha256(key).digest()
         self.length_ns = int(timeout * 1e9)
+        self.may_block_pool = False  # its caller occupies a connection of the pool in which it needs one
         self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
 
     @property
@@ -114,7 +119,7 @@ class Row:
     def unavailable(self, cause: str) -> NodesUnavailable:
         """The error for a database that does not answer."""
         text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
-        return NodesUnavailable(text, self.key)
+        return NodesUnavailable(text + _POOL_IS_FULL * self.may_block_pool, self.key)
 
     def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
         return _Acquire(self, label, waiter).run(deadline_ns)
@@ -332,6 +337,8 @@ class _Acquire:
             now = now_ns()
             silence_ns = now - max(self._began_ns, database.replied_ns)
             if end_ns == NEVER and database.fault and silence_ns > max(row.length_ns, row.patience_ns):
+                raise row.unavailable(row.fault)
+            if row.may_block_pool and database.fault and silence_ns >= row.patience_ns:
                 raise row.unavailable(row.fault)
 
             pause_ns = max(1000, len(line)) * _MS  # only the first in line polls; the others are woken

@@ -117,6 +117,12 @@ class Table:
         return _Survey(found[b"table"] | found[b"default"], default, found[b"setting"])
 
     def _check_durability(self, survey: _Survey) -> None:
+        if survey.settings.get("binlog_format"):
+            self._report_once(
+                logging.WARNING,
+                f"{self._shown} runs with binlog_format = STATEMENT: a replica can have other leases than its"
+                " primary, and after a switchover a lock has two holders. Set it to ROW or MIXED",
+            )
         for (name, value), (level, what) in _NOT_DURABLE.items():
             if survey.settings.get(name) == value:
                 self._report_once(

@@ -239,6 +239,7 @@ class Folder(NamedTuple):
         mark = os.urandom(16).hex()
         replied_ns = patient_from(session.replied_ns)
         sent = in_doubt = False  # whether there may be a node, and one that this server has not seen yet
+        is_creating = False  # a request to create its node has had no answer
         me = None
         try:
             while not waiter.cancelled:
@@ -250,10 +251,13 @@ class Folder(NamedTuple):
                     me = Contender(session, folder, mark, "", session.id)
                     children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
                     stat, sent, in_doubt = None, True, False
-                    if not any(
-                        child.startswith(mark) for child in children
-                    ):  # none yet, or its session has ended
+                    if not any(child.startswith(mark) for child in children):  # none yet, or it has ended
+                        if is_creating:
+                            session.expect_late_node(folder, mark)
+                            mark = me.mark = os.urandom(16).hex()
+                        is_creating = True
                         stat, children = _enter(me, rule.kind, data, is_kept, limit_ns)
+                    is_creating = False
                     before = _before(me, _places(children))
                     if rule.free(before):
                         _confirm(me, stat, limit_ns)
@@ -275,6 +279,8 @@ class Folder(NamedTuple):
                         yield min(pause, (limit_ns - now_ns()) / 1e9)
                     replied_ns += time_in_line(session.replied_ns)
         finally:
+            if is_creating:
+                session.expect_late_node(folder, mark)
             if me is not None and me is not waiter.granted and not me.ended:
                 me.abandon()
 

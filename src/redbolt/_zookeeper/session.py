@@ -22,7 +22,7 @@ from kazoo.protocol.states import EventType, WatchedEvent
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._base.log import warn_once
+from redbolt._base.log import Survivor, warn_once
 from redbolt._sessions.backend import Unavailable
 from redbolt._sessions.workers import Workers, patient_from
 from redbolt._zookeeper.address import Settings
@@ -42,6 +42,8 @@ _UNDER_GREENLETS: Final = (
 )
 _FRESH: Final = 0.4  # of the timeout: the validity that lasts until heartbeats extend it
 _LONGEST_BEAT: Final = 1.0  # seconds
+_DOUBT_NS: Final = 600_000_000_000  # far longer than a leader keeps a silent follower
+_LOOK_NS: Final = 2_000_000_000
 _WORKERS: Final = 8  # for each kind of call; their requests are pipelined
 _KEPT: Final = 64  # folders that stay for their next use
 
@@ -63,6 +65,10 @@ class Session(Connection):
         self._waiting: dict[str, set[threading.Event]] = {}  # by the node that they wait for
         self._strays: deque[tuple[str, str]] = deque()  # folders, and marks of nodes that must not stay there
         self._folders: dict[str, None] = {}  # in the order of their last use
+        self._doubted: dict[
+            str, dict[str, int]
+        ] = {}  # by folder: marks, and until when their nodes may appear
+        self._next_look_ns = 0
         self._closed = False
         self._work = threading.Event()
         self.thread = threading.Thread(target=self._beat, name=f"redbolt zookeeper {hosts}", daemon=True)
@@ -196,6 +202,7 @@ class Session(Connection):
     def _beat(self) -> None:
         self._connected.wait(0.2)  # to learn the timeout
         due_ns = now_ns() + self._interval_ns()
+        survivor = Survivor(f"the session with {self.hosts}")
         while True:
             self._work.wait((due_ns - now_ns()) / 1e9)
             self._work.clear()
@@ -203,19 +210,30 @@ class Session(Connection):
                 return
             if self._closed:
                 break
-            try:
-                self._restore_watches()  # first: a node that nobody watches must not gain validity
-                if now_ns() >= due_ns:
-                    self._send_heartbeat()
-                    due_ns = now_ns() + self._interval_ns()
-                self._clean_up(due_ns)
-            except (Unavailable, KazooException, SetupError) as error:
-                _log.debug("zookeeper: %s", error)
-                self._work.wait(PAUSE if isinstance(error, Unavailable) else _LONGEST_BEAT)
-                self._restart_if_stopped()
-                due_ns = now_ns()
+            with survivor:
+                due_ns = self._do_chores(due_ns, survivor)
+
         self._client.stop()
         self._client.close()
+
+    def _do_chores(self, due_ns: int, survivor: Survivor) -> int:
+        """Do what is to be done, and return when the next heartbeat is due."""
+        try:
+            self._restore_watches()  # first: a node that nobody watches must not gain validity
+            if now_ns() >= due_ns:
+                self._send_heartbeat()
+                due_ns = now_ns() + self._interval_ns()
+            self._clean_up(due_ns)
+            self._look_for_late_nodes(due_ns)
+        except Exception as error:
+            if isinstance(error, (Unavailable, KazooException, SetupError)):
+                _log.debug("zookeeper: %s", error)
+            else:
+                survivor.note(error)
+            self._work.wait(PAUSE if isinstance(error, Unavailable) else _LONGEST_BEAT)
+            self._restart_if_stopped()
+            return now_ns()
+        return due_ns
 
     def _interval_ns(self) -> int:
         return min(self.timeout_ns // 10, int(_LONGEST_BEAT * 1e9))
@@ -242,13 +260,35 @@ class Session(Connection):
         self._strays.append((folder, mark))
         self._work.set()
 
+    def expect_late_node(self, folder: str, mark: str) -> None:
+        """Remove a node with this mark if it appears. A follower may pass on its creation much later."""
+        with self._noting:
+            self._doubted.setdefault(folder, {})[mark] = now_ns() + _DOUBT_NS
+
+    def _look_for_late_nodes(self, until_ns: int) -> None:
+        """Look into the folders in turn, until the next heartbeat."""
+        if now_ns() < self._next_look_ns:
+            return
+        self._next_look_ns = now_ns() + _LOOK_NS
+
+        for folder in list(self._doubted):
+            with self._noting:
+                marks = {mark: end for mark, end in self._doubted.pop(folder).items() if end > now_ns()}
+                if marks:
+                    self._doubted[folder] = marks
+                doubted = tuple(marks)
+            with suppress(SetupError):
+                self.remove(folder, doubted, now_ns() + self.timeout_ns)
+            if now_ns() >= until_ns:
+                return
+
     def _clean_up(self, until_ns: int) -> None:
         while self._strays and now_ns() < until_ns:
             with suppress(SetupError):
                 self.remove(*self._strays[0], now_ns() + self.timeout_ns)
             self._strays.popleft()
 
-    def remove(self, folder: str, mark: str, until_ns: int) -> None:
+    def remove(self, folder: str, mark: str | tuple[str, ...], until_ns: int) -> None:
         """Remove the node that begins with this mark, if there is one."""
         for child in self.children(folder, until_ns):
             if child.startswith(mark):

@@ -14,6 +14,7 @@ from redbolt._sql.dialect import Settings
 from redbolt._sql.frameworks import DjangoConnection
 from redbolt._sql.logins import Arguments, read_row
 from redbolt._sql.mysql.login import TIMEOUTS, connect, read_settings
+from redbolt._sql.mysql.mysqlclient import connect_like_mysqlclient
 
 __all__ = ["adopt", "connect_django", "keep_former_rights"]
 
@@ -24,9 +25,11 @@ def connect_django(wrapper: DjangoConnection) -> object:
     """See `redbolt._sql.logins.Logins`. The backend for mysqlclient works with PyMySQL's connections too."""
     wrapper.get_connection_params = {**wrapper.get_connection_params(), **TIMEOUTS}.copy
     if getattr(wrapper.Database, "connect", None) is not pymysql.connect:
-        wrapper.get_new_connection = lambda params: connect(read_settings(params))
+        wrapper.get_new_connection = connect_like_mysqlclient
     wrapper.connect()
-    return wrapper.connection
+    return adopt(
+        wrapper.connection, wrapper.connection, wrapper.get_connection_params
+    )  # a pool lends a proxy
 
 
 def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
@@ -39,7 +42,11 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
         is_aiomysql = type(driver).__module__.startswith("aiomysql.")
         given = _arguments_of_aiomysql(driver) if is_aiomysql else arguments()
 
-    opened = connect(read_settings(given) | {"database": None})  # only the role may have the right to use it
+    # Only the role may have the right to use the database.
+    if type(driver).__module__.startswith("MySQLdb."):
+        opened = connect_like_mysqlclient(given, database=None)
+    else:
+        opened = connect(read_settings(given) | {"database": None})
     try:
         _copy_session(role, database, opened)
     except BaseException:

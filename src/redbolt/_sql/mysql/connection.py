@@ -21,15 +21,27 @@ from redbolt._sql.dialect import (
 )
 from redbolt._sql.mysql.errors import STANDBY, meaning
 from redbolt._sql.mysql.login import log_in
+from redbolt._sql.mysql.statements import IS_WRITABLE
 from redbolt.errors import SetupError
 
 __all__ = ["Connection"]
 
 
 _SETUP_NS: Final = 10_000_000_000
-# A statement can only be cancelled through another connection. So the server is told to give up by itself,
-# which also holds if this process dies.
-_GIVE_UP: Final = "SET SESSION lock_wait_timeout = 1, innodb_lock_wait_timeout = 1"
+_CHECK_NS: Final = (
+    1_000_000_000  # a refusal makes it ask again whether the server is read-only, at most so often
+)
+
+# What the statements assume. PyMySQL trusts the greeting about autocommit, but init_connect runs after that.
+_AUTOCOMMIT: Final = "autocommit = 1"
+_SETTINGS: Final = (
+    # A statement can only be cancelled through another connection. So the server is told to give up by
+    # itself, which also holds if this process dies.
+    "lock_wait_timeout = 1, innodb_lock_wait_timeout = 1",
+    "sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
+    "sql_safe_updates = 0, sql_big_selects = 1, sql_select_limit = 18446744073709551615",
+)
+_LOOK: Final = f"SELECT {IS_WRITABLE}, @@log_bin AND @@binlog_format = 'STATEMENT'"
 _RUNNING: Final = (
     "SELECT 1 FROM information_schema.processlist"
     " WHERE id = %(session)s AND id <> CONNECTION_ID() AND LOCATE('redbolt_locks', info)"
@@ -71,21 +83,41 @@ class Connection:
         self._poll = greenlets.poll()
         self._poll.register(self._opened._sock.fileno(), select.POLLIN)
 
+        self._checked_ns = 0
+        self._may_be_read_only = False  # if the outstanding statement changes nothing
+        self._replicates_text = False
         try:
             until_ns = now_ns() + _SETUP_NS
-            if self.run("SELECT @@read_only + 0", {}, until_ns)[0][0]:  # an administrator could write
-                raise SetupError(STANDBY)
-            with suppress(SetupError):  # a proxy may not know these settings
-                self.run(_GIVE_UP, {}, until_ns)
+            self._set_up_session(until_ns)
+            self._check_server(until_ns)
         except BaseException:
             self.close()
             raise
+
+    def _set_up_session(self, until_ns: int) -> None:
+        try:
+            self.run(f"SET SESSION {', '.join((_AUTOCOMMIT, *_SETTINGS))}", {}, until_ns)
+        except SetupError:  # a proxy may not know some of the settings
+            self.run(f"SET SESSION {_AUTOCOMMIT}", {}, until_ns)
+            for setting in _SETTINGS:
+                with suppress(SetupError):
+                    self.run(f"SET SESSION {setting}", {}, until_ns)
+
+    def _check_server(self, until_ns: int) -> None:
+        self._checked_ns = now_ns()
+        [(is_writable, self._replicates_text)] = self.run(_LOOK, {}, until_ns)
+        if not is_writable:
+            raise SetupError(STANDBY)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
         self.send(statement, values)
         return self.receive(until_ns)
 
     def send(self, statement: str, values: Values) -> None:
+        if self._replicates_text and statement is not _LOOK:  # a read-only replica would skip it
+            statement = statement.replace(IS_WRITABLE, "TRUE")
+        # The first statement of an acquire changes nothing for a new name, and the second one follows.
+        self._may_be_read_only = IS_WRITABLE in statement and "GREATEST" not in statement
         text = statement % {name: _literal(value) for name, value in values.items()}
         self.is_busy = True
         try:
@@ -111,6 +143,8 @@ class Connection:
         result = self._opened._result
         if result.rows is not None:
             return list(result.rows)
+        if not count and self._may_be_read_only and now_ns() > self._checked_ns + _CHECK_NS:
+            self._check_server(max(until_ns, now_ns() + _CHECK_NS))
         return [(result.insert_id,)] * count  # LAST_INSERT_ID has put the fence there
 
     def cancel(self, until_ns: int) -> None:

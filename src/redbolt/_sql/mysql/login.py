@@ -100,12 +100,15 @@ def _about_tls(settings: Mapping[str, Any]) -> Settings:
     return {name: value for name, value in settings.items() if is_about_tls(name)}
 
 
-def connect(given: Mapping[str, Any]) -> Any:
+def connect(given: Mapping[str, Any], in_file: Mapping[str, str] | None = None) -> Any:
     """Open a connection with settings alone. Raises the errors of the driver."""
-    in_file = options_in_file(given)
+    in_file = options_in_file(given) if in_file is None else in_file
     tls = read_tls(_about_tls(given), _about_tls(in_file))
     arguments = {name: value for name, value in given.items() if not is_about_tls(name)}
     arguments |= {**tls.arguments(), **TIMEOUTS, "autocommit": True}
+    arguments.pop("compress", None)  # PyMySQL has none, and our statements are short
+    if ";" in (arguments.get("init_command") or ""):
+        arguments["client_flag"] = int(arguments.get("client_flag", 0)) | CLIENT.MULTI_STATEMENTS
 
     password = arguments.pop("password", None) or in_file.get("password", "")
     if isinstance(password, bytes):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,8 +14,10 @@ _SWITCHES: Final = {"ssl": ("ssl_mode", "REQUIRED"), "skip_ssl": ("ssl_mode", "D
 _DEEPEST: Final = 10  # of !include, as in MySQL
 
 
-def options_in_file(settings: Mapping[str, Any]) -> dict[str, str]:
-    """The options from the file that ``read_default_file`` or ``read_default_group`` stands for."""
+def options_in_file(settings: Mapping[str, Any], further: Container[str] = ()) -> dict[str, str]:
+    """The options from the file that ``read_default_file`` or ``read_default_group`` stands for: those about
+    TLS, the password, and the ``further`` ones.
+    """
     path = settings.get("read_default_file") or (settings.get("read_default_group") and "/etc/my.cnf")
     if not path:
         return {}
@@ -29,7 +31,7 @@ def options_in_file(settings: Mapping[str, Any]) -> dict[str, str]:
             options.setdefault(*_SWITCHES[name])
         elif name == "ssl_password":
             options["ssl_key_password"] = value
-        elif name == "password" or is_about_tls(name):
+        elif name == "password" or name in further or is_about_tls(name):
             options[name] = value
     return options
 

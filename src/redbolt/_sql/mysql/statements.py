@@ -12,7 +12,10 @@ from redbolt._sql.dialect import (
     Statements,
 )
 
-__all__ = ["STATEMENTS"]
+__all__ = ["IS_WRITABLE", "STATEMENTS"]
+
+IS_WRITABLE: Final = "CAST(@@read_only AS BINARY) IN ('0', 'OFF')"
+"""read_only does not stop an administrator. From MariaDB 12 on, its value is a word."""
 
 
 def _update(changes: str, condition: str, rows: str = "id = %(id)s LIMIT 1") -> str:
@@ -36,6 +39,7 @@ _SURVEY: Final = (
     " WHERE table_schema = CONVERT(%(schema)s USING utf8) AND table_name = 'redbolt_locks'"
     " UNION ALL SELECT _binary'setting', _binary'innodb_flush_log_at_trx_commit',"
     " @@innodb_flush_log_at_trx_commit"
+    " UNION ALL SELECT _binary'setting', _binary'binlog_format', @@log_bin AND @@binlog_format = 'STATEMENT'"
     " /*M! UNION ALL SELECT _binary'setting', _binary'innodb_snapshot_isolation', 1"
     " FROM information_schema.session_variables WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION' */"
 )
@@ -48,13 +52,17 @@ STATEMENTS: Final = Statements.of(
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL) ENGINE = InnoDB",
     # No upsert: for a client with FOUND_ROWS, as Django is, its refusal counts a row like its success.
     take=(
-        _update(TAKE.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"), FREE),
-        f"INSERT IGNORE INTO {COLUMNS} VALUES ({ADD.format(fence='LAST_INSERT_ID({now})')})",
+        _update(TAKE.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"), f"{FREE} AND {IS_WRITABLE}"),
+        f"INSERT IGNORE INTO {COLUMNS} SELECT {ADD.format(fence='LAST_INSERT_ID({now})')}"
+        f" FROM DUAL WHERE {IS_WRITABLE}",
     ),
     resume="",
-    verify="SELECT 0 FROM redbolt_locks WHERE id = x'{id}' AND fence = {fence} AND token <> ''"
+    may_renew=f" AND {IS_WRITABLE}",
+    verify="SELECT 0 FROM redbolt_locks WHERE id = x'{id}' AND fence = {fence} AND LENGTH(token) > 0"
     " LOCK IN SHARE MODE",
-    renew_all=_update("expires = {now} + %(length)s", "token IN ({tokens})", "id IN ({ids}) LIMIT 1000"),
+    renew_all=_update(
+        "expires = {now} + %(length)s", f"token IN ({{tokens}}) AND {IS_WRITABLE}", "id IN ({ids}) LIMIT 1000"
+    ),
     delete="DELETE redbolt_locks FROM redbolt_locks FORCE INDEX (PRIMARY)",
     survey=_SURVEY,
     quote=_quote,

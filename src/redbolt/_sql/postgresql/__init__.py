@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from typing import Final
 
 from redbolt._base.extras import missing_extra
@@ -9,7 +10,13 @@ from redbolt._base.extras import missing_extra
 try:
     import psycopg  # noqa: F401
 except ImportError:  # also if it finds no libpq
-    raise missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"') from None
+    _error = missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"')
+    if find_spec("psycopg2") and find_spec("django"):
+        _error.args = (
+            f"Django switches from psycopg2 to psycopg 3 once that is installed, so test it first; {_error}",
+        )
+        _error.msg = _error.args[0]
+    raise _error from None
 
 from redbolt._sql.postgresql.adoption import adopt, connect_django, keep_former_rights
 from redbolt._sql.postgresql.connection import Connection

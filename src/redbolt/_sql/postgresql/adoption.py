@@ -8,19 +8,20 @@ from __future__ import annotations
 import inspect
 import re
 import ssl
-import tempfile
 import weakref
 from collections.abc import Awaitable
 from contextlib import ExitStack, closing
 from importlib import import_module
-from typing import IO, Any, Final
+from typing import Any, Final
 
 import psycopg
+from psycopg.rows import tuple_row
 
 from redbolt._sql.dialect import Settings
 from redbolt._sql.drivers import is_asyncpg
 from redbolt._sql.frameworks import DjangoConnection
 from redbolt._sql.logins import Arguments, read_row
+from redbolt._sql.postgresql import hosts
 from redbolt._sql.postgresql.login import TIMEOUTS, connect, read_settings
 from redbolt._sql.postgresql.tls import settings_like
 from redbolt.errors import SetupError
@@ -33,16 +34,21 @@ _NO_CERTIFICATE: Final = (
     "the client's certificate cannot be read from an SSLContext: name its files in PGSSLCERT and PGSSLKEY"
 )
 _NEWER_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
-_IS_FOR_LOGIN_ONLY: Final = """
-SELECT 1 FROM pg_class WHERE relname = 'redbolt_locks' AND pg_table_is_visible(oid)
-AND NOT has_table_privilege(oid, 'UPDATE') AND has_table_privilege(session_user, oid, 'UPDATE')
+_LOOK_AT_TABLE: Final = """
+SELECT NOT has_table_privilege(oid, 'UPDATE') AND has_table_privilege(session_user, oid, 'UPDATE')
+FROM pg_class WHERE relname = 'redbolt_locks' AND pg_table_is_visible(oid)
 """
+_SCHEMA_OF_TABLE: Final = (
+    "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('redbolt_locks')"
+)
 
 
 def connect_django(wrapper: DjangoConnection) -> psycopg.Connection:
     """See `redbolt._sql.logins.Logins`."""
-    wrapper.get_connection_params = {**TIMEOUTS, **wrapper.get_connection_params()}.copy
+    params = wrapper.get_connection_params()
+    wrapper.get_connection_params = {**TIMEOUTS, **hosts.in_order(params)}.copy
     wrapper.connect()
+    hosts.note_good(params, wrapper.connection)
     return adopt(wrapper.connection, wrapper.connection, wrapper.get_connection_params)
 
 
@@ -56,16 +62,16 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
         return opened
 
     with ExitStack() as files:
-        authority = files.enter_context(tempfile.NamedTemporaryFile("w")) if _secured(driver) else None
+        is_secured = _secured(driver) is not None
         with closing(connection):
             session = _session_of(connection, driver)
             connection.rollback()  # a pooler drops the session of a client that leaves in a transaction
-            settings = _settings_of(driver, arguments, authority)
+            settings = _settings_of(driver, arguments, files)
 
         try:
             opened = connect(settings)
         except psycopg.OperationalError as error:
-            if authority is None or not re.search("client certificate|certificate required", str(error)):
+            if not is_secured or not re.search("client certificate|certificate required", str(error)):
                 raise
             raise SetupError(_NO_CERTIFICATE) from None
         weakref.finalize(opened, files.pop_all().close)  # libpq reads the file again to cancel a statement
@@ -79,9 +85,26 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
 
 
 def keep_former_rights(opened: psycopg.Connection) -> None:
-    """See `redbolt._sql.logins.Logins`. Former releases assumed no role, so their table is the login's."""
-    if psycopg.Cursor(opened).execute(_IS_FOR_LOGIN_ONLY, prepare=False).rowcount:
-        psycopg.Cursor(opened).execute("SET ROLE NONE", prepare=False)
+    """See `redbolt._sql.logins.Logins`. Former releases set no role and no path, so their table is the
+    login's.
+    """
+    cursor = psycopg.Cursor(opened, row_factory=tuple_row)
+    table = cursor.execute(_LOOK_AT_TABLE, prepare=False).fetchone()
+    if table is not None:
+        if table[0]:
+            cursor.execute("SET ROLE NONE", prepare=False)
+        return
+
+    with opened.transaction(force_rollback=True):
+        cursor.execute("SET LOCAL search_path TO DEFAULT", prepare=False)
+        former = cursor.execute(_SCHEMA_OF_TABLE, prepare=False).fetchone()
+    if former is not None:
+        opened.close()
+        raise SetupError(
+            f"the table redbolt_locks is in the schema {former[0]}, which is not on the application's"
+            " search_path."
+            " A second table would not exclude the locks in that one: say with schema= which one to use"
+        )
 
 
 def _session_of(connection: Any, driver: Any) -> tuple[str, ...]:
@@ -118,12 +141,12 @@ def _secured(driver: Any) -> ssl.SSLObject | ssl.SSLSocket | None:
     return found if isinstance(found, (ssl.SSLObject, ssl.SSLSocket)) else None
 
 
-def _settings_of(driver: Any, arguments: Arguments, authority: IO[str] | None) -> Settings:
+def _settings_of(driver: Any, arguments: Arguments, files: ExitStack) -> Settings:
     if hasattr(driver, "get_dsn_parameters"):
         return _settings_of_psycopg2(driver)
 
     secured = _secured(driver)
-    tls = settings_like(secured, authority) if secured and authority else {}
+    tls = settings_like(secured, files) if secured else {}
     if is_asyncpg(driver):
         return _settings_of_asyncpg(driver) | tls
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
+from psycopg.errors import Diagnostic
 
 from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
@@ -62,6 +63,10 @@ class Connection:
         self.id = self._link.backend_pid
         self.is_busy = False
         self._results: list[PGresult] = []
+        self._doubts: list[
+            str
+        ] = []  # warnings that the outstanding statement may not have reached the standby
+        self._opened.add_notice_handler(partial(_note_doubt, self._doubts))
         self._poll = greenlets.poll()
         self._poll.register(self._link.socket, select.POLLIN)
 
@@ -76,6 +81,7 @@ class Connection:
         types = [_BIGINT if isinstance(one, int) else _BYTEA for one in given]
 
         self.is_busy = True
+        self._doubts.clear()
         try:
             self._link.send_query_params(text, data, types, [1] * len(data), 1)
         except psycopg.Error as error:
@@ -100,6 +106,12 @@ class Connection:
         return True
 
     def receive(self, until_ns: int) -> Rows:
+        rows = self._receive(until_ns)
+        if self._doubts:
+            raise Unavailable(self._doubts[0])
+        return rows
+
+    def _receive(self, until_ns: int) -> Rows:
         if not self.wait(until_ns):
             raise Unavailable("no reply in time")
 
@@ -124,7 +136,7 @@ class Connection:
         while self.is_busy and now_ns() < until_ns:
             self._request_cancel(until_ns)  # if it fails, it may still hit a later statement
             self.wait(min(until_ns, now_ns() + _CANCEL_AGAIN_NS))
-        self.receive(until_ns)
+        self._receive(until_ns)
 
     def is_running(self, session_id: int, until_ns: int) -> bool:
         return bool(self.run(f"SELECT count(*) {_RUNNING}", {"session": session_id}, until_ns)[0][0])
@@ -134,6 +146,12 @@ class Connection:
 
     def close(self) -> None:
         self._opened.close()
+
+
+def _note_doubt(doubts: list[str], notice: Diagnostic) -> None:
+    """A commit whose wait for the standby is cancelled succeeds with a warning, in the server's language."""
+    if notice.source_function == "SyncRepWaitForLSN":
+        doubts.append(notice.message_primary or "")
 
 
 def _error_of(result: PGresult) -> Exception:

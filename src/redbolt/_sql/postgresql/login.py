@@ -11,6 +11,7 @@ import psycopg
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.dialect import Borrow, Settings
 from redbolt._sql.logins import ENCODE, describe, is_about_tls
+from redbolt._sql.postgresql import hosts
 from redbolt.errors import SetupError
 
 __all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
@@ -63,6 +64,8 @@ def read_settings(given: Mapping[str, Any]) -> Settings:
 def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
     """Open a connection with settings alone. Raises the errors of the driver."""
     arguments: Settings = {**TIMEOUTS, **settings}
+    if hosts.wants_primary(arguments):
+        return hosts.connect_to_primary(arguments, psycopg.connect)
     return psycopg.connect(**arguments)
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import ssl
+import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
@@ -13,8 +15,10 @@ from redbolt.errors import SetupError
 __all__ = ["settings_like"]
 
 
-def settings_like(secured: ssl.SSLObject | ssl.SSLSocket, authority: IO[str]) -> Settings:
-    """libpq takes no context, so the authority that has vouched for the server is written to a file."""
+def settings_like(secured: ssl.SSLObject | ssl.SSLSocket, files: ExitStack) -> Settings:
+    """libpq takes no context, so the authority that has vouched for the server is written to one of the
+    ``files``.
+    """
     context = secured.context
     _check_expressible(context, secured.version())
     settings = {"sslmode": "require", "gssencmode": "disable", "ssl_min_protocol_version": secured.version()}
@@ -22,10 +26,27 @@ def settings_like(secured: ssl.SSLObject | ssl.SSLSocket, authority: IO[str]) ->
         return settings
 
     chain = secured._sslobj.get_verified_chain()  # type: ignore[union-attr]  # public from Python 3.13 on
-    authority.write(chain[-1].public_bytes())
-    authority.flush()
     mode = "verify-full" if context.check_hostname else "verify-ca"
-    return settings | {"sslmode": mode, "sslrootcert": authority.name}
+    return settings | {"sslmode": mode, "sslrootcert": _file_with(chain[-1].public_bytes(), files)}
+
+
+def _file_with(text: str, files: ExitStack) -> str:
+    """The path of a new file. It is in memory if there is no temporary folder, as in a read-only
+    container.
+    """
+    file: IO[str]
+    try:
+        file = files.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
+        path = file.name
+    except OSError:
+        if not hasattr(os, "memfd_create"):
+            raise
+        file = files.enter_context(open(os.memfd_create("authority"), "w"))  # noqa: SIM115
+        path = f"/proc/self/fd/{file.fileno()}"
+
+    file.write(text)
+    file.flush()
+    return path
 
 
 def _check_expressible(context: ssl.SSLContext, version: str | None) -> None:

@@ -1,0 +1,102 @@
+"""Settings that list several servers, of which some may be silent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
+from typing import Any, Final
+
+import psycopg
+
+from redbolt._base.background import start_helper
+from redbolt._sql.dialect import Settings
+
+__all__ = ["connect_to_primary", "in_order", "note_good", "wants_primary"]
+
+_LISTS: Final = "host", "hostaddr", "port"
+_HEAD_START: Final = 0.25  # seconds until the next server is tried as well
+_last_good: dict[tuple[str, ...], tuple[str, str]] = {}
+
+
+def wants_primary(settings: Mapping[str, Any]) -> bool:
+    """Whether they list several servers and accept only the primary, so that the order does not matter."""
+    return settings.get("target_session_attrs") in ("read-write", "primary") and len(_servers(settings)) > 1
+
+
+def _lists(settings: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(str(settings.get(name) or "") for name in _LISTS)
+
+
+def _servers(settings: Mapping[str, Any]) -> list[Settings]:
+    """The address of each server, the last good one first. Empty if the lists do not fit together."""
+    lists = {name: text.split(",") for name, text in zip(_LISTS, _lists(settings), strict=True) if text}
+    count = max(map(len, lists.values()), default=0)
+    if len(lists.get("port", ())) == 1:
+        lists["port"] *= count
+    if any(len(values) != count for values in lists.values()):
+        return []
+
+    servers = [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]
+    good = _last_good.get(_lists(settings))
+    return sorted(
+        servers, key=lambda one: (one.get("host") or one.get("hostaddr"), one.get("port") or "5432") != good
+    )
+
+
+def in_order(settings: Mapping[str, Any]) -> Settings:
+    """The same settings, with the last good server first."""
+    if not wants_primary(settings):
+        return dict(settings)
+    servers = _servers(settings)
+    return {**settings, **{name: ",".join(one[name] for one in servers) for name in servers[0]}}
+
+
+def note_good(settings: Mapping[str, Any], opened: Any) -> None:
+    """Remember to which of the servers a connection leads."""
+    if wants_primary(settings):
+        _last_good[_lists(settings)] = opened.info.host, str(opened.info.port)
+
+
+def connect_to_primary(
+    settings: Mapping[str, Any], connect: Callable[..., psycopg.Connection]
+) -> psycopg.Connection:
+    """Try each server without waiting long for those before it, and return the first connection."""
+    untried = _servers(settings)
+    running: set[Future[psycopg.Connection]] = set()
+    errors: list[BaseException] = []
+    try:
+        while untried or running:
+            if untried:
+                running.add(_in_background(partial(connect, **{**settings, **untried.pop(0)})))
+            for attempt in wait(running, _HEAD_START if untried else None, FIRST_COMPLETED).done:
+                running.remove(attempt)
+                if (error := attempt.exception()) is None:
+                    note_good(settings, attempt.result())
+                    return attempt.result()
+                errors.append(error)
+    finally:
+        for attempt in running:
+            attempt.add_done_callback(_dispose)
+
+    if others := [error for error in errors if not isinstance(error, psycopg.OperationalError)]:
+        raise others[0]
+    raise psycopg.OperationalError("\n".join(map(str, errors)))
+
+
+def _in_background(connect: Callable[[], psycopg.Connection]) -> Future[psycopg.Connection]:
+    attempt: Future[psycopg.Connection] = Future()
+
+    def run() -> None:
+        try:
+            attempt.set_result(connect())
+        except BaseException as error:
+            attempt.set_exception(error)
+
+    start_helper(run, "redbolt sql")
+    return attempt
+
+
+def _dispose(attempt: Future[psycopg.Connection]) -> None:
+    if attempt.exception() is None:
+        attempt.result().close()

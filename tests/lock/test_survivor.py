@@ -1,0 +1,21 @@
+"""A background thread survives any exception, and logs it once."""
+
+import pytest
+
+from redbolt._base import log
+
+
+def test_each_cause_is_logged_once(caplog, monkeypatch):
+    monkeypatch.setattr(log, "_PAUSE_S", 0)
+    survivor = log.Survivor("the thread")
+    for kind in (KeyError, KeyError, OSError, KeyError):
+        with survivor:
+            raise kind
+
+    assert [record.exc_info[0] for record in caplog.records] == [KeyError, OSError]
+    assert set(caplog.messages) == {"the thread continues after an error"}
+
+
+def test_the_exit_of_a_thread_is_no_error():
+    with pytest.raises(SystemExit), log.Survivor("the thread"):
+        raise SystemExit

@@ -1,0 +1,75 @@
+"""Locks leave no trace in the application, and need little of its surroundings."""
+
+import asyncio
+import ssl
+import tempfile
+import threading
+
+import pytest
+import sqlalchemy
+from freezegun import freeze_time
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import redbolt.asyncio.sql
+from redbolt import SetupError
+from redbolt.sql import Lock
+from tests.sql.logins import WAIT, engine_for, use
+from tests.support.tls_databases import tls_postgresql  # noqa: F401
+
+pytestmark = pytest.mark.optional
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+
+@pytest.mark.gate
+@on_postgresql
+def test_a_search_path_gets_no_second_table(database):
+    use(database.url)
+    database.admin("CREATE SCHEMA app AUTHORIZATION shop")
+    url = database.url.replace("://", "+asyncpg://")
+    engine = create_async_engine(url, connect_args={"server_settings": {"search_path": "app"}})
+    try:
+        with pytest.raises(SetupError, match="schema="):
+            use(engine)
+        assert database.admin("SELECT to_regclass('app.redbolt_locks')") == [(None,)]
+        with Lock(engine, "job", schema="public", blocking_timeout=WAIT):
+            assert Lock(database.url, "job").locked()
+    finally:
+        database.admin("DROP SCHEMA app CASCADE")
+
+
+@pytest.mark.gate
+@on_postgresql
+def test_a_task_gets_a_lock_under_freezegun(database):
+    async def cycle():
+        async with redbolt.asyncio.sql.Lock(database.url, "job", blocking_timeout=WAIT) as lock:
+            return await lock.owned()
+
+    with freeze_time("2025-03-01", real_asyncio=True):
+        assert asyncio.run(cycle())
+
+
+def test_tls_needs_no_temporary_folder(tls_postgresql, monkeypatch, tmp_path):  # noqa: F811
+    context = ssl.create_default_context(cafile=tls_postgresql.certificate.path)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    use(engine_for(tls_postgresql.url, "asyncpg", connect_args={"ssl": context}))
+
+
+def test_the_application_makes_the_first_connection_of_its_engine(database):
+    engine = engine_for(database.url, "pymysql" if database.kind == "mysql" else "psycopg")
+    use(engine)
+    assert engine.dialect.server_version_info is None
+
+    with engine.connect() as connection:
+        assert sqlalchemy.inspect(connection).has_table("redbolt_locks")
+    engine.dispose()
+
+
+@on_postgresql
+def test_holders_with_max_hold_share_a_thread(database):
+    before = threading.active_count()
+    locks = [Lock(database.url, f"order:{n}", max_hold=600, blocking_timeout=WAIT) for n in range(40)]
+    assert all(lock.acquire() for lock in locks)
+    assert threading.active_count() < before + 10
+    for lock in locks:
+        lock.release()

@@ -1,0 +1,153 @@
+"""Locks assume no setting of their server, and grant nothing that a failover would lose."""
+
+import logging
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pymysql
+import pytest
+
+import redbolt
+from redbolt import NodesUnavailable, SetupError
+from redbolt._base.clock import now_ns
+from redbolt._sql import row
+from redbolt._sql.dialect import Conflict
+from redbolt._sql.mysql import STATEMENTS
+from redbolt._sql.mysql.errors import meaning
+from redbolt.sql import Lock
+from tests.support.clients import eventually
+from tests.support.databases import MariaDB, PostgreSQL
+
+pytestmark = pytest.mark.optional
+on_mariadb = pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+WAIT = 30
+HELD = "SELECT count(*) FROM redbolt_locks WHERE LENGTH(token) > 0"
+
+
+@contextmanager
+def setting(database, name, value):
+    database.admin(f"SET GLOBAL {name} = %s", value)
+    try:
+        yield
+    finally:
+        database.admin(f"SET GLOBAL {name} = DEFAULT")
+
+
+@pytest.mark.gate
+@on_mariadb
+def test_a_lease_is_committed_although_autocommit_is_off(database):
+    with (
+        setting(database, "init_connect", "SET autocommit=0"),
+        Lock(database.url, "a", blocking_timeout=WAIT),
+    ):
+        assert database.admin(HELD) == [(1,)]
+
+
+@on_mariadb
+def test_a_lock_is_released_although_an_empty_string_is_null(database):
+    is_mariadb = "MariaDB" in database.admin("SELECT VERSION()")[0][0]
+    with setting(database, "sql_mode", "EMPTY_STRING_IS_NULL,ANSI" if is_mariadb else "ANSI"):
+        with Lock(database.url, "a", blocking_timeout=WAIT):
+            assert database.admin(HELD) == [(1,)]
+        assert database.admin(HELD) == [(0,)]
+
+
+@on_mariadb
+def test_old_rows_are_deleted_despite_safe_updates(database, monkeypatch):
+    def is_swept():
+        with Lock(database.url, "a", blocking_timeout=WAIT):
+            return database.admin("SELECT count(*) FROM redbolt_locks") == [(1,)]
+
+    with setting(database, "sql_safe_updates", 1):
+        assert is_swept()
+        database.admin("INSERT INTO redbolt_locks VALUES (REPEAT(x'ff', 32), 'old', '', 1, 1, '', '', 0, 0)")
+        monkeypatch.setattr(row, "_SWEEP_EVERY", 1)
+        eventually(is_swept, WAIT, "the old row is deleted")
+
+
+@pytest.mark.gate
+@on_mariadb
+def test_a_primary_that_became_read_only_grants_and_renews_nothing(database):
+    def is_refused(name):
+        try:
+            return not Lock(url, name).acquire(blocking=False)
+        except SetupError:
+            return True
+
+    url = database.url_of("operator:secret")
+    database.admin("CREATE USER operator IDENTIFIED BY 'secret'")
+    database.admin("GRANT ALL ON *.* TO operator")
+    try:
+        held = Lock(url, "held", 300, blocking_timeout=WAIT)
+        with Lock(url, "known", blocking_timeout=WAIT):
+            assert held.acquire()
+        with closing(held._address.connect()) as connection, setting(database, "read_only", 1):
+            before = database.admin("SELECT * FROM redbolt_locks")
+            assert is_refused("known")
+            assert is_refused("new")
+
+            connection._checked_ns = now_ns() + WAIT * 10**9  # only the statement itself refuses
+            [(row_id, token)] = database.admin("SELECT id, token FROM redbolt_locks WHERE name = 'held'")
+            values = {"id": row_id, "token": token, "length": 10**9}
+            assert connection.run(STATEMENTS.renew, values, now_ns() + WAIT * 10**9) == []
+            assert database.admin("SELECT * FROM redbolt_locks") == before
+        held.release()
+    finally:
+        redbolt.close()
+        database.admin("DROP USER operator")
+
+
+def test_a_lost_race_under_snapshot_isolation_is_repeated():
+    error = pymysql.OperationalError(1020, "Record has changed since last read")
+    assert isinstance(meaning(error), Conflict)
+
+
+@pytest.mark.slow
+def test_a_binary_log_of_statements_is_reported_once_on_mariadb(caplog):
+    with MariaDB(options=["--log-bin=bin", "--server-id=1", "--binlog-format=STATEMENT"]) as server:
+        for name in "ab":
+            with Lock(server.url, name, blocking_timeout=WAIT):
+                server.end_sessions()
+        redbolt.close()
+    assert [one.levelno for one in caplog.records if "binlog_format" in one.message] == [logging.WARNING]
+
+
+@pytest.mark.gate
+def test_a_cancelled_wait_for_the_standby_grants_no_lease():
+    def attempt():
+        try:
+            return Lock(primary.url, "job").acquire(blocking=False)
+        except NodesUnavailable:
+            return False
+
+    def cancel():
+        primary.admin("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+        return granted.done()
+
+    with PostgreSQL() as primary, ThreadPoolExecutor(1) as pool:
+        assert not Lock(primary.url, "job").locked()  # creates the table
+        primary.configure("synchronous_standby_names", "absent")
+        eventually(
+            lambda: primary.admin("SHOW synchronous_standby_names") == [("absent",)], WAIT, "it is set"
+        )
+        primary.crash()  # so that all its processes know the setting
+        primary.start()
+
+        granted = pool.submit(attempt)
+        eventually(cancel, WAIT, "the attempt has ended")
+        assert not granted.result()
+        assert primary.admin("SELECT count(*) FROM redbolt_locks") == [(1,)]  # it was committed locally
+
+
+@pytest.mark.gate
+@on_postgresql
+def test_two_silent_hosts_do_not_hide_the_primary(database):
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+        ports = one.getsockname()[1], two.getsockname()[1], database.port
+        hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+        url = f"postgresql://shop:secret@{hosts}/shop?target_session_attrs=read-write&connect_timeout=600"
+        with Lock(url, "job", blocking_timeout=WAIT):
+            assert database.admin(HELD) == [(1,)]

@@ -1,0 +1,98 @@
+"""The manual's recipes for PgBouncer and for test suites."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy
+from sqlalchemy.orm import Session
+
+import redbolt.sql
+from redbolt import LockLost
+from tests.sql.logins import engine_for
+from tests.support.databases import PgBouncer
+from tests.support.docs import ROOT, block_with
+
+_fixtures = {}
+exec(block_with("docs/testing.md", "def unpinned_locks"), _fixtures)
+unpinned_locks = _fixtures["unpinned_locks"]
+locks_without_database = _fixtures["locks_without_database"]
+
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+
+@pytest.fixture
+def redbolt_node(valkey):
+    return valkey
+
+
+def errors_of_rush(database, alias, buyers):
+    database.admin("CREATE TABLE stock AS SELECT id, 0 AS sold FROM generate_series(0, 9) id")
+    database.admin("GRANT ALL ON stock TO shop")
+    with PgBouncer(database, block_with("docs/sql-connections.md", "[databases]")) as pooler:
+        command = [sys.executable, "-m", "tests.sql.django_rush", str(pooler.port), alias, str(buyers)]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False)
+    assert (done.returncode, done.stderr) == (0, "")  # nor is there a warning about the transaction
+    return json.loads(done.stdout)
+
+
+@pytest.mark.optional
+@pytest.mark.gate
+@on_postgresql
+def test_100_buyers_succeed_behind_a_pool_of_20(database):
+    assert errors_of_rush(database, "locks", 100) == []
+    assert database.admin("SELECT DISTINCT sold FROM stock") == [(10,)]
+
+
+@pytest.mark.optional
+@pytest.mark.slow
+@on_postgresql
+def test_without_a_second_pool_the_error_names_the_pool(database):
+    errors = errors_of_rush(database, "default", 20)
+    assert errors
+    assert all(error.startswith("NodesUnavailable") and "a pool of their own" in error for error in errors)
+
+
+def test_requests_share_the_transaction_of_a_test(database, unpinned_locks):
+    def buy():
+        with redbolt.sql.Lock(engine, "article", blocking_timeout=20) as lock:
+            sold = session.scalar(sqlalchemy.text("SELECT sold FROM stock"))
+            session.execute(sqlalchemy.text(f"UPDATE stock SET sold = {sold + 1}"))
+            lock.verify(session)
+            session.commit()
+
+    engine = engine_for(database.url, "pymysql" if database.kind == "mysql" else "psycopg")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE stock AS SELECT 0 AS sold")
+
+    with engine.connect() as connection, ThreadPoolExecutor(4) as pool:
+        outer = connection.begin()
+        with Session(connection, join_transaction_mode="create_savepoint") as session:
+            for request in [pool.submit(buy) for _ in range(12)]:
+                request.result()
+            assert session.scalar(sqlalchemy.text("SELECT sold FROM stock")) == 12
+        outer.rollback()
+    engine.dispose()
+    assert database.admin("SELECT sold FROM stock") == [(0,)]
+
+
+def test_sales_on_sqlite_exclude_each_other(locks_without_database, tmp_path):
+    def buy(_):
+        with redbolt.sql.Lock(engine, name, 30, schema="locks") as lock, engine.begin() as connection:
+            sold = connection.exec_driver_sql("SELECT sold FROM stock").scalar()
+            connection.exec_driver_sql(f"UPDATE stock SET sold = {sold + 1}")
+            lock.verify(connection)
+            return sold
+
+    name = f"article:{tmp_path}"
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE stock AS SELECT 0 AS sold")
+
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(buy, range(20))) == list(range(20))
+    engine.dispose()
+    with pytest.raises(LockLost):
+        redbolt.sql.Lock(engine, name).verify(None)
