@@ -66,6 +66,7 @@ nav:
       - waiting.md
       - transactions.md
       - stock.md
+      - running-a-stock.md
       - rate-limits.md
       - asyncio.md
       - streaming.md

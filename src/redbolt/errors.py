@@ -138,6 +138,10 @@ class SetupError(LockError):
     """Wrong credentials, missing permissions, or a server not set up for locks. Retries do not help."""
 
 
+class _ServerFull(NodesUnavailable, SetupError):
+    """The server has no memory for a call of a stock or a rate limiter. Version 0.2.0 raised `SetupError`."""
+
+
 class TransactionError(LockError):
     """The server refused the data of a transaction, for example because a key has another type. Nothing was
     written, and the lock is released.

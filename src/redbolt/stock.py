@@ -162,7 +162,7 @@ class Stock(StockBase):
 
         An unknown id is remembered as cancelled, so a `take` or `reserve` that is still on its way takes
         nothing. An order that has not changed for longer than ``keep`` is forgotten, and `order` returns None
-        for it. Cancelling it puts nothing back; use `add` instead.
+        for it. Cancelling it puts nothing back, and logs a warning; use `add` instead.
         """
         return self._run_steps("cancel", changes.cancel, id)
 
@@ -196,6 +196,20 @@ class Stock(StockBase):
             id: identifies the recount, so that a late repeat of the call does not undo the sales made since.
         """
         return self._run_steps("set", changes.set_counts, counts, id)
+
+    def adjust(self, differences: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+        """Change how much is on the shelf by a difference. Returns how much is for sale.
+
+        Unlike `set`, it is safe while the stock sells. Open reservations are kept, as with `set`.
+
+        Args:
+            differences: for each of at most 1,000 articles, how many have come, or if negative, have gone.
+            id: identifies the change. Repeating the call with the same id changes nothing more.
+
+        Raises:
+            OutOfStock: more would go than the shelf has, reserved goods included. Nothing was changed.
+        """
+        return self._run_steps("adjust", changes.adjust, differences, id)
 
     def reset_limits(self) -> None:
         """Begin a new sale, in which earlier purchases do not count towards a customer's ``limit``.

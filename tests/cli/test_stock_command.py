@@ -91,6 +91,16 @@ def test_set_keeps_the_reservations(call, stock):
     ]
 
 
+def test_adjust_takes_a_negative_number(call, stock):
+    before = stock.available("chair")
+    assert rows(call("adjust", "chair", "-3", "--yes", "--json", "--id", "till")) == [
+        {"article": "chair", "difference": -3, "available": before - 3}
+    ]
+    refused = call("adjust", "chair", "-999", "-y")
+    assert (refused.exit_code, stock.available("chair")) == (1, before - 3)
+    assert "of 'chair'" in refused.output
+
+
 def test_set_without_a_terminal_says_what_to_do(call, stock):
     done = call("set", "chair", "40", input="y\n")
     assert done.exit_code == 2

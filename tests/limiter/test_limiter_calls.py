@@ -73,9 +73,10 @@ def test_a_user_with_rights_for_one_key_waits_and_does_not_starve(valkey):
     commands = "eval evalsha zadd zrange zrangebyscore zremrangebyrank del pexpire time"
     raw(valkey, "ACL", "SETUSER", "narrow", "on", ">secret", "~sms", *[f"+{one}" for one in commands.split()])
     try:
-        limiter = RateLimiter(valkey.url.replace("://", "://narrow:secret@"), "sms", "1/h", node_timeout=5)
-        words = [book_ahead(limiter, {"": 1}, waited=waited).word for waited in (0, 0, 0, 0, 2)]
-        assert words == ["DONE", "BOOKED", "BOOKED", "LATER", "BOOKED"]
+        limiter = RateLimiter(valkey.url.replace("://", "://narrow:secret@"), "sms", "2/h", node_timeout=5)
+        asks = (2, 0), (1, 0), (1, 2), (2, 0), (2, 2)  # weights, and the seconds for which they have waited
+        words = [book_ahead(limiter, {"": weight}, waited=waited).word for weight, waited in asks]
+        assert words == ["DONE", "LATER", "LATER", "LATER", "BOOKED"]
     finally:
         raw(valkey, "ACL", "DELUSER", "narrow")
 

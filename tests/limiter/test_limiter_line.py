@@ -13,11 +13,31 @@ from redbolt._limiter.line import lines
 from redbolt._limiter.shield import Shield
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
+from tests.support.server_clock import ServerClock
 
 
 @pytest.fixture
 def new_limiter(valkey):
     yield lambda *limits, api=redbolt.asyncio: api.RateLimiter(valkey.url, "sms", *limits, node_timeout=5)
+    assert not lines
+
+
+class FarBookings(ServerClock):
+    """Lets the script book any time ahead, so that a booking lasts for as long as a test needs."""
+
+    def _with_clock(self, words):
+        if words[0].upper() == b"EVALSHA":
+            return words[0], b"0" * 40, *words[2:]  # so the client sends the text
+        return tuple(
+            word.replace(b"1500000", b"1e12") if words[0].upper() == b"EVAL" and word is words[1] else word
+            for word in words
+        )
+
+
+@pytest.fixture
+def far_bookings(valkey):
+    with FarBookings(valkey) as proxy:
+        yield redbolt.asyncio.RateLimiter(proxy.url, "sms", "1/h", node_timeout=5)
     assert not lines
 
 
@@ -27,12 +47,19 @@ async def until(condition):
             await asyncio.sleep(0.002)
 
 
+def is_answered(line):
+    """Whether the first waiter has a booking, or was told to ask again."""
+    return line.first.booking or (
+        line.first in line._unbooked and raw(f"redis://{line._name[0][0].address}", "KEYS", "redbolt_claim:*")
+    )
+
+
 async def line_up(limiter, count, weight=1):
-    """Start tasks, and return them when they all wait, and the first has booked."""
+    """Start tasks, and return them when they all wait, and the first has had its answer."""
     before = sum(len(line._waiters) for line in lines.values())
     tasks = [asyncio.create_task(limiter.acquire(weight)) for _ in range(count)]
     await until(
-        lambda: any(len(line._waiters) == before + count and line.first.booking for line in lines.values())
+        lambda: any(len(line._waiters) == before + count and is_answered(line) for line in lines.values())
     )
     return tasks
 
@@ -56,9 +83,9 @@ def stopped_loop_with_waiter(limiter):
         loop.close()
 
 
-def test_a_booking_is_passed_on_and_in_the_end_withdrawn(new_limiter, valkey):
+def test_a_booking_is_passed_on_and_in_the_end_withdrawn(valkey, far_bookings):
     async def main():
-        limiter = new_limiter("1/h")
+        limiter = far_bookings
         assert await limiter.acquire()
         tasks = await line_up(limiter, 100)
         booked = raw(valkey, "ZRANGE", "sms", 0, -1)
@@ -72,12 +99,12 @@ def test_a_booking_is_passed_on_and_in_the_end_withdrawn(new_limiter, valkey):
     asyncio.run(main())
 
 
-def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(new_limiter, valkey, monkeypatch):
+def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(far_bookings, valkey, monkeypatch):
     monkeypatch.setattr("redbolt._limiter.shield._GRACE", 20)
     send = Shield._send
 
     async def main():
-        limiter = new_limiter("1/h")
+        limiter = far_bookings
         assert await limiter.acquire()
         task = asyncio.create_task(limiter.acquire())
 
@@ -103,7 +130,9 @@ def test_a_newcomer_does_not_pass_and_is_told_the_length_of_the_line(new_limiter
         async with asyncio.timeout(20):
             refusals = [await other.acquire(blocking=False), await other.acquire(blocking_timeout="3.5h")]
         for refusal in *refusals, await other.peek():
-            assert 3.9 * 3600 < refusal.retry_after <= 4 * 3600
+            assert (
+                2.9 * 3600 < refusal.retry_after <= 4 * 3600
+            )  # at least; the first waiter has no booking yet
         await cancel(tasks)
 
     asyncio.run(main())

@@ -80,14 +80,12 @@ def test_each_booking_is_the_earliest_in_order_that_fits_all_windows(book, serve
         )
 
     for _ in range(300):
-        server_clock.ms += chance.choice([0, 0, 1, 10_000, 59_999, 60_000, 100_000])
+        server_clock.ms += chance.choice([0, 0, 1, 10_000, 58_600, 59_999, 60_000, 100_000])
         weight, patience = chance.randint(1, 4), chance.choice([None, 0, 60])
         first = max(server_clock.ms, *[then for then, _ in booked[-1:]], 0)
         times = sorted({first, *[then + ms for then, _ in booked[-40:] for _, ms in limits]})
         earliest = next(at for at in times if at >= first and fits(at, weight))
-        is_too_far = (
-            earliest > server_clock.ms + 1500 and sum(then > server_clock.ms for then, _ in booked) > 1
-        )
+        is_too_far = earliest > server_clock.ms + 1500
         if is_too_far or (patience is not None and earliest - server_clock.ms > 1000 * patience):
             assert book(limiter, weight, patience) is None
         else:
@@ -104,6 +102,7 @@ def test_a_caller_with_a_shorter_period_makes_nobody_forget(book, server_clock, 
         server_clock.ms += 5000
         book(quick)
     assert raw(node, "TTL", "sms") > 3000
+    server_clock.ms = started + 3_599_000
     assert book(hourly) == started + 3_600_000
     server_clock.ms += 7_200_000
     book(quick)
@@ -114,14 +113,15 @@ def test_a_clock_that_is_set_back_blocks_nobody(book, server_clock, node):
     limiter = RateLimiter(node.url, "sms", "2/min", node_timeout=5)
     book(limiter)
     server_clock.ms -= 3_600_000
-    assert [book(limiter) - server_clock.ms for _ in range(2)] == [0, 60_000]
+    assert book(limiter) == server_clock.ms
+    assert limiter.peek().retry_after == 60
 
 
 def test_large_weights_stay_exact(book, server_clock, node):
     limiter = RateLimiter(node.url, "bytes", (10**15, 60), node_timeout=5)
     started = server_clock.ms
     for minute in range(25):
-        server_clock.ms = started + max(minute - 2, 0) * 60_000
+        server_clock.ms = started + max(minute * 60_000 - 1000, 0)
         assert book(limiter, 10**15 - 1) == started + minute * 60_000
 
 

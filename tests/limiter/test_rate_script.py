@@ -45,6 +45,7 @@ def test_what_is_left_is_that_of_the_tightest_limit(new_limiter, server_clock):
 def test_a_withdrawn_booking_frees_its_weight_in_all_keys(new_limiter, server_clock, node):
     limiter = new_limiter("5/min", quotas={"tokens": "100/min"})
     assert limiter.acquire(5, uses={"tokens": 10})
+    server_clock.ms += 59_000
     heavy = {"": 3, "tokens": 60}
     first = book_ahead(limiter, heavy)
     server_clock.ms += 1
@@ -52,7 +53,7 @@ def test_a_withdrawn_booking_frees_its_weight_in_all_keys(new_limiter, server_cl
 
     withdraw(limiter, heavy, first)
 
-    server_clock.ms += 60_000
+    server_clock.ms += 1000
     assert limiter.peek().remaining == 4
     assert limiter.peek(uses={"tokens": 70})
     assert not limiter.peek(uses={"tokens": 71})
@@ -62,25 +63,36 @@ def test_a_withdrawn_booking_frees_its_weight_in_all_keys(new_limiter, server_cl
 def test_a_booking_whose_time_has_come_stays(new_limiter, server_clock):
     limiter = new_limiter("1/min")
     assert limiter.acquire()
+    server_clock.ms += 59_000
     booking = book_ahead(limiter, ONE)
-    server_clock.ms += 60_000
+    server_clock.ms += 1000
 
     withdraw(limiter, ONE, booking)
 
     assert limiter.peek().retry_after == 60
 
 
-def test_only_two_bookings_lie_far_ahead_and_the_longest_waiter_gets_the_next(
-    new_limiter, server_clock, node
-):
+def test_no_booking_lies_far_ahead_and_the_longest_waiter_gets_the_next(new_limiter, server_clock, node):
     limiter = new_limiter("1/min")
-    assert [book_ahead(limiter, ONE).word for _ in range(3)] == ["DONE", "BOOKED", "BOOKED"]
+    assert [book_ahead(limiter, ONE).word for _ in range(3)] == ["DONE", "LATER", "LATER"]
     assert book_ahead(limiter, ONE, process=b"late", waited=1).word == "LATER"
     assert book_ahead(limiter, ONE, process=b"early", waited=5).word == "LATER"
     assert raw(node, "PEXPIRE", "redbolt_claim:{sms}", 60_000)
 
-    server_clock.ms += 60_000
+    server_clock.ms += 59_000
 
     assert book_ahead(limiter, ONE, process=b"late", waited=61).word == "LATER"
     assert book_ahead(limiter, ONE, process=b"early", waited=65).word == "BOOKED"
     assert not raw(node, "EXISTS", "redbolt_claim:{sms}")
+
+
+def test_a_large_waiter_keeps_its_place_for_a_second_after_its_last_request(new_limiter, server_clock, node):
+    limiter = new_limiter("5/min", blocking=False)
+    assert limiter.acquire()
+    for _ in range(3):
+        assert book_ahead(limiter, {"": 5}).word == "LATER"
+        server_clock.ms += 400
+        assert not limiter.acquire()
+    assert raw(node, "ZCARD", "sms") == 2
+    server_clock.ms += 600
+    assert limiter.acquire().remaining == 3

@@ -19,8 +19,8 @@ from tests.simulation import (
     play_transactions,
     play_turns,
 )
-from tests.support.programs import finish
 from tests.simulation.play import play_unconfirmed
+from tests.support.programs import finish
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",

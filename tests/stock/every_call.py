@@ -18,6 +18,7 @@ CHANGES = {
     "add": (lambda stock: stock.add({"chair": 5}), {"chair": 48}),
     "add many": (lambda stock: stock.add(MANY, id="new"), dict.fromkeys(MANY, 1001)),
     "set": (lambda stock: stock.set({"chair": 9, "lamp": 2}), {"chair": 5, "lamp": 0}),
+    "adjust": (lambda stock: stock.adjust({"chair": -3, "lamp": 2}), {"chair": 40, "lamp": 50}),
     "take": (lambda stock: stock.take({"chair": 1}), {"chair": 42}),
     "take with an id": (lambda stock: stock.take({"chair": 1}, id="new"), {"chair": 42}),
     "take for a customer": (lambda stock: stock.take({"chair": 1}, id="new", customer="ann"), {"chair": 42}),

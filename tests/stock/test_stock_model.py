@@ -159,8 +159,8 @@ def shelf_after(shelf, name, arguments, before, after):
     if name == "set":
         return Counter({**shelf, **arguments["counts"]})
 
-    if name == "add":
-        shelf.update(arguments["cart"])
+    if name in ("add", "adjust"):
+        shelf.update(arguments.get("cart") or arguments["differences"])
     elif name == "take" and arguments["id"] is None:
         shelf.subtract(arguments["cart"])
     else:
@@ -179,7 +179,7 @@ def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance
     for _ in range(200):
         server_clock.ms += chance.choice([*STEPS_MS, 4000, -1, -1000, -6000])
         name, arguments = calls.next()
-        if name in ("add", "set"):
+        if name in ("add", "set", "adjust"):
             arguments = arguments | {"id": None}
         id = arguments.get("order") or arguments.get("id")
 

@@ -109,6 +109,21 @@ class Model:
         self._log("set", id, counts)
         return self._remember(id, ("set", counts), counts)
 
+    def adjust(self, differences, id):
+        if id in self.entries:
+            return self._repeat(id, ("adjust", differences))
+
+        shelf = {article: self.shelf[article] + difference for article, difference in differences.items()}
+        if short := {
+            article: -count for article, count in shelf.items() if count < 0 and differences[article] < 0
+        }:
+            error = OutOfStock()
+            error.short = short
+            raise error
+        self.shelf.update(differences)
+        self._log("set", id, shelf)
+        return self._remember(id, ("adjust", differences), differences)
+
     def take(self, cart, id, customer, limit, ttl=None):
         name = "take" if ttl is None else "reserve"
         call = name, cart, customer
@@ -291,9 +306,11 @@ class RandomCalls:
         sale = {"cart": self._cart(), "customer": customer, "limit": customer and choice([None, 5, 12, 30])}
         ttl = choice([1, 2, 3, 5, 10, 30])
         recount = {article: choice([0, 1, 5, 40, 40]) for article in self._cart()}
+        differences = {article: choice([-30, -3, -1, 0, 2, 20]) for article in self._cart()}
         weighted = [
             (5, "add", {"cart": self._cart(times=4), "id": optional_id}),
             (2, "set", {"counts": recount, "id": optional_id}),
+            (2, "adjust", {"differences": differences, "id": optional_id}),
             (5, "take", sale | {"id": optional_id}),
             (12, "reserve", sale | {"id": optional_id or new_id, "ttl": ttl}),
             (5, "confirm", {"id": order_id}),

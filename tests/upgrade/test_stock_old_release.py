@@ -509,6 +509,16 @@ def test_a_recount_of_the_other_is_made_once(stocks):
 
 
 @since_c2e0d75
+def test_the_other_sells_what_an_adjustment_has_left_and_respects_its_id(stocks, request):
+    new, old = stocks if "new first" in request.node.name else stocks[::-1]
+    old.reserve({"chair": 2}, id="order")
+    assert new.adjust({"chair": -7}, id="till") == {"chair": 1}
+    assert old.take({"chair": 1}) == {"chair": 0}
+    with pytest.raises(Exception, match="already used"):
+        old.add({"chair": 2}, id="till")
+
+
+@since_c2e0d75
 def test_limiters_share_their_quotas(both):
     one, other = (
         make("RateLimiter", "api", "9/h", quotas={"tokens": "5/h"}, blocking=False) for make in both

@@ -77,7 +77,9 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
     except redis.RedisError:
         pass  # no permission for that; locks need none of it
     if (policy := _eviction_policy(client)) != "noeviction":
-        hints.append(f"with maxmemory-policy {policy} it may drop locks when its memory is full")
+        hints.append(
+            f"with maxmemory-policy {policy} it may drop locks when its memory is full{_for_stocks(policy)}"
+        )
     if not server.slots and _spreads_keys(client):
         hints.append(
             "it is a sharding proxy: a transaction writes to the wrong shard unless the proxy uses hash"
@@ -94,6 +96,12 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
     if not problems:
         hints += unfit_types(url, name, client)
     return found
+
+
+def _for_stocks(policy: str) -> str:
+    if policy.startswith("volatile"):
+        return ". It also drops the orders of a Stock and keeps its counts, so a repeated call deducts twice"
+    return ", and the counts and orders of a Stock"
 
 
 def _eviction_policy(client: Any) -> str:

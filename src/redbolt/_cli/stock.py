@@ -16,7 +16,7 @@ from redbolt._backends import backend_of
 from redbolt._cli.output import say, show
 from redbolt._cli.parameters import Duration, F, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
-from redbolt.errors import LockTimeout, OrderEnded, OrderMismatch, RedboltError, quoted
+from redbolt.errors import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, RedboltError, quoted
 
 if TYPE_CHECKING:
     from redbolt.stock import Count, Order, Stock
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 __all__ = ["stock_commands"]
 
 _WRONG_ID: Final = 1
-"""The exit code for an order that is not known, and for an id that another call has used."""
+"""The exit code for an order that is not known, an id that another call has used, and too few goods."""
 
 
 @click.group("stock")
 def stock_commands() -> None:
-    """Inspect a Stock, or set a count.
+    """Inspect a Stock, or change a count.
 
     \b
     redbolt stock show chair lamp
@@ -44,6 +44,43 @@ def _common_options(function: F) -> F:
         "--prefix", default="stock:", show_default=True, help="The prefix of the keys that hold the counts."
     )
     return node_option(prefix_option(json_option(function)))
+
+
+def _change_options(function: F) -> F:
+    options = (
+        click.option(
+            "--id",
+            type=Name(),
+            metavar="ID",
+            help="An id for this change. Repeating the command with the same id changes nothing.",
+        ),
+        click.option(
+            "--keep", type=Duration(), default="24h", show_default=True, help="How long --id is remembered."
+        ),
+        click.option(
+            "--log", metavar="KEY", help="The key of the stream in which changes to the stock are logged."
+        ),
+        click.option(
+            "--lock",
+            metavar="NAME",
+            help="The name of the lock that guards each count, such as 'lock:{article}'.",
+        ),
+        click.option(
+            "--wait",
+            type=Duration(zero=True),
+            help="Wait at most this long for the lock that --lock names. Default: no limit.",
+        ),
+        click.option(
+            "--replicas",
+            type=click.IntRange(0),
+            default=0,
+            help="How many replicas must confirm the new count.",
+        ),
+        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
 
 
 @stock_commands.command("show")
@@ -109,28 +146,7 @@ def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bo
 @click.argument("article", type=Name())
 @click.argument("count", type=click.IntRange(0, 10**15))
 @_common_options
-@click.option(
-    "--id",
-    type=Name(),
-    metavar="ID",
-    help="An id for this recount. Repeating the command with the same id changes nothing.",
-)
-@click.option(
-    "--keep", type=Duration(), default="24h", show_default=True, help="How long --id is remembered."
-)
-@click.option("--log", metavar="KEY", help="The key of the stream in which changes to the stock are logged.")
-@click.option(
-    "--lock", metavar="NAME", help="The name of the lock that guards each count, such as 'lock:{article}'."
-)
-@click.option(
-    "--wait",
-    type=Duration(zero=True),
-    help="Wait at most this long for the lock that --lock names. Default: no limit.",
-)
-@click.option(
-    "--replicas", type=click.IntRange(0), default=0, help="How many replicas must confirm the new count."
-)
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@_change_options
 def set_count(
     article: str | bytes,
     count: int,
@@ -168,6 +184,48 @@ def set_count(
     show(as_json, [row], lambda _: f"{quoted(article)}  set to {count}, {available} available")
 
 
+@stock_commands.command("adjust", context_settings={"ignore_unknown_options": True})  # so that -3 is a number
+@click.argument("article", type=Name())
+@click.argument("difference", type=click.IntRange(-(10**15), 10**15))
+@_common_options
+@_change_options
+def adjust_count(
+    article: str | bytes,
+    difference: int,
+    nodes: tuple[str, ...],
+    prefix: str,
+    as_json: bool,
+    id: str | bytes | None,
+    wait: float | None,
+    yes: bool,
+    **options: Any,
+) -> None:
+    """Change the quantity of ARTICLE on the shelf by DIFFERENCE, such as -3 or +2.
+
+    Unlike set, it is safe during a sale. Its options are those of set.
+
+    The exit code is 1 if you decline, the shelf has too little, or another call has used --id; 75 if the lock
+    is still held after --wait; and 69 if the server does not answer.
+    """
+    if wait is not None and options["lock"] is None:
+        raise click.UsageError("--wait needs --lock")
+
+    with _stock_on(nodes, prefix, as_json, blocking_timeout=wait, **options) as stock:
+        if not yes:
+            _require_terminal()
+            before = stock.counts([article])[article]
+            _show_count(f"{_address(nodes)}: {quoted(prefix + _text(article))}", before)
+            click.confirm(f"Change it by {difference:+}?", abort=True, err=True)
+        available = stock.adjust({article: difference}, id=id)[article]
+
+    row = {"article": _text(article), "difference": difference, "available": available}
+    show(as_json, [row], lambda _: f"{quoted(article)}  changed by {difference:+}, {available} available")
+
+
+def _show_count(place: str, count: Count) -> None:
+    say(f"{place} has {count.available} available, {count.reserved} reserved", err=True)
+
+
 def _require_terminal() -> None:
     if sys.stdin is None or not sys.stdin.isatty():
         raise click.UsageError("there is no terminal to ask on: add --yes to set the count anyway")
@@ -175,7 +233,7 @@ def _require_terminal() -> None:
 
 def _ask_to_set(place: str, before: Count, count: int) -> None:
     """Say what a new count would change, and end the command unless the user agrees."""
-    say(f"{place} has {before.available} available, {before.reserved} reserved", err=True)
+    _show_count(place, before)
     if count >= before.reserved:
         outcome = f"{count - before.reserved} will be available"
     else:
@@ -202,7 +260,7 @@ def _stock_on(nodes: tuple[str, ...], prefix: str, as_json: bool, **options: Any
 
 
 def _exit_code(error: RedboltError) -> int:
-    if isinstance(error, OrderMismatch | OrderEnded):
+    if isinstance(error, OrderMismatch | OrderEnded | OutOfStock):
         return _WRONG_ID
     return TAKEN if isinstance(error, LockTimeout) else UNAVAILABLE
 

@@ -68,6 +68,10 @@ class KeyForm(NamedTuple):
     compresses: bool = False
     adds_once: bool = False
 
+    def __reduce__(self) -> tuple[type, tuple[object, ...]]:
+        """Version 0.2.0 has no ``adds_once``, and has to load the pickles of the clients that it accepts."""
+        return KeyForm, tuple(self) if self.adds_once else tuple(self)[:-1]
+
     @property
     def is_changed(self) -> bool:
         """Whether the client changes even a plain ASCII name."""

@@ -34,6 +34,11 @@ class Booking(NamedTuple):
     earliest_ns: int
     latest_ns: int
 
+    @property
+    def is_due(self) -> bool:
+        """Whether its time comes before a request could withdraw it."""
+        return self.earliest_ns <= now_ns() + (self.latest_ns - self.earliest_ns)
+
 
 class Waiter:
     """A thread or a task in a line.
@@ -57,6 +62,15 @@ class Waiter:
         waste the difference, and could be later than the call needs.
         """
         return booking.demand == self.demand and rules.limits == self.rules.limits
+
+    def share_of(self, booking: Booking, rules: Rules) -> float:
+        """How much of a booking it would use, summed over the quotas; 0 if that is not enough for it."""
+        booked = booking.demand
+        if self.booking is not None or rules.limits != self.rules.limits:
+            return 0
+        if any(amount > booked.get(name, 0) for name, amount in self.demand.items()):
+            return 0
+        return sum(amount / booked[name] for name, amount in self.demand.items())
 
 
 class Line:
@@ -187,7 +201,23 @@ class Line:
                     self.set_booked(heir, True)
                     booking = None
             self.leave(waiter)
+            if booking is not None and booking.is_due and self._give_to_closest(booking, waiter.rules):
+                return None
             return booking
+
+    def _give_to_closest(self, booking: Booking, rules: Rules) -> bool:
+        """Let the one of the next waiters go first that wastes the least of a booking. That delays nobody."""
+        fitting = [one for one in islice(self._waiters, _MOST_IN_GROUP) if one.share_of(booking, rules)]
+        if not fitting:
+            return False
+
+        heir = max(fitting, key=lambda one: one.share_of(booking, rules))
+        heir.booking = booking
+        self.set_booked(heir, True)
+        self._waiters.move_to_end(heir, last=False)
+        self._homes[heir.home].move_to_end(heir, last=False)
+        heir.event.wake()
+        return True
 
     def drop_stalled(self, home: Hashable) -> None:
         """If the first waiter is overdue, send away all of its home, unless that is the caller's. They join

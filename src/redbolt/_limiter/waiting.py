@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import Final
 
@@ -14,10 +15,12 @@ from redbolt._limiter.line import Booking, Line, Waiter, join, line_of
 from redbolt._limiter.requests import Answer, Requests, answer_in
 from redbolt._limiter.rules import OWN, Demand
 from redbolt._redis.quorum import GRANTED
-from redbolt.errors import NodesUnavailable
+from redbolt._waiting.outage import Outage, one_line, outage_of
+from redbolt.errors import NodesUnavailable, quoted
 
 __all__ = ["Call"]
 
+_log = logging.getLogger("redbolt")
 _LOOKOUT_NS: Final = 250_000_000  # how often a waiter checks that the first one runs
 _REPLY_NS: Final = 500_000_000  # how long the others allow for a request of the first
 _OUTAGE_PAUSE_NS: Final = 100_000_000
@@ -47,6 +50,9 @@ class Call:
         self._began_ns = began_ns
         self._deadline_ns = NEVER if patience is None else int(min(began_ns + patience * 1e9, NEVER))
         self._may_wait = patience != 0
+        self._place_token = (
+            b""  # of its line, while the server may keep its claim and its place; see rate/wait.lua
+        )
         self._is_task = hasattr(requests.engine, "sleep_until")
         self._home = requests.engine if self._is_task else object()
         self._lateness_ns = min(max(requests.rules.shortest_ns // 10, _LEAST_LATENESS_NS), _MOST_LATENESS_NS)
@@ -137,11 +143,13 @@ class Call:
         if waiter.booking is not None:
             return (yield from self._use_booking(waiter, line, waiter.booking))
 
+        asked_ns = now_ns()
         try:
             refusal = yield from self._book(waiter, line)
-        except NodesUnavailable:
+        except NodesUnavailable as error:
             now = now_ns()
             line.outage_ns = line.outage_ns or now
+            self._log_outage(error, asked_ns)
             is_too_long = now >= max(line.outage_ns, self._began_ns) + _LONGEST_OUTAGE_NS
             if now >= self._deadline_ns or (self._deadline_ns == NEVER and is_too_long):
                 raise
@@ -149,8 +157,24 @@ class Call:
             yield Sleep(line.due_ns)
             return None
 
+        if line.outage_ns is not None and self._outage().end(now_ns()):
+            _log.info("the server of rate limiter %s is available again", quoted(self._requests.key))
         line.outage_ns = None
         return refusal
+
+    def _outage(self) -> Outage:
+        return outage_of(*self._requests.line_name, now_ns())
+
+    def _log_outage(self, error: NodesUnavailable, asked_ns: int) -> None:
+        """As a waiter for a lock does: after a second, and then once a minute."""
+        outage = self._outage()
+        if outage.fault(asked_ns, now_ns()):
+            _log.warning(
+                "still waiting for rate limiter %s: its server has been unavailable for %.0f s (%s)",
+                quoted(self._requests.key),
+                (now_ns() - outage.since_ns) / 1e9,
+                one_line("; ".join(f"{node}: {cause}" for node, cause in error.causes.items())),
+            )
 
     def _follow(self, waiter: Waiter, line: Line) -> Operation[Admission | None]:
         """Wait behind others."""
@@ -204,7 +228,10 @@ class Call:
         patience_us = b"%d" % (max(self._deadline_ns - now, 0) // 1000)
         waited_us = b"%d" % ((now - line.since_ns) // 1000)
         words = b"wait", patience_us, waited_us, line.token, claim_key(requests.key)
+        self._place_token = line.token
         answer = yield from self._request(line, group, requests.arguments(self._demand, *words))
+        if answer.word != "LATER":
+            self._place_token = b""
         if answer.word == "UNBOOKED":
             return answer.admission(answer.wait_us)
 
@@ -256,11 +283,15 @@ class Call:
         return booking
 
     def _withdraw(self, booking: Booking | None) -> Operation[None]:
-        """Take a booking back, with one request. If that fails, the booking is wasted."""
+        """Take a booking or a place back, with one request. If that fails, it is wasted."""
+        requests = self._requests
+        token, self._place_token = self._place_token, b""
         if booking is not None and booking.answer.detail and now_ns() < booking.latest_ns:
-            requests = self._requests
             words = b"withdraw", b"%d" % booking.answer.detail, b"%d" % booking.answer.wait_us
             yield requests.round(requests.engine.votes(), requests.arguments(booking.demand, *words))
+        elif token:
+            arguments = requests.arguments(self._demand, b"leave", b"", b"", token, claim_key(requests.key))
+            yield requests.round(requests.engine.votes(), arguments)
 
 
 def _only(step: Round) -> Operation[None]:

@@ -176,7 +176,9 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
     if is_held_by_anybody(lock):
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
 
-    given = lock._init_arguments()
+    given = dict(lock._init_arguments())
+    if given.get("confirm_release"):  # the default, which version 0.2.0 does not know
+        del given["confirm_release"]
     ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}
     return remade, (type(lock), given, changed)

@@ -182,7 +182,9 @@ class _Copies:
         text = votes.outcomes()[0][1]
         if re.match(REDIRECTION, text):
             self._count += 1  # the engine of a cluster has sent further copies
-            self._patience_ns = max(self._patience_ns, MOVE_NS)
+            discovery = self._engine.nodes[0].discovery
+            has_waited_for_slot = discovery is not None and discovery.is_cluster and "CLUSTERDOWN" not in text
+            self._patience_ns = 0 if has_waited_for_slot else max(self._patience_ns, MOVE_NS)
 
         if has_waited and text.startswith(NOT_REPLICATED):
             self.shortfall = text
@@ -202,7 +204,8 @@ class _Copies:
     def next_try_ns(self, votes: Votes) -> int:
         """When to send the next copy. Raises the error of the call if there is to be none."""
         is_in_doubt = self._changes and (self._may_have_run or self._lacks_proof)
-        if self._refusals > 1 and not is_in_doubt:
+        is_full = _lacks_memory(self._last_refusal)
+        if self._refusals > 1 and not is_in_doubt and not is_full:
             message = f"cannot use {quoted(self._name)}: the server refuses it. Nothing was changed"
             raise self._spec.errors.SetupError(message, self._name, self._faults(votes))
 
@@ -226,10 +229,17 @@ class _Copies:
         return causes(self._engine, votes)
 
     def _unavailable(self, votes: Votes) -> Exception:
+        if _lacks_memory(votes.outcomes()[0][1]):
+            message = f"cannot use {quoted(self._name)}: the server's memory is full. Nothing was changed"
+            return self._spec.errors.ServerFull(message, self._name, self._faults(votes))
         if votes.verdict != GRANTED:
             return unavailable_error(self._engine, votes, self._spec._replace(key=self._name), "cannot use")
         message = f"cannot use {quoted(self._name)}: its answer could not be read"
         return self._spec.errors.NodesUnavailable(message, self._name, self._faults(votes))
+
+
+def _lacks_memory(error: str) -> bool:
+    return error.startswith("OOM ") or " -OOM " in error  # the second in a script, before Redis 7.0
 
 
 def _is_final(error: str) -> bool:

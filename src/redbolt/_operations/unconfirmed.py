@@ -16,6 +16,7 @@ from typing import Final
 from redbolt._base import events, process
 from redbolt._base.background import real_lock, start_helper
 from redbolt._base.clock import now_ns
+from redbolt._base.log import Survivor
 from redbolt._engine.contract import GONE
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._engine.registry import on_close
@@ -154,14 +155,13 @@ def wait_for_releases(key: bytes) -> Operation[None]:
 
 
 def _look_at_replies(state: _State) -> None:
+    survivor = Survivor("the thread that reads the replies to releases")
     while state is _state:
         time.sleep(_PAUSE_S)
-        try:
+        with survivor:
             _settle(state)
             while state.lost:
                 _report_loss(state.lost.popleft())
-        except Exception:
-            _log.exception("the replies to releases could not be examined")
 
         if not state.pending:
             state.has_thread.release()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
@@ -20,7 +21,7 @@ from redbolt._redis.commands import (
     Command,
 )
 from redbolt._stock.answers import counts_in, details_of
-from redbolt._stock.names import Name, checked_name
+from redbolt._stock.names import MOST_QUANTITY, Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
     NO_CART,
@@ -35,7 +36,22 @@ from redbolt._stock.requests import (
 from redbolt._stock.senders import send_change
 from redbolt.errors import quoted
 
-__all__ = ["add", "cancel", "change", "confirm", "extend", "refund", "release", "reset_limits", "set_counts"]
+__all__ = [
+    "add",
+    "adjust",
+    "cancel",
+    "change",
+    "confirm",
+    "extend",
+    "refund",
+    "release",
+    "reset_limits",
+    "set_counts",
+]
+
+_log = logging.getLogger("redbolt")
+_QUIET_NS: Final = 60_000_000_000
+_quiet_until_ns = 0
 
 
 def add(
@@ -50,6 +66,14 @@ def set_counts(
     engine: Sender, profile: StockProfile, counts: Mapping[Any, int], id: Name | None
 ) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(counts, least=0), {"sets": True})
+    details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
+    return counts_in(details, request)
+
+
+def adjust(
+    engine: Sender, profile: StockProfile, differences: Mapping[Any, int], id: Name | None
+) -> Operation[dict[Any, int]]:
+    request = pack_request(profile, checked_cart(differences, least=-MOST_QUANTITY), {"adjusts": True})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
     return counts_in(details, request)
 
@@ -72,7 +96,23 @@ def extend(engine: Sender, profile: StockProfile, id: Name, ttl: Seconds) -> Ope
 
 def cancel(engine: Sender, profile: StockProfile, id: Name) -> Operation[bool]:
     details, _ = yield from _change_order(engine, profile, STOCK_CANCEL, id, NO_CART, {})
+    if details == "0 unknown":
+        _warn_of_unknown_order(profile, id)
     return details == "1"
+
+
+def _warn_of_unknown_order(profile: StockProfile, id: Name) -> None:
+    global _quiet_until_ns
+    if now_ns() < _quiet_until_ns:
+        return
+    _quiet_until_ns = now_ns() + _QUIET_NS
+    _log.warning(
+        "cancel() of stock %s has put nothing back for order %s, which was never made or is older than"
+        " keep=. For"
+        " the goods of a forgotten order, call add(). Further such calls are not logged for a minute",
+        quoted(profile.name),
+        quoted(checked_name(id, "id")),
+    )
 
 
 def release(engine: Sender, profile: StockProfile, id: Name) -> Operation[bool]:

@@ -93,6 +93,12 @@ class Stock(StockBase):
         """As `redbolt.Stock.set`."""
         return await self._run_steps("set", changes.set_counts, counts, id)
 
+    async def adjust(
+        self, differences: Mapping[Article, int], *, id: Name | None = None
+    ) -> dict[Article, int]:
+        """As `redbolt.Stock.adjust`."""
+        return await self._run_steps("adjust", changes.adjust, differences, id)
+
     async def reset_limits(self) -> None:
         """As `redbolt.Stock.reset_limits`."""
         await self._run_steps("reset_limits", changes.reset_limits)

@@ -23,6 +23,7 @@ from redbolt.local import LocalNodes
 from tests.long.history.found import Found
 from tests.long.history.limiter_worker import CALLS, LIMITS, TOKENS, Call
 from tests.support import old_release
+from tests.support.proxy import FaultProxy
 
 __all__ = ["play_limiter"]
 
@@ -43,6 +44,7 @@ SURVIVORS = {
     OLD: ("pure", "old"),
 }
 VICTIMS = {"killed": ("native", "tasks"), "frozen": ("pure", "tasks")}
+DISTANT, DISTANCE = ("native tasks", "pure threads", "killed"), 0.003  # seconds for a round trip
 FAULTS = (
     (0.9, "native tasks", signal.SIGSTOP),
     (1.7, "native tasks", signal.SIGCONT),
@@ -75,10 +77,13 @@ def start_process(stack: ExitStack, url: str, log: Path, process: str, mistake: 
 def record(mistake: str | None) -> tuple[list[Call], float]:
     """Return the calls of one try, and the time at which it began."""
     with ExitStack() as stack:
-        url = stack.enter_context(LocalNodes(1))[0].url
+        node = stack.enter_context(LocalNodes(1))[0]
         log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "calls")
         log.touch()
-        workers = {name: start_process(stack, url, log, name, mistake) for name in SURVIVORS | VICTIMS}
+        far = stack.enter_context(FaultProxy(node))
+        far.delay(up=DISTANCE / 2, down=DISTANCE / 2)
+        urls = {name: far.url if name in DISTANT else node.url for name in SURVIVORS | VICTIMS}
+        workers = {name: start_process(stack, url, log, name, mistake) for name, url in urls.items()}
         for name, worker in workers.items():
             if not worker.stdout.readline():
                 raise RuntimeError(f"the worker {name!r} did not start:\n{worker.stderr.read()[-3000:]}")

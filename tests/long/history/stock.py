@@ -57,12 +57,12 @@ LONG_FAULT = 0.6  # seconds
 OLD_RELEASE = "691c65a"
 AFTER_AN_UPGRADE = ("change", "refund", "reset_limits")
 """The calls that must wait until no process of that release is left."""
-NEW_CALLS = (*AFTER_AN_UPGRADE, "release", "set", "counts", "order", "reservations")
+NEW_CALLS = (*AFTER_AN_UPGRADE, "release", "set", "adjust", "counts", "order", "reservations")
 LEAST_DONE = 2000  # calls; a slow machine takes longer for them
 USUAL = "usual sales"
 LEAST = {
     **dict.fromkeys(("add", "take", "reserve", "confirm", "cancel", "expire", USUAL), 10),
-    **dict.fromkeys(("refund", "set", "available", "counts", "order"), 5),
+    **dict.fromkeys(("refund", "set", "adjust", "available", "counts", "order"), 5),
     **dict.fromkeys(("OutOfStock", "OverLimit", "OrderEnded", "cancelled", "without an id", "repeated"), 5),
     **dict.fromkeys(("OutcomeUnknown", "NodesUnavailable", "changes answered by the proxy"), 1),
     **dict.fromkeys(("extend", "release", "change", "reset_limits", "reservations"), 1),
@@ -96,6 +96,8 @@ class _Books(Books):
     outages = _Outages
     old_places: tuple[int, ...] = ()
     left_out: tuple[str, ...] = ()
+    old_commit = OLD_RELEASE
+    old_lacks = NEW_CALLS
 
     def _start_node(self, stack: ExitStack) -> LocalNode:
         return slowly_loading_node(stack, "--appendfsync", "always")
@@ -112,13 +114,13 @@ class _Books(Books):
         settings = {
             **self.ways[at]._asdict(), "name": f"{at}.{self._lives}", "url": self._url,
             "told": str(self._log), "end": str(self._folder / END), "mistake": self._mistake,
-            "is_old": is_old, "left_out": NEW_CALLS if is_old else self.left_out,
+            "is_old": is_old, "left_out": self.old_lacks if is_old else self.left_out,
         }  # fmt: skip
         if is_old or self._mistake is not None:
             settings["engine_kind"] = "pure"
 
         argv = [sys.executable, "-m", "tests.long.history.stock_clerk", json.dumps(settings)]
-        environment = old_release.environment(OLD_RELEASE) if is_old else None
+        environment = old_release.environment(self.old_commit) if is_old else None
         return subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment)
 
     def _has_enough(self) -> bool:
@@ -163,6 +165,14 @@ class _DuringUpgrade(_Books):
     old_places = (0, 1)
     left_out = AFTER_AN_UPGRADE
     ways = (Way("pure", 3, 0), Way("pure", 1, 3), Way("pure", 3, 0), Way("native", 1, 3))
+
+
+class _BesideLastRelease(_DuringUpgrade):
+    old_commit = "c2e0d75"
+    title = f"stock beside {old_commit}"
+    least = LEAST
+    left_out = ()
+    old_lacks = ("adjust",)
 
 
 class _Audit:
@@ -240,9 +250,9 @@ def _now_ms(client: redis.Redis) -> int:
 
 def _change_in(entry: dict[str, str]) -> Change:
     return Change(
-        entry["event"],
+        entry.get("call", entry["event"]),
         entry["id"],
-        json.loads(entry["cart"]),
+        json.loads(entry["change" if "call" in entry else "cart"]),
         entry["customer"],
         int(entry["until"] or 0),
         entry.get("refund", ""),
@@ -264,7 +274,12 @@ def _events(calls: list[Call], changes: list[Change]) -> Counter[str]:
     return seen
 
 
-STOCKS = {"stock": _Books, "stock-twemproxy": _BehindTwemproxy, "stock-upgrade": _DuringUpgrade}
+STOCKS = {
+    "stock": _Books,
+    "stock-twemproxy": _BehindTwemproxy,
+    "stock-upgrade": _DuringUpgrade,
+    "stock-last-release": _BesideLastRelease,
+}
 """The settings, by their names on the command line."""
 
 

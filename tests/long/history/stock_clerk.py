@@ -43,7 +43,7 @@ from tests.long.history.stock_calls import (
 
 PAUSE = 0.004  # seconds between the calls of a caller, on average
 IMPATIENT = 0.1  # seconds for which some processes ask for an outcome, so that short faults leave it unknown
-FIRST = {"add": 16, "set": 3, "take": 24, "reserve": 40, "reset_limits": 1.5}
+FIRST = {"add": 16, "set": 3, "adjust": 4, "take": 24, "reserve": 40, "reset_limits": 1.5}
 FIRST_READS = {"available": 3, "counts": 6, "reservations": 2}
 """With which call a caller begins something new, and how often."""
 LATER = {
@@ -79,6 +79,8 @@ def _first_call(rng: random.Random, name: str, is_shared: bool) -> Call:
         return Call(event)
     if event == "set":  # only a log tells what a recount of these articles has replaced
         return Call(event, id, _cart(rng, 0, 40), prefix=LOGGED)
+    if event == "adjust":
+        return Call(event, id, _cart(rng, -12, 9), prefix=LOGGED)
     if event == "add":
         return Call(event, id, {**_cart(rng, most=9), f"{TICKET} {name}": TICKETS}, prefix=prefix)
 
@@ -126,7 +128,7 @@ def _make(stock: Any, call: Call) -> Any:
         options["limit"] = LIMIT if call.customer.startswith(LIMITED) else None
 
     match call.event:
-        case "add" | "set" | "take" | "reserve":
+        case "add" | "set" | "adjust" | "take" | "reserve":
             return method(call.cart, id=call.id or None, **options)
         case "change":
             return method(call.id, call.cart)

@@ -12,7 +12,7 @@ from tests.long.history.stock_calls import DONE, HOT, LIMIT, LIMITED, OPEN, READ
 
 __all__ = ["Change", "Replay", "disagreements", "misreadings"]
 
-_FIRST = ("add", "set", "take", "reserve")
+_FIRST = ("add", "set", "adjust", "take", "reserve")
 _WITH_CART = (*_FIRST, "change", "refund")
 _RESERVED = ("reserve", "extend", "change")
 _SOLD = ("take", "confirm", "refund")
@@ -111,6 +111,12 @@ class Replay:
             self._expire(change)
         elif event == "add":
             self.available.update(change.cart)
+        elif event == "adjust":
+            self._count(change, dict(change.cart))
+            if any(
+                gone < 0 and self.available[one] + self.reserved(one) < 0 for one, gone in change.cart.items()
+            ):
+                self.wrong.append(f"{change} has taken more than the shelf had")
         elif event == "set":
             shelf = {article: self.available[article] + self.reserved(article) for article in change.cart}
             self._count(change, {article: change.cart[article] - shelf[article] for article in shelf})

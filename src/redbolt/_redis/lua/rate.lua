@@ -2,7 +2,7 @@
 -- KEYS the limiter, then the quotas that the call uses. Each is a sorted set with a member for each booking. Its score
 -- is the sum of all weights up to it
 -- ARGV[1] doubles. For each key: the weight, the number of limits, and each limit's count and period
--- ARGV[2] none: book only if there is no wait. Else 'wait', 'peek', 'withdraw' or 'reset'; see the files in rate/
+-- ARGV[2] none: book only if there is no wait. Else 'wait', 'leave', 'peek', 'withdraw' or 'reset'; see rate/
 -- reply: "DONE standing" for a booking without a wait, "BOOKED standing wait stamp", "LATER standing wait pause", or
 -- "UNBOOKED standing wait". The standing is described in rate/standing.lua. Times are in microseconds
 -- A member has its time and its sum, and what the next call needs: when it was made, by how much the server's clock has
@@ -12,6 +12,13 @@ local _ = redis.replicate_commands and redis.replicate_commands()
 local call, unpack_from, format, FORM = redis.call, struct.unpack, string.format, '>dddddd'
 local plan, mode, clock = ARGV[1], ARGV[2], call('time')
 local stamp = clock[1] * 1000000 + clock[2]
+
+if mode == 'wait' or mode == 'leave' then
+-- include rate/drop_place.lua
+  if mode == 'leave' then
+    return 'DONE'
+  end
+end
 
 local logs, wait, position = {}, 0, 1
 for index = 1, #KEYS do

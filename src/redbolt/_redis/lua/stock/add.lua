@@ -1,6 +1,7 @@
--- Add a cart to the counts, or set them to it. See include/call.lua for the keys and arguments.
--- options  sets: the cart is what is on the shelf, reserved goods included
--- reply    "DONE counts"; "ENDED state" or "OTHER state" for a known id; or as in include/receipts.lua
+-- Add a cart to the counts, set them to it, or adjust them by it. See include/call.lua for the keys and arguments.
+-- options  sets: the cart is what is on the shelf, reserved goods included; adjusts: it is a difference to that
+-- reply    "DONE counts"; "SHORT shelves", in which some number is negative;
+--          "ENDED state" or "OTHER state" for a known id; or as in include/receipts.lua
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua
@@ -20,7 +21,7 @@ if reply then
   return reply
 end
 
-local name = call.options.sets and 'set' or 'add'
+local name = call.options.sets and 'set' or call.options.adjusts and 'adjust' or 'add'
 local known = call.id ~= '' and load_order(call, call.record)
 if known then
   return answer(answer_to_repeat(call, known, name, ''))
@@ -31,12 +32,24 @@ if refusal then
   return answer(refusal)
 end
 
-for _, line in ipairs(call.lines) do
+local lacks, shelves, is_short = {}, {}, false
+for i, line in ipairs(call.lines) do
   line.change = line.quantity
-  if name == 'set' then
-    line.change = line.quantity - reserved(call, '', line.article, state_of(call, line.article)) - line.count
+  if name ~= 'add' then
+    local shelf = line.count + reserved(call, '', line.article, state_of(call, line.article))
+    if name == 'set' then
+      line.change = line.quantity - shelf
+    end
+    local lack = line.change < 0 and math.min(shelf + line.change, 0) or 0
+    is_short = is_short or lack < 0
+    lacks[i] = string.format('%d', lack)
+    shelves[i] = string.format('%s:%d', cjson.encode(line.article), shelf + line.change)
   end
 end
+if is_short then
+  return answer('SHORT ' .. table.concat(lacks, ' '))
+end
+
 local left, too_much = plan_changes(call, #call.lines, false)
 if too_much then
   return answer(too_much)
@@ -45,11 +58,14 @@ end
 reply = answer('DONE ' .. left)
 write_changes(call)
 if call.id ~= '' then
-  local notes = name == 'set' and ' call=set' or ''
+  local notes = name == 'add' and '' or ' call=' .. name
   save_order(call, call.record, {state = 'added', left = left .. notes, cart = call.cart, customer = ''})
 end
 if name == 'set' then
   log(call, 'set', call.id, call.cart, '', nil, 'change', changes_as_json(call))
+elseif name == 'adjust' then -- as a recount, which readers of the log know
+  local cart = '{' .. table.concat(shelves, ',') .. '}'
+  log(call, 'set', call.id, cart, '', nil, 'change', changes_as_json(call), 'call', 'adjust')
 else
   log(call, 'add', call.id, call.cart, '')
 end

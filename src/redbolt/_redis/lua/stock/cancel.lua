@@ -1,7 +1,8 @@
 -- Put the goods of an order back. An unknown id is recorded as cancelled, since its call may still be on its way.
 -- See include/call.lua for the keys and arguments. The quantities are not used.
 -- options  spares_sales: only a reservation is ended
--- reply    "DONE 1" if this call has put goods back, else "DONE 0"; "CART cart" if it needs the keys of these articles;
+-- reply    "DONE 1" if this call has put goods back, else "DONE 0" or "DONE 0 unknown";
+--          "CART cart" if it needs the keys of these articles;
 --          "OTHER state"; or as in include/receipts.lua
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
@@ -18,14 +19,14 @@
 -- include stock/include/purchases.lua
 
 local call = read_call()
-local reply = check_call(call)
+local reply = check_call(call, true)
 if reply then
   return reply
 end
 
 local order = load_order(call, call.record)
 if not order then
-  reply = answer('DONE 0')
+  reply = answer('DONE 0 unknown')
   save_order(call, call.record, {state = 'cancelled', left = '', cart = '', customer = ''})
   return reply
 elseif order.state == 'added' then

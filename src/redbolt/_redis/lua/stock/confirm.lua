@@ -38,6 +38,12 @@ local function confirm_as_usual()
     end
   end
 
+  -- As in include/orders.lua.
+  local kept = (tonumber(redis.pcall('pttl', record_key)) or 0) - (ends - clock[1] * 1000 - clock[2] / 1000)
+  if kept > keep + 2 then
+    keep = string.format('%d', kept)
+  end
+
   -- This comes first: it is what fails on a server that is out of memory.
   call('set', record_key, 'confirmed 0' .. rest, 'PX', keep)
   for article, quantity in pairs(goods) do
@@ -66,7 +72,7 @@ end
 -- include stock/include/save.lua
 
 local call = read_call()
-local reply = check_call(call)
+local reply = check_call(call, true)
 if reply then
   return reply
 end

@@ -26,10 +26,16 @@ local function write(...)
 end
 
 -- The reply to a call that must not run: it is a copy, or it would stop between two writes. Else nil.
-local function check_call(call)
+-- `ends_order`: the call needs hardly any memory if its order is known.
+local function check_call(call, ends_order)
   -- Redis 5 and 6 let a script write behind TIME only after this.
   if redis.replicate_commands then
     redis.replicate_commands()
+  end
+
+  -- A server that is out of memory lets a script go on that has begun to write. This deletes nothing.
+  if ends_order and redis.call('get', call.record) then
+    redis.pcall('zrem', call.holds, '')
   end
 
   local receipt = redis.call('get', KEYS[1])

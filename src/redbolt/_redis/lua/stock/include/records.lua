@@ -5,7 +5,7 @@
 --   first  "digest:counts" of the call that made the order, if its cart has changed since
 --   refunded  1 if a part has come back, so that its counts are no longer those of its cart
 --   sale   the sale to whose limits it counts; see purchases.lua
---   call   set or refund, in a record that is "added"
+--   call   set, adjust or refund, in a record that is "added"
 
 -- The order of a record, with `is_over` if it is a reservation that has just been found expired. Needs states.lua.
 local function parse_record(call, record)

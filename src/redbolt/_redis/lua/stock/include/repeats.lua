@@ -13,7 +13,7 @@ local function note_first_call(order)
   end
 end
 
--- The answer to a call whose id is known. `name` is add, take, reserve, set or refund.
+-- The answer to a call whose id is known. `name` is add, take, reserve, set, adjust or refund.
 local function answer_to_repeat(call, order, name, customer)
   if order.cart == '' then
     return 'ENDED barred'

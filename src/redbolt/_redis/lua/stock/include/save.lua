@@ -1,7 +1,7 @@
 -- Writes a record; see records.lua. Needs receipts.lua.
 
 local function save_order(call, key, order)
-  local head, keep = order.state .. ' 0 ', call.keep
+  local head, keep = order.state .. ' 0 ', order.keep or call.keep
   if order.state == 'reserved' then
     head = string.format('reserved %d ', order.ends)
     keep = string.format('%d', keep + order.ends - now_ms(call))

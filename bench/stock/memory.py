@@ -1,0 +1,67 @@
+"""``python -m bench.stock.memory``: how much memory of its server a `Stock` takes, extrapolated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import redis
+
+import redbolt
+from redbolt.local import LocalNodes
+
+ORDERS = 31_250  # a million over 32, so that the server's hash tables are as full as with a million
+ARTICLES, SYNCS = 100_000, 30 * 24
+CART = {"chair": 1, "lamp": 1, "table": 1}
+
+
+def megabytes(
+    fill: Callable[[redbolt.Stock], object],
+    prepare: Callable[[redbolt.Stock], object],
+    log: str | None = None,
+) -> float:
+    """By how much ``fill`` raises the memory of a new server."""
+    with LocalNodes() as nodes, redis.Redis.from_url(nodes[0].url) as client:
+        stock = redbolt.Stock(client, keep="30d", log=log, node_timeout=10)
+        prepare(stock)
+        before = client.info("memory")["used_memory"]
+        fill(stock)
+        return (client.info("memory")["used_memory"] - before) / 1e6
+
+
+def deliver(stock: redbolt.Stock) -> None:
+    stock.add(dict.fromkeys(CART, 10**6))
+
+
+def sell_one(stock: redbolt.Stock) -> None:
+    for number in range(ORDERS):
+        stock.take({"chair": 1}, id=f"order-{10**6 + number}")
+
+
+def sell_three(stock: redbolt.Stock) -> None:
+    for number in range(ORDERS):
+        stock.take(CART, id=f"order-{10**6 + number}", customer=f"customer-{10**6 + number}")
+
+
+def sync(name: str) -> Callable[[redbolt.Stock], None]:
+    def run(stock: redbolt.Stock) -> None:
+        for start in range(0, ARTICLES, 1000):
+            stock.set({f"article-{start + number:06}": 25 for number in range(1000)}, id=f"{name}-{start}")
+
+    return run
+
+
+def main() -> None:
+    times = 10**6 / ORDERS
+    rows = {
+        "a million orders of one article": times * megabytes(sell_one, deliver),
+        "with three articles and a new customer each": times * megabytes(sell_three, deliver),
+        "and with a log that nobody trims": times * megabytes(sell_three, deliver, "changes"),
+        "hourly sets of 100,000 articles with ids, kept for 30 days": SYNCS
+        * megabytes(sync("next"), sync("first")),
+    }
+    for row, size in rows.items():
+        print(f"{size:7,.0f} MB  {row}")
+
+
+if __name__ == "__main__":
+    main()

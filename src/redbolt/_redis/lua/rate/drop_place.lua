@@ -1,0 +1,13 @@
+-- Remove the booking without a weight that keeps the place of a large waiter, unless another process has the claim.
+-- A waiter that leaves also gives up the claim. See wait.lua, also for the arguments.
+local held = redis.pcall('zrange', ARGV[6], '0', '0')
+if not held.err and (held[1] or ARGV[5]) == ARGV[5] then
+  local last = call('zrange', KEYS[1], '-2', '-1')
+  local before = #last == 2 and unpack_from('>d', last[1], 9) or 0
+  if last[1] and unpack_from('>d', last[#last], 9) == before then
+    call('zremrangebyrank', KEYS[1], '-1', '-1')
+  end
+  if mode == 'leave' then
+    redis.pcall('del', ARGV[6])
+  end
+end

@@ -1,0 +1,72 @@
+"""Nothing keeps a limiter closed, or wastes its quota: a waiter that is gone, or a server that is full."""
+
+import asyncio
+import struct
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._limiter.line import Booking, Waiter, join
+from redbolt._limiter.requests import Answer
+from redbolt._limiter.rules import new_rules
+from redbolt.local import LocalNodes
+from tests.support.clients import eventually, raw
+from tests.support.tasks import in_tasks
+
+
+def seconds_booked_ahead(valkey):
+    [last] = raw(valkey, "ZRANGE", "api", -1, -1)
+    seconds, microseconds = map(int, raw(valkey, "TIME"))
+    return struct.unpack_from(">d", last)[0] / 1e6 - seconds - microseconds / 1e6
+
+
+@pytest.mark.parametrize("weight", [1, 3])
+@in_tasks
+async def test_a_waiter_books_only_a_moment_ahead_and_a_large_one_keeps_its_place(
+    valkey, engine_kind, weight
+):
+    limiter = redbolt.asyncio.RateLimiter(valkey.url, "api", "3/day", engine=engine_kind)
+    assert await limiter.acquire(weight=3 if weight == 1 else 1)
+    waiter = asyncio.create_task(limiter.acquire(weight=weight))
+    await asyncio.to_thread(eventually, lambda: raw(valkey, "KEYS", "redbolt_claim:*"))
+
+    assert seconds_booked_ahead(valkey) <= 1.5
+    assert raw(valkey, "ZCARD", "api") <= 2
+    if weight > 1:
+        await asyncio.to_thread(eventually, lambda: seconds_booked_ahead(valkey) > 0.3)
+    waiter.cancel()
+    await asyncio.wait([waiter])
+    assert await redbolt.asyncio.RateLimiter(valkey.url, "api", "1000/day").acquire(blocking_timeout=10)
+
+
+def test_a_booking_that_is_due_goes_to_the_waiter_that_wastes_least_of_it(valkey):
+    rules = new_rules(("9/s",), {"tokens": "9000/s"})
+    engine = redbolt.Lock(valkey.url, "any")._lock_engine
+    waiters = [
+        Waiter(rules, {"": 1, "tokens": tokens}, engine.wake_event(), "home") for tokens in (50, 60, 20, 45)
+    ]
+    [line] = {join("line", waiter) for waiter in waiters}
+
+    booking = waiters[0].booking = Booking(waiters[0].demand, Answer("DONE"), 0, 0)
+    assert line.give_up(waiters[0]) is None
+    assert line.first is waiters[3]
+    assert waiters[3].booking is booking
+    for waiter in waiters[1:]:
+        line.leave(waiter)
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_a_full_server_is_an_outage_that_waiters_log_and_outlast(engine_kind, caplog):
+    with LocalNodes() as nodes, ThreadPoolExecutor(1) as pool:
+        limiter = redbolt.RateLimiter(nodes[0].url, "api", "9/s", engine=engine_kind)
+        raw(nodes[0], "CONFIG", "SET", "maxmemory", 1)
+        with pytest.raises(redbolt.NodesUnavailable, match="memory is full"):
+            limiter.acquire(blocking=False)
+
+        waiter = pool.submit(limiter.acquire)
+        eventually(lambda: "still waiting for rate limiter 'api'" in caplog.text, 15)
+        raw(nodes[0], "CONFIG", "SET", "maxmemory", 0)
+        assert waiter.result(20)

@@ -1,0 +1,124 @@
+"""What docs/running-a-stock.md says: the warehouse, a rebuild, a full server, and how long orders are
+kept.
+"""
+
+import json
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+
+import redbolt
+from redbolt._stock import changes
+from redbolt.local import LocalNodes
+from tests.support.clients import raw
+from tests.support.docs import blocks
+
+
+def recipe(word, url):
+    [block] = [block for block in blocks("docs/running-a-stock.md") if word in block.code]
+    exec(block.code.replace("redis://localhost:6379", url), names := {})
+    return names
+
+
+def test_an_adjustment_is_whole_and_leaves_reservations(new_stock):
+    stock = new_stock()
+    stock.add({"chair": 5, "lamp": 1})
+    stock.reserve({"chair": 4}, id="cart")
+    with pytest.raises(redbolt.OutOfStock, match="1 of 'lamp'") as caught:
+        stock.adjust({"chair": -1, "lamp": -2}, id="till")
+    assert caught.value.short == {"lamp": 1}
+
+    for _ in range(2):
+        assert stock.adjust({"chair": -3, "lamp": 2}, id="till") == {"chair": 0, "lamp": 3}
+    stock.release("cart")
+    assert stock.available("chair") == 2
+
+
+def test_an_adjustment_is_logged_as_a_recount(new_stock, valkey):
+    stock = new_stock(log="log")
+    stock.add({"chair": 5})
+    stock.reserve({"chair": 1}, id="cart")
+    stock.adjust({"chair": -3}, id="till")
+    entry = raw(valkey, "XRANGE", "log", "-", "+")[-1][1]
+    assert (entry[b"event"], entry[b"call"], entry[b"id"]) == (b"set", b"adjust", b"till")
+    assert [json.loads(entry[field]) for field in (b"cart", b"change")] == [{"chair": 2}, {"chair": -3}]
+
+
+def test_following_a_till_during_a_sale_oversells_nothing(valkey):
+    names = recipe("def follow", valkey.url)
+    stock, follow = names["stock"], names["follow"]
+    stock.add({"seat": 200})
+
+    def buy(number):
+        if number % 4 == 0:
+            follow({"id": f"till-{number // 8}-seat", "differences": {"seat": -1}})  # each comes twice
+        with suppress(redbolt.OutOfStock):
+            return bool(stock.take({"seat": 1}))
+        return False
+
+    with ThreadPoolExecutor(8) as pool:
+        sold = sum(pool.map(buy, range(400)))
+    at_till = len(raw(valkey, "KEYS", "*till-*-seat"))
+    assert at_till > 10
+    assert (sold + at_till, stock.available("seat")) == (200, 0)
+
+
+def test_a_rebuild_leaves_the_copy_and_the_server_in_agreement(valkey):
+    rebuild = recipe("def rebuild", valkey.url)
+    raw(valkey, "FLUSHALL")
+    with closing(rebuild["database"]), closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE changes (article TEXT, change INTEGER)")
+        rows = [(f"article {number}", change) for number in range(1200) for change in (9, -2)]
+        database.executemany("INSERT INTO changes VALUES (?, ?)", rows)
+        rebuild["rebuild"](database, valkey.url)
+
+    assert redbolt.Stock(valkey.url, log="log").take({"article 999": 1}) == {"article 999": 6}
+    assert raw(valkey, "XLEN", "log") == 1
+
+
+@pytest.mark.parametrize("then", ["confirm", "extend", "change", "release", "refund"])
+def test_no_call_shortens_the_time_for_which_an_order_is_kept(new_stock, valkey, then):
+    shop, webhook = new_stock(keep="30d"), new_stock(keep=60)
+    shop.add({"chair": 9})
+    for id in "other", "order":
+        shop.reserve({"chair": 2}, id=id)
+    webhook.take({"chair": 1})  # its later calls are usual ones
+    if then == "refund":
+        shop.confirm("order")
+
+    arguments = {"extend": [60], "change": [{"chair": 1}], "refund": [{"chair": 1}]}
+    getattr(webhook, then)("order", *arguments.get(then, []))
+    [record] = raw(valkey, "KEYS", "*:order")
+    assert abs(raw(valkey, "TTL", record) - 30 * 86400) < 600 + 60 * 15 * (then == "change")
+
+
+def test_cancelling_an_unknown_order_is_logged_once_a_minute(new_stock, caplog, monkeypatch):
+    monkeypatch.setattr(changes, "_quiet_until_ns", 0)
+    stock = new_stock()
+    stock.add({"chair": 1})
+    stock.take({"chair": 1}, id="known")
+    assert [stock.cancel("known"), stock.cancel("known"), stock.release("early")] == [True, False, False]
+    assert caplog.messages == []
+    assert [stock.cancel("forgotten"), stock.cancel("another")] == [False, False]
+    [message] = caplog.messages
+    assert "order 'forgotten'" in message
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_a_full_server_is_an_outage_in_which_reservations_can_end(new_stock):
+    with LocalNodes() as nodes:
+        stock = new_stock(nodes[0].url, log="log", node_timeout=1.5)
+        stock.add({"seat": 3})
+        for id in "paid", "left":
+            stock.reserve({"seat": 1}, id=id)
+        raw(nodes[0], "CONFIG", "SET", "maxmemory", 1)
+
+        with pytest.raises(redbolt.NodesUnavailable, match="memory is full") as caught:
+            stock.take({"seat": 1})
+        assert isinstance(caught.value, redbolt.SetupError)
+        stock.confirm("paid")
+        assert stock.release("left")
+        assert (stock.order("paid").state, stock.available("seat")) == ("sold", 2)
