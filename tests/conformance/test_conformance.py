@@ -6,8 +6,9 @@ import sys
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
+from redbolt._operations import unconfirmed
 from tests.conformance.cases import rule
-from tests.conformance.scene import Visit, inside
+from tests.conformance.scene import LIMIT, Visit, inside
 from tests.conformance.ways import EXIT_STACK
 from tests.support.clients import eventually
 from tests.support.leases import settled
@@ -70,7 +71,7 @@ def test_a_block_begins_held_and_leaves_the_lock_free(scene):
             assert scene.is_free(), visit
 
 
-@rule("keys", lambda lock_type: lock_type.leased)
+@rule("keys", lambda lock_type: lock_type.leased and lock_type.confirms_release)
 def test_a_block_that_is_alone_in_its_process_releases_or_reports_its_loss(scene):
     """Each name is new, and no rival looks at it meanwhile."""
     for way in scene.ways:
@@ -111,7 +112,9 @@ def test_a_loss_is_reported_and_the_next_holder_keeps_the_lock(scene):
     for entry in scene.entries:
         visit = scene.enter(*entry)
         scene.servers.restore(taken)
-        assert is_loss(scene, visit.leave()), visit
+        outcome = visit.leave()
+        assert is_loss(scene, outcome) or (outcome is None and not scene.type.confirms_release), visit
+        eventually(lambda: not unconfirmed._state.pending, LIMIT)
         for before, after in zip(taken, scene.servers.snapshot(), strict=True):
             assert before.items() <= after.items(), visit
         scene.servers.erase()

@@ -31,7 +31,8 @@ OWN_SERVERS = "quorum"  # only the servers that a test can put a forwarder befor
 
 
 def takes_replicas(lock_type):
-    return lock_type.name not in ("PlainSemaphore", "compat")
+    """A release that nobody waits for may still be under way when a rule arms the refuser."""
+    return lock_type.name not in ("PlainSemaphore", "compat") and lock_type.confirms_release
 
 
 def options_of(lock_type):

@@ -33,7 +33,7 @@ def proxies(servers, monkeypatch):
         yield made
 
 
-@rule("direct", lambda lock_type: lock_type.leased)
+@rule("direct", lambda lock_type: lock_type.leased and lock_type.confirms_release)
 def test_a_loss_is_not_taken_for_the_work_of_an_unanswered_release(proxies, scene):
     taken = as_another_client_holds_it(scene)
     visit = scene.enter(STATEMENT, False)

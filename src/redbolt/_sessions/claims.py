@@ -74,7 +74,7 @@ class Claim:
     def drop_hold(self) -> None:
         """Take back one hold. With the last one, it stops sharing its grant."""
         self.count -= 1
-        if self.ended:
+        if not self.count:  # no call in between, where an interrupt could come
             self.grant.claims -= 1
 
     def supervise(self, on_lost: OnLost | None) -> None:

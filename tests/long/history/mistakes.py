@@ -143,7 +143,7 @@ STOCK_MISTAKES = {
     "repeated-refund": partial(_in_stock, STOCK_REFUND, b"if known then", b"if false then"),
     # A recount takes no notice of what is reserved.
     "set-beside-holds": partial(
-        _in_stock, STOCK_ADD, b"line.quantity - reserved(", b"line.quantity - 0 * reserved("
+        _in_stock, STOCK_ADD, b"line.count + reserved(", b"line.count + 0 * reserved("
     ),
     "kept-limits": partial(_in_stock, STOCK_RESET_LIMITS, b"'unlink'", b"'type'"),
     "counts-without-expired": partial(
