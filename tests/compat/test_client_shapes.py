@@ -202,6 +202,8 @@ def test_a_mock(side, has_spec, monkeypatch):
     kind = mock.AsyncMock if side.for_asyncio else mock.MagicMock
     client = mock.MagicMock(spec=side.client_class) if has_spec else mock.MagicMock()
     client.set = kind(return_value=True)
+    for script in ("release", "extend", "reacquire"):  # the library's class keeps those of its first client
+        monkeypatch.setattr(f"{side.package}.lock.Lock.lua_{script}", None)
     lock = side.ours(client, "name", 5)
     monkeypatch.setattr(type(lock.inner), "lua_release", kind(return_value=1))
     with lock:

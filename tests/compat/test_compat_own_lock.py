@@ -191,11 +191,12 @@ def test_a_lock_patched_into_redis_py_accepts_a_pipeline(monkeypatch: pytest.Mon
     assert redbolt.engine(lock).name == "redis"
 
 
-def test_a_mock_leaves_no_script_behind_for_real_clients(valkey):
+@pytest.mark.parametrize("spec", [None, redis.Redis], ids=["any", "spec"])
+def test_a_mock_leaves_no_script_behind_for_real_clients(valkey, spec):
     class Ours(Lock):
         pass
 
-    with Ours(mock.MagicMock(), "name"):
+    with Ours(mock.MagicMock(spec=spec), "name"):
         pass
     with closing(Prefixed.from_url(valkey.url)) as client, Ours(client, "name", timeout=50):
         assert raw(valkey, "EXISTS", "tenant1:name")

@@ -30,7 +30,8 @@ def hand_to_own_lock(lock: Any, client: object, reason: str) -> None:
     # `__new__` cannot choose the class: a subclass may create its client in its own `__init__`. Nor can we
     # delegate to a second lock: the library's methods must call the subclass's overrides, and see attributes
     # such as `timeout` and `local` that programs assign later.
-    lock.__class__ = _with_methods_of(library, type(lock), lock._redbolt_class())  # type: ignore[arg-type]
+    is_mock = type(client).__module__ == "unittest.mock"
+    lock.__class__ = _with_methods_of(library, is_mock, type(lock), lock._redbolt_class())  # type: ignore[arg-type]
     lock.engine_choice = EngineChoice((library or REDIS).name, reason)
 
 
@@ -53,11 +54,11 @@ def _parameters_of(theirs: type) -> frozenset[str]:
 
 
 @cache
-def _with_methods_of(library: Any, kind: Any, ours: Any) -> type:
+def _with_methods_of(library: Any, is_mock: bool, kind: Any, ours: Any) -> type:
     """A subclass of ``kind`` in which the methods of the library's lock replace those of ``ours``.
 
-    Mocks and stubs, whose ``library`` is None, get a class of their own. The library's lock keeps the scripts
-    of its first client in its class, and a mock's script would release nothing for a real client.
+    Mocks, and stubs, whose ``library`` is None, get a class of their own. The library's lock keeps the
+    scripts of its first client in its class, and a mock's script would release nothing for a real client.
     """
     if hasattr(kind, "_own_lock_class"):
         return kind  # type: ignore[no-any-return]

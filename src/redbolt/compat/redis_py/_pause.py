@@ -21,14 +21,14 @@ from redbolt._engine.drivers import Operation, Wait, WakeEvent
 from redbolt._engine.listener import Listener, board_for
 from redbolt.compat.redis_py._reports import name_of
 
-__all__ = ["ASYNCIO", "TIME", "Waiter", "current_waiter", "note_refusal"]
+__all__ = ["ASYNCIO", "TIME", "WaitingAcquire", "current_waiter", "note_refusal"]
 
 _NO_TTL: Final = -1
 _SHORTEST: Final = 0.002  # seconds; listening would take longer than such a pause
 _LONGEST: Final = 86_400.0
 
-current_waiter: Final[ContextVar[Waiter | None]] = ContextVar("redbolt_waiter", default=None)
-_lines: dict[object, list[Waiter]] = {}  # by engine and key, in the order of arrival
+current_waiter: Final[ContextVar[WaitingAcquire | None]] = ContextVar("redbolt_waiter", default=None)
+_lines: dict[object, list[WaitingAcquire]] = {}  # by engine and key, in the order of arrival
 _changing = threading.RLock()
 
 
@@ -39,7 +39,7 @@ def note_refusal(sender: Any) -> None:
         waiter.sender = sender
 
 
-class Waiter:
+class WaitingAcquire:
     """One call of ``acquire``.
 
     Attributes:
@@ -96,7 +96,7 @@ class Waiter:
             if self._may_be_free(listener):
                 return
 
-    def _join(self, place: object, engine: Any) -> list[Waiter]:
+    def _join(self, place: object, engine: Any) -> list[WaitingAcquire]:
         with _changing:
             if self not in _lines.get(place, ()):
                 self._leave()
@@ -156,7 +156,7 @@ class Waiter:
             self._counted.end()
 
 
-def _sender_for_pause(seconds: float) -> tuple[Waiter | None, Any]:
+def _sender_for_pause(seconds: float) -> tuple[WaitingAcquire | None, Any]:
     """The waiter, and its sender unless a test has replaced the clock."""
     waiter = current_waiter.get()
     sender = None if waiter is None else waiter.begin_pause(seconds)

@@ -8,7 +8,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from redbolt._base import events
-from redbolt.compat.redis_py._pause import Waiter, current_waiter
+from redbolt.compat.redis_py._pause import WaitingAcquire, current_waiter
 from redbolt.compat.redis_py._reports import AcquireReport, ReleaseReport
 
 __all__ = [
@@ -34,7 +34,7 @@ def as_acquire(acquire: F) -> F:
     @wraps(acquire)
     def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         report = AcquireReport(lock, False) if events.observers else None
-        waiter = Waiter(lock)
+        waiter = WaitingAcquire(lock)
         before = current_waiter.set(waiter)
         try:
             try:
@@ -64,7 +64,7 @@ def as_acquire_in_task(acquire: F) -> F:
     @wraps(acquire)
     async def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         report = AcquireReport(lock, True) if events.observers else None
-        waiter = Waiter(lock)
+        waiter = WaitingAcquire(lock)
         before = current_waiter.set(waiter)
         try:
             try:
