@@ -20,6 +20,7 @@ from redbolt._clients import sameness as _sameness
 cdef extern from "Python.h":
     uint64_t PyThreadState_GetID(PyThreadState* state)
     object PyMethod_New(object function, object self)
+    PyObject* PyMethod_Self(object method) except NULL
 
 cdef extern from *:
     """
@@ -49,7 +50,7 @@ cdef int known_generation = 1   # the last process generation that redbolt._base
 cdef dict of_events = vars(_events), spellings = _sameness.spellings
 cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
 cdef object Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
-cdef object statements, bound_exits, on_drop, end_cut_block, on_freed, is_lost
+cdef object statements, bound_exits, on_drop, on_end_of_task, end_cut_block, on_freed, is_lost
 cdef dict expected
 
 cdef struct LeaseSlots:
@@ -79,17 +80,26 @@ def know_generation():
 _process.on_fork(know_generation)
 
 
+def bind_exit(descriptor, manager, kind=None):
+    """The twin of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
+    if manager is None:
+        return descriptor.__wrapped__
+    bound = PyMethod_New(descriptor.__wrapped__, manager)
+    bound_exits.last = PyWeakref_NewRef(bound, None)
+    return bound
+
+
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
     global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
     global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
-    global statements, bound_exits, on_drop, end_cut_block, on_freed, is_lost, expected
+    global statements, bound_exits, on_drop, on_end_of_task, end_cut_block, on_freed, is_lost, expected
     from functools import partial
     from redbolt._holders import statements
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller, Life
     from redbolt._holders.dropped import expected, on_freed
-    from redbolt._holders.statements import bound_exits, end_block as end_cut_block, on_drop
+    from redbolt._holders.statements import bound_exits, end_block as end_cut_block, on_drop, on_end_of_task
     from redbolt._operations import leases, steps
     from redbolt._operations.leases import is_lost
     from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
@@ -103,6 +113,7 @@ cdef int load_steps() except -1:
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
     CALLER = offset_of(Life, "caller")
     run_turns, run_ns, most_runs = RUN_TURNS, RUN_NS, MOST_RUNS
+    statements.WatchedExit.__get__ = bind_exit
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
 
@@ -410,21 +421,31 @@ cdef class Steps:
     # ---- blocks ----
 
     def enter(self, lock, block, lease, original):
-        known = (<dict>bound_exits.__dict__).pop("last", None)
-        bound = None if known is None else referent(known)
-        if bound is not None and bound.__self__ is not lock:
-            bound = None
+        bound = self.exit_of_statement(lock)
         if not (self.take(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
             return False
         self.begin_block(lock, block, lease)
-
-        anchor, lease = get(block, ANCHOR), get(block, BLOCK_LEASE)
-        if bound is None or type(lease) is not Lease or not is_plain_frame(anchor):
-            statements.watch_block(bound, lock, block)
-        else:
-            callback = PyMethod_New(on_drop, (anchor, end_cut_block, lock, block, get(lease, L.count)))
-            put(block, WATCH, PyWeakref_NewRef(bound, callback))
+        self.watch_block(bound, lock, block)
         return True
+
+    cpdef exit_of_statement(self, manager):
+        known = (<dict>bound_exits.__dict__).pop("last", None)
+        bound = None if known is None else referent(known)
+        return bound if bound is not None and PyMethod_Self(bound) == <PyObject*>manager else None
+
+    cpdef watch_block(self, bound, lock, block):
+        anchor, lease = get(checked(block, Block), ANCHOR), get(block, BLOCK_LEASE)
+        if bound is None or type(lease) is not Lease or not is_plain_frame(anchor):
+            return statements.watch_block(bound, lock, block)
+
+        caller, count = get(block, BLOCK_CALLER), get(lease, L.count)
+        if type(caller) is Caller or caller.is_thread:
+            callback = PyMethod_New(on_drop, (anchor, end_cut_block, lock, block, count))
+            put(block, WATCH, PyWeakref_NewRef(bound, callback))
+        else:
+            life = caller.life()
+            callback = PyMethod_New(on_end_of_task, (PyWeakref_NewRef(bound, None), end_cut_block, lock, block, count))
+            put(block, WATCH, None if life is None else PyWeakref_NewRef(life, callback))
 
     def leave(self, lock, original):
         block = self.usual_block(lock, None) if has_method(lock, "release", original) else None

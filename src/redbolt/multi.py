@@ -14,7 +14,7 @@ from redbolt._holders.calls import make_calls
 from redbolt._holders.multi_blocks import end_blocks, remove_watches
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import ReleaseReport
-from redbolt._holders.statements import exit_of_statement, watch_block, watched
+from redbolt._holders.statements import watched
 from redbolt._lock.multi import MultiBase
 from redbolt._lock.multi_at_once import (
     Pairs,
@@ -131,7 +131,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             raise self._timeout_error()
 
     def __enter__(self) -> Self:
-        bound = exit_of_statement(self)
+        bound = self.locks[0]._lock_steps.exit_of_statement(self)
         blocks: list[tuple[SyncLock, Block[Lease], Lease]] = []
         pairs = []
         caller = self.locks[0]._lock_steps.calling_thread()
@@ -150,7 +150,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
 
             for lock, block, lease in blocks:
                 lock._lock_steps.begin_block(lock, block, lease)
-                watch_block(bound, lock, block)
+                lock._lock_steps.watch_block(bound, lock, block)
             return self
         except BaseException:
             for lock, block, _ in blocks:

@@ -1,4 +1,4 @@
-"""Requests to a single node that has answered them before; see ``calm_node`` of each engine."""
+"""Requests to a single node that has answered them before; see ``_core/calm_node.pxi``."""
 
 from __future__ import annotations
 

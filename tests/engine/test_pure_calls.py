@@ -29,7 +29,7 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
         assert released.deleted == 1
         return calls
 
-    eventually(lambda: 0 < len(cycle()) <= 42)  # the first ones connect, and start the agent
+    eventually(lambda: 0 < len(cycle()) <= 55)  # the first ones connect, and start the agent
 
 
 def calls_of_a_renewal(valkey, started_ns):

@@ -8,7 +8,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._limiter.line import Booking, Waiter, join
+from redbolt._limiter.line import Booking, WaitingCall, join
 from redbolt._limiter.requests import Answer
 from redbolt._limiter.rules import new_rules
 from redbolt.local import LocalNodes
@@ -45,7 +45,8 @@ def test_a_booking_that_is_due_goes_to_the_waiter_that_wastes_least_of_it(valkey
     rules = new_rules(("9/s",), {"tokens": "9000/s"})
     engine = redbolt.Lock(valkey.url, "any")._lock_engine
     waiters = [
-        Waiter(rules, {"": 1, "tokens": tokens}, engine.wake_event(), "home") for tokens in (50, 60, 20, 45)
+        WaitingCall(rules, {"": 1, "tokens": tokens}, engine.wake_event(), "home")
+        for tokens in (50, 60, 20, 45)
     ]
     [line] = {join("line", waiter) for waiter in waiters}
 

@@ -21,7 +21,7 @@ from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt._engine.drivers import Attempt, LockSpec, Wait
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.turn import Turn, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
@@ -101,15 +101,8 @@ class Virtual:
         )  # fmt: skip
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)
         deadline_ns = None if deadline_s is None else int(deadline_s * 1e9)
-        timing = {"started_ns": 0, "deadline_ns": deadline_ns, "waiting": "polling"}
-        turn = Turn(
-            engine,
-            Queue(Stub(nodes=engine.nodes)),
-            Waiter(target, engine),
-            retry,
-            lambda votes: None,
-            **timing,
-        )
+        terms = WaitTerms(retry, lambda votes: None, 0, deadline_ns, waiting="polling")
+        turn = Turn(engine, Queue(Stub(nodes=engine.nodes)), Waiter(target, engine), terms)
         steps = turn.wait(votes(next(left)))
         try:
             outcome = None

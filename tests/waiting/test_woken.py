@@ -135,14 +135,14 @@ def test_a_thread_is_interrupted_as_the_lock_becomes_its(
 ) -> None:
     begin, victims = Turn.__init__, []
 
-    def begin_interrupted(turn, engine, queue, waiter, retry, granted, **options):
+    def begin_interrupted(turn, engine, queue, waiter, terms):
         def interrupt(votes):
             if threading.current_thread() in victims:
                 victims.clear()
                 raise KeyboardInterrupt
-            granted(votes)
+            terms.granted(votes)
 
-        begin(turn, engine, queue, waiter, retry, interrupt, **options)
+        begin(turn, engine, queue, waiter, terms._replace(granted=interrupt))
 
     monkeypatch.setattr(Turn, "__init__", begin_interrupted)
 

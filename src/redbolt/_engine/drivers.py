@@ -190,8 +190,8 @@ class Through(NamedTuple):
 
 
 new_step: Final = tuple.__new__
-"""``new_step(Wait, (wake_event, until_ns))`` makes a step from all its fields, without the Python call of its
-constructor. For the row "hot Lock" of the meter.
+"""``new_step(Round, (votes, ...))`` makes a step from all its fields, without the Python call of its
+constructor. For the row "RateLimiter" of the meter.
 """
 
 Step: TypeAlias = Attempt | Round | Wait | Sleep | Through

@@ -22,7 +22,10 @@ from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller
 from redbolt.errors import LockError
 
-__all__ = ["bound_exits", "end_block", "exit_of_statement", "on_drop", "watch", "watch_block", "watched"]
+__all__ = [
+    "WatchedExit", "bound_exits", "end_block", "exit_of_statement", "on_drop", "on_end_of_task", "watch",
+    "watch_block", "watched",
+]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -32,7 +35,9 @@ bound_exits = original("_thread", "_local")()
 """
 
 
-class _WatchedExit:
+class WatchedExit:
+    """An exit method that notes each binding. The native engine replaces ``__get__`` with its twin."""
+
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__ = function
 
@@ -46,7 +51,7 @@ class _WatchedExit:
 
 def watched(method: F) -> F:
     """Decorate ``__exit__`` or ``__aexit__``, so that `exit_of_statement` finds it."""
-    return cast("F", _WatchedExit(method))
+    return cast("F", WatchedExit(method))
 
 
 def exit_of_statement(manager: object) -> MethodType | None:
@@ -72,7 +77,7 @@ def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) 
 
     # ``async with`` drops the method before it awaits the exit, so look when the task has ended.
     life = caller.life()
-    return life and weakref.ref(life, MethodType(_on_end_of_task, (weakref.ref(bound), *call)))
+    return life and weakref.ref(life, MethodType(on_end_of_task, (weakref.ref(bound), *call)))
 
 
 def on_drop(details: tuple[Any, ...], gone: object) -> None:
@@ -83,7 +88,8 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
             function(*arguments)
 
 
-def _on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
+def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
+    """The callback of a task's watch."""
     bound, function, *arguments = details
     if bound() is None:  # else the block goes on in a generator
         function(*arguments)

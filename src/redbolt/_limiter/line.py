@@ -15,7 +15,7 @@ from redbolt._engine.drivers import WakeEvent
 from redbolt._limiter.requests import Answer
 from redbolt._limiter.rules import OWN, Demand, Rules
 
-__all__ = ["Booking", "Line", "Waiter", "join", "line_of", "lines"]
+__all__ = ["Booking", "Line", "WaitingCall", "join", "line_of", "lines"]
 
 _STALLED_NS: Final = 500_000_000  # a first waiter that is so late does not run
 _MOST_USUAL_DELAY_NS: Final = 1_000_000_000
@@ -40,7 +40,7 @@ class Booking(NamedTuple):
         return self.earliest_ns <= now_ns() + (self.latest_ns - self.earliest_ns)
 
 
-class Waiter:
+class WaitingCall:
     """A thread or a task in a line.
 
     Attributes:
@@ -95,13 +95,13 @@ class Line:
         self._name = name
         self._delays_ns: deque[int] = deque(maxlen=2)
         self._last_due_ns = 0
-        self._waiters: OrderedDict[Waiter, None] = OrderedDict()
-        self._homes: dict[Hashable, OrderedDict[Waiter, None]] = {}
-        self._unbooked: set[Waiter] = set()
+        self._waiters: OrderedDict[WaitingCall, None] = OrderedDict()
+        self._homes: dict[Hashable, OrderedDict[WaitingCall, None]] = {}
+        self._unbooked: set[WaitingCall] = set()
         self._unbooked_demand: Counter[str] = Counter()
 
     @property
-    def first(self) -> Waiter | None:
+    def first(self) -> WaitingCall | None:
         with _lock:
             return next(iter(self._waiters), None)
 
@@ -120,7 +120,7 @@ class Line:
             self._last_due_ns = due_ns
             self._delays_ns.append(now_ns() - due_ns)
 
-    def is_lookout(self, waiter: Waiter) -> bool:
+    def is_monitor(self, waiter: WaitingCall) -> bool:
         """Whether a waiter is the first of its home, and so has to notice if another home stalls."""
         with _lock:
             return next(iter(self._homes.get(waiter.home, ())), waiter) is waiter
@@ -131,13 +131,13 @@ class Line:
             total = {name: demand.get(name, 0) + self._unbooked_demand[name] for name in rules.limits}
         return {name: amount for name, amount in total.items() if amount}
 
-    def add(self, waiter: Waiter) -> None:
+    def add(self, waiter: WaitingCall) -> None:
         waiter.line = self
         self._waiters[waiter] = None
         self._homes.setdefault(waiter.home, OrderedDict())[waiter] = None
         self.set_booked(waiter, waiter.booking is not None)
 
-    def set_booked(self, waiter: Waiter, is_booked: bool) -> None:
+    def set_booked(self, waiter: WaitingCall, is_booked: bool) -> None:
         """Note whether the server knows a waiter's demand, so that an estimate counts it once."""
         with _lock:
             if is_booked and waiter in self._unbooked:
@@ -147,7 +147,7 @@ class Line:
                 self._unbooked.add(waiter)
                 self._unbooked_demand.update(waiter.demand)
 
-    def group_of(self, first: Waiter) -> tuple[list[Waiter], Demand]:
+    def group_of(self, first: WaitingCall) -> tuple[list[WaitingCall], Demand]:
         """The first waiter and the next ones for which there is probably room now, and their demand."""
         group = [first]
         total = Counter(first.demand)
@@ -164,19 +164,19 @@ class Line:
             total.update(waiter.demand)
         return group, dict(total)
 
-    def leave(self, waiter: Waiter) -> None:
+    def leave(self, waiter: WaitingCall) -> None:
         with _lock:
             was_first = self.first is waiter
             self.set_booked(waiter, True)
             self._waiters.pop(waiter, None)
             waiter.line = None
 
-            was_lookout = self.is_lookout(waiter)
+            was_monitor = self.is_monitor(waiter)
             neighbours = self._homes.get(waiter.home, OrderedDict())
             neighbours.pop(waiter, None)
             if not neighbours:
                 self._homes.pop(waiter.home, None)
-            elif was_lookout:
+            elif was_monitor:
                 next(iter(neighbours)).event.wake()
 
             first = self.first
@@ -188,7 +188,7 @@ class Line:
                 self.ready_ns = 0
                 first.event.wake()
 
-    def give_up(self, waiter: Waiter) -> Booking | None:
+    def give_up(self, waiter: WaitingCall) -> Booking | None:
         """Leave, and pass the waiter's booking to the next one. Returns a booking that nobody takes."""
         with _lock:
             booking = waiter.booking
@@ -250,7 +250,7 @@ def line_of(name: Hashable, home: Hashable) -> Line | None:
     return lines.get(name)
 
 
-def join(name: Hashable, waiter: Waiter) -> Line:
+def join(name: Hashable, waiter: WaitingCall) -> Line:
     with _lock:
         line = lines.get(name) or lines.setdefault(name, Line(name))
         line.add(waiter)

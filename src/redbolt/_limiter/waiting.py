@@ -11,7 +11,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import SLICE_NS, Operation, Round, Sleep, Through, Wait
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import claim_key
-from redbolt._limiter.line import Booking, Line, Waiter, join, line_of
+from redbolt._limiter.line import Booking, Line, WaitingCall, join, line_of
 from redbolt._limiter.requests import Answer, Requests, answer_in
 from redbolt._limiter.rules import OWN, Demand
 from redbolt._redis.quorum import GRANTED
@@ -21,7 +21,7 @@ from redbolt.errors import NodesUnavailable, quoted
 __all__ = ["Call"]
 
 _log = logging.getLogger("redbolt")
-_LOOKOUT_NS: Final = 250_000_000  # how often a waiter checks that the first one runs
+_MONITOR_NS: Final = 250_000_000  # how often a waiter checks that the first one runs
 _REPLY_NS: Final = 500_000_000  # how long the others allow for a request of the first
 _OUTAGE_PAUSE_NS: Final = 100_000_000
 _LONGEST_OUTAGE_NS: Final = 30_500_000_000  # as for a lock with the default lease
@@ -88,7 +88,7 @@ class Call:
                 return (yield from self._refusal(total))
 
         self.has_waited = self._may_wait
-        waiter = Waiter(requests.rules, self._demand, requests.engine.wake_event(), self._home)
+        waiter = WaitingCall(requests.rules, self._demand, requests.engine.wake_event(), self._home)
         return (yield from self._stand_in_line(waiter, total, ready_ns))
 
     def _try_at_once(self, first: Votes | None) -> Operation[Answer]:
@@ -100,7 +100,9 @@ class Call:
             answer = yield from requests.ask(arguments)
         return answer
 
-    def _stand_in_line(self, waiter: Waiter, total: Demand | None, ready_ns: int) -> Operation[Admission]:
+    def _stand_in_line(
+        self, waiter: WaitingCall, total: Demand | None, ready_ns: int
+    ) -> Operation[Admission]:
         """Wait, and whatever happens leave the line. ``total`` includes the demand of those before it."""
         try:
             line = join(self._requests.line_name, waiter)
@@ -120,7 +122,7 @@ class Call:
         yield from self._withdraw(self._leave(waiter))
         return admission
 
-    def _early_refusal(self, waiter: Waiter, total: Demand) -> Operation[Admission | None]:
+    def _early_refusal(self, waiter: WaitingCall, total: Demand) -> Operation[Admission | None]:
         """Ask the server whether the line before a waiter takes too long."""
         asked_ns = now_ns()
         with suppress(NodesUnavailable):
@@ -135,7 +137,7 @@ class Call:
         answer = yield from self._requests.peek(total)
         return answer.admission(max(answer.wait_us, _LEAST_RETRY_US))
 
-    def _step(self, waiter: Waiter) -> Operation[Admission | None]:
+    def _step(self, waiter: WaitingCall) -> Operation[Admission | None]:
         """Do the next thing that a waiter has to do. Returns None if the call goes on."""
         line = waiter.line or join(self._requests.line_name, waiter)
         if line.first is not waiter:
@@ -176,19 +178,19 @@ class Call:
                 one_line("; ".join(f"{node}: {cause}" for node, cause in error.causes.items())),
             )
 
-    def _follow(self, waiter: Waiter, line: Line) -> Operation[Admission | None]:
+    def _follow(self, waiter: WaitingCall, line: Line) -> Operation[Admission | None]:
         """Wait behind others."""
         now = now_ns()
         if now >= self._deadline_ns:
             yield from self._withdraw(self._leave(waiter))
             return (yield from self._refusal(line.demand_with(self._demand, waiter.rules)))
 
-        until_ns = now + _LOOKOUT_NS if line.is_lookout(waiter) else NEVER
+        until_ns = now + _MONITOR_NS if line.is_monitor(waiter) else NEVER
         yield Wait(waiter.event, min(until_ns, self._deadline_ns))
         line.drop_stalled(waiter.home)
         return None
 
-    def _use_booking(self, waiter: Waiter, line: Line, booking: Booking) -> Operation[Admission | None]:
+    def _use_booking(self, waiter: WaitingCall, line: Line, booking: Booking) -> Operation[Admission | None]:
         """Wait for the booked time, and go."""
         now = now_ns()
         if now < booking.latest_ns:
@@ -213,7 +215,7 @@ class Call:
         line.room = booking.answer.remaining
         return booking.answer.admission(0)
 
-    def _book(self, waiter: Waiter, line: Line) -> Operation[Admission | None]:
+    def _book(self, waiter: WaitingCall, line: Line) -> Operation[Admission | None]:
         """Ask for a booking. Where there is room, one request serves a group: a line must be able to move
         faster than one waiter for each round trip.
         """
@@ -241,7 +243,9 @@ class Call:
             yield Wait(waiter.event, line.due_ns)
         return None
 
-    def _request(self, line: Line, group: list[Waiter], arguments: tuple[bytes, ...]) -> Operation[Answer]:
+    def _request(
+        self, line: Line, group: list[WaitingCall], arguments: tuple[bytes, ...]
+    ) -> Operation[Answer]:
         """Send a request, and give each waiter of the group its part of what is booked."""
         requests = self._requests
         votes = requests.engine.votes()
@@ -274,7 +278,7 @@ class Call:
             for waiter in group:
                 line.set_booked(waiter, waiter.booking is not None)
 
-    def _leave(self, waiter: Waiter) -> Booking | None:
+    def _leave(self, waiter: WaitingCall) -> Booking | None:
         """Leave the line. Returns a booking that nobody will use."""
         if (line := waiter.line) is not None:
             return line.give_up(waiter)
@@ -298,7 +302,7 @@ def _only(step: Round) -> Operation[None]:
     yield step
 
 
-def _share(answer: Answer, group: list[Waiter], asked_ns: int) -> None:
+def _share(answer: Answer, group: list[WaitingCall], asked_ns: int) -> None:
     wait_ns = 1000 * answer.wait_us
     latest_ns = now_ns() + wait_ns
     remaining = answer.remaining

@@ -31,7 +31,7 @@ from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import AwaitableLoss, BlockGuard
 from redbolt._holders.helpers import helped_holder, number_acquire
 from redbolt._holders.labels import Holder
-from redbolt._holders.statements import exit_of_statement, watch_block, watched
+from redbolt._holders.statements import watched
 from redbolt._holders.tasks import Lost, awaiting, caller_and_engine, caller_of, running_task
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
@@ -255,7 +255,7 @@ class AsyncLock(LockBase, AsyncTransactions):
     __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
 
     async def __aenter__(self) -> Self:
-        bound = exit_of_statement(self)
+        bound = self._lock_steps.exit_of_statement(self)
         caller, engine = awaiting(self)
         block, lease = self._lock_steps.new_block(self, caller)
         lease._number = number_acquire(caller)
@@ -267,7 +267,7 @@ class AsyncLock(LockBase, AsyncTransactions):
                 self._refused_by_mock(self.acquire)
                 await run_async(raise_timeout(self, engine), engine)
             self._lock_steps.begin_block(self, block, lease)
-            watch_block(bound, self, block)
+            self._lock_steps.watch_block(bound, self, block)
             return self
         except BaseException:
             block.watch = None

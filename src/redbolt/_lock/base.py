@@ -272,8 +272,13 @@ class LockBase(ABC):
         """The waiters for this lock in this process. It lasts as long as an object that has used it."""
         queue = self._own_queue
         if queue is None:
-            queue = vars(self)["_own_queue"] = self._new_queue(self._lock_profile.options.local_queue)
+            queue = self._new_queue(self._lock_profile.options.local_queue)
+            self._keep_queue(queue)
         return queue
+
+    def _keep_queue(self, queue: Queue) -> None:
+        """Keep the queue alive for as long as this object. A subclass may refuse to set attributes."""
+        object.__setattr__(self, "_own_queue", queue)
 
     def _new_queue(self, is_shared: bool = False) -> Queue:
         """The queue of its name, or one for a single waiter."""

@@ -9,6 +9,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import count_turns, forget, new_lease, undo
 from redbolt._operations.queries import ask_number
 from redbolt._profile.keywords import EngineName, WaitingMethod
@@ -70,7 +71,7 @@ def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) ->
     """Wait until the count is zero. Returns whether it is."""
     lease = _temporary_lease(latch)
     try:
-        return (yield from acquire(latch, engine, lease, options))
+        return (yield from acquire(Acquisition(latch, engine, lease, options)))
     finally:
         forget(latch, lease)
 
@@ -101,7 +102,7 @@ def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, c
         spec = spec._replace(extra=(b"%d" % check_permits(count),), has_queue=False)
 
     try:
-        acquired = yield from acquire(semaphore, engine, lease, options, spec=spec)
+        acquired = yield from acquire(Acquisition(semaphore, engine, lease, options, spec=spec))
     except BaseException:
         undo(semaphore, lease, engine, spec)
         raise

@@ -16,6 +16,7 @@ from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller, Name
 from redbolt._holders.reports import while_waiting
 from redbolt._operations import leases, unconfirmed
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
 from redbolt._operations.hot_turn import LEAST_WAIT, take_hot_turn
@@ -29,7 +30,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Begun, Turn
+from redbolt._waiting.turn import QueuePlace, Turn, WaitTerms
 from redbolt._waiting.waiter import Piggyback, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
@@ -48,57 +49,32 @@ class _Start(Enum):
     MUST_WAIT = auto()
 
 
-def acquire(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions | None = None,
-    piggyback: Piggyback | None = None,
-    *,
-    started_ns: int = 0,
-    spec: LockSpec | None = None,
-) -> Operation[bool]:
-    """Go on with an acquire whose first attempt was not granted, or was not sent: enter the lock again, or
-    wait in the queue. A quorum also agrees on the fence. The lease is valid when this returns True.
-
-    Args:
-        lock: the lock.
-        engine: sends the commands: an engine, or that of an event loop.
-        lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
-        options: the options of this acquire. Default: those of the lock.
-        piggyback: what a transaction reads in the request that gives it the lock.
-        started_ns: when the caller began to wait. Default: with the first attempt.
-        spec: the arguments of the attempts. Default: those of the lock.
+def acquire(acquisition: Acquisition) -> Operation[bool]:
+    """Go on with an acquire: enter the lock again, or wait in the queue. A quorum also agrees on the fence.
 
     Returns:
-        True if the lock was acquired, False if another client still holds it.
+        True if the lock was acquired, and its lease is valid. False if another client still holds it.
     """
-    if spec is None and lease._votes is None and lease._table.queues:
-        turn = take_hot_turn(lock, engine, lease, options, piggyback, started_ns, _go_on)
+    lock = acquisition.lock
+    lease = acquisition.lease
+    if acquisition.spec is None and lease._votes is None and lease._table.queues:
+        turn = take_hot_turn(acquisition, _take_general_path)
         if turn is not None:
             return while_waiting(lock, turn) if events.wait_observers else turn
 
-    options = options or lock._acquire_options()
-    begin = partial(_Acquire, lock, engine, lease, options, piggyback, started_ns, spec)
+    options = acquisition.options or lock._acquire_options()
     if isinstance(lock._lock_layout, OnceLayout):
-        return acquire_run(lock, lock._lock_layout, engine, lambda: begin().run())
-    if events.wait_observers and options.blocking:
-        return while_waiting(lock, begin().run())
-    return begin().run()
+        engine = acquisition.engine
+        return acquire_run(lock, lock._lock_layout, engine, lambda: _Acquire(acquisition, options).run())
+
+    operation = _Acquire(acquisition, options).run()
+    return while_waiting(lock, operation) if events.wait_observers and options.blocking else operation
 
 
-def _go_on(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions | None,
-    piggyback: Piggyback | None,
-    started_ns: int,
-    begun: Begun | None,
-) -> Operation[bool]:
-    """The rest of a turn on a hot lock; see `redbolt._operations.hot_turn.GoOn`."""
-    rest = _Acquire(lock, engine, lease, options or lock._acquire_options(), piggyback, started_ns, None)
-    return rest.run() if begun is None else rest.resume(begun)
+def _take_general_path(acquisition: Acquisition, place: QueuePlace | None) -> Operation[bool]:
+    """The rest of a turn on a hot lock; see `redbolt._operations.hot_turn.GeneralPath`."""
+    rest = _Acquire(acquisition, acquisition.options or acquisition.lock._acquire_options())
+    return rest.run() if place is None else rest.resume(place)
 
 
 class _Acquire:
@@ -116,23 +92,14 @@ class _Acquire:
     _spec: LockSpec
     _new_token: Callable[[], bytes] | None  # makes tokens with the caller's label, if it has one
 
-    def __init__(
-        self,
-        lock: RedisLock,
-        engine: Sender,
-        lease: Lease,
-        options: AcquireOptions,
-        piggyback: Piggyback | None,
-        started_ns: int,
-        spec: LockSpec | None,
-    ) -> None:
-        self._lock = lock
-        self._engine = engine
-        self._lease = lease
+    def __init__(self, acquisition: Acquisition, options: AcquireOptions) -> None:
+        self._lock = acquisition.lock
+        self._engine = acquisition.engine
+        self._lease = acquisition.lease
         self._options = options
-        self._piggyback = piggyback
-        self._started_ns = started_ns
-        self._given_spec = spec
+        self._piggyback = acquisition.piggyback
+        self._started_ns = acquisition.started_ns
+        self._given_spec = acquisition.spec
 
         # Whether the caller waits long enough to join the queue on the server.
         retry, blocking, timeout, _ = options
@@ -171,14 +138,14 @@ class _Acquire:
             elif not self._has_time() or self._was_run_by_holder():
                 return False
 
-    def resume(self, begun: Begun) -> Operation[bool]:
+    def resume(self, place: QueuePlace) -> Operation[bool]:
         """As `run`, for a caller that is in the queue already."""
         self._first = None
         self._write_lease = None
         self._queue = self._lock._own_queue
-        self._spec = begun.waiter.spec
-        self._new_token = begun.waiter.new_token
-        return (yield from self._wait(begun)) and (yield from self.run())
+        self._spec = place.waiter.spec
+        self._new_token = place.waiter.new_token
+        return (yield from self._wait(place)) and (yield from self.run())
 
     # ---- before the waiting ----
 
@@ -300,59 +267,41 @@ class _Acquire:
 
     # ---- the waiting ----
 
-    def _wait(self, begun: Begun | None = None) -> Operation[bool]:
+    def _wait(self, place: QueuePlace | None = None) -> Operation[bool]:
         """Wait for a turn in the queue of this process; for a fair lock, in that on the server."""
         lock = self._lock
         lease = self._lease
         caller = lease._caller
         retry, _, timeout, token = self._options
-        if timeout is None and retry.count is None and begun is None:
+        if timeout is None and retry.count is None and place is None:
             reentry_name = lock._lock_profile.servers, lock._server_key, b""
             if spellings or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
                 _refuse_wait_for_itself(lock, caller)
 
         deadline_ns = None if timeout is None else self._started_ns + int(timeout * 1e9)
-        granted = partial(hold_if_valid, lock, lease)
-        if lock._lock_layout.patience_ms:
-            operation = wait_in_server_queue(
-                lock,
-                self._engine,
-                self._options,
-                self._first,
-                started_ns=self._started_ns,
-                deadline_ns=deadline_ns,
-                granted=granted,
-            )
-            return (yield from operation)
-
         settings = lock._lock_profile.options
+        granted = partial(hold_if_valid, lock, lease)
+        terms = WaitTerms(retry, granted, self._started_ns, deadline_ns, token, settings.waiting)
+        if lock._lock_layout.patience_ms:
+            return (yield from wait_in_server_queue(lock, self._engine, terms, self._first))
+
         if not settings.local_queue or self._write_lease is not None:
             queue = lock._new_queue()
         else:
-            queue = vars(lock)["_own_queue"] = self._queue or lock._wait_queue
+            queue = self._queue or lock._wait_queue
+            lock._keep_queue(queue)
 
         first = self._first
         while True:  # a waiter that is dismissed joins the queue again
-            waiter = self._new_waiter() if begun is None else begun.waiter
+            waiter = self._new_waiter() if place is None else place.waiter
             if caller.may_wait is not None and not caller.may_wait(waiter):
                 return False
 
-            turn = Turn(
-                self._engine,
-                queue,
-                waiter,
-                retry,
-                granted,
-                started_ns=self._started_ns,
-                deadline_ns=deadline_ns,
-                token=token,
-                waiting=settings.waiting,
-            )
-            acquired = yield from turn.wait(first, begun)
+            acquired = yield from Turn(self._engine, queue, waiter, terms).wait(first, place)
             if acquired or not waiter.dismissed or self._was_run_by_holder():
                 return acquired
             first = None
-            begun = None
+            place = None
 
     def _new_waiter(self) -> Waiter:
         settings = self._lock._lock_profile.options

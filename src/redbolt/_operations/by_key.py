@@ -16,7 +16,7 @@ from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, 
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.turn import Turn, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.node import Node, check_key
 from redbolt.retry import Retry
@@ -131,16 +131,8 @@ def _get_grant(
     if (yield Attempt(votes, spec.arguments(None))):
         return votes
 
-    turn = Turn(
-        sender,
-        Queue(engine),
-        Waiter(spec, sender, accepts_handoff=False),
-        retry,
-        attempts.append,
-        started_ns=votes.started_ns,
-        deadline_ns=until_ns,
-        waiting="polling",
-    )
+    terms = WaitTerms(retry, attempts.append, votes.started_ns, until_ns, waiting="polling")
+    turn = Turn(sender, Queue(engine), Waiter(spec, sender, accepts_handoff=False), terms)
     return attempts[-1] if (yield from turn.wait(votes)) else None
 
 

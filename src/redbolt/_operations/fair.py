@@ -11,7 +11,6 @@ queue on the server and of the line here, so that both keep the same order.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
@@ -22,13 +21,11 @@ from redbolt._engine import Engine, Votes
 from redbolt._engine.contract import MAX_KEY
 from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Operation, Round, Sender, Wait
 from redbolt._operations.lock_object import RedisLock
-from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.turn import Turn, WaitTerms
 from redbolt._waiting.waiter import Waiter
-from redbolt.lease import Lease
 from redbolt.retry import Retry
 
 __all__ = ["wait_in_server_queue"]
@@ -168,19 +165,12 @@ process.on_fork(_crowds.clear)
 
 
 def wait_in_server_queue(
-    lock: RedisLock,
-    engine: Sender,
-    options: AcquireOptions,
-    first: Votes | None,
-    *,
-    started_ns: int,
-    deadline_ns: int | None,
-    granted: Callable[[Votes | Lease], None],
+    lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
 ) -> Operation[bool]:
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
     """
-    token = options.token or lock._lock_layout.new_token()
+    token = terms.token or lock._lock_layout.new_token()
     spec = lock._lock_spec._replace(
         extra=(b"%d" % lock._lock_layout.patience_ms,),
         channel=b"%b:%b" % (lock._lock_layout.channel, token),
@@ -193,8 +183,8 @@ def wait_in_server_queue(
     name = weakref.ref(engine), spec.key
     crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._lock_engine))
 
-    retry = options.retry
-    until_ns = NEVER if deadline_ns is None else deadline_ns
+    retry = terms.retry
+    until_ns = NEVER if terms.deadline_ns is None else terms.deadline_ns
     votes: Votes | None = None
     tries = _Tries(retry)
     acquired = may_have_place = False
@@ -209,7 +199,7 @@ def wait_in_server_queue(
                 may_have_place = True
                 votes = queue.last_votes = spec.votes(engine)
                 if (yield Attempt(votes, spec.arguments(token))):
-                    granted(votes)
+                    terms.granted(votes)
                     acquired = True
                     return True
             crowd.arriving.leave(member)
@@ -233,17 +223,8 @@ def wait_in_server_queue(
         crowd.awake.add(member)
         crowd.tokens.discard(token)
         crowd.sleeping.leave(member)
-        turn = Turn(
-            engine,
-            queue,
-            Waiter(spec, engine, accepts_handoff=False),
-            retry,
-            granted,
-            started_ns=started_ns,
-            deadline_ns=deadline_ns,
-            token=token,
-            waiting=lock._lock_profile.options.waiting,
-        )
+        waiter = Waiter(spec, engine, accepts_handoff=False)
+        turn = Turn(engine, queue, waiter, terms._replace(retry=retry, token=token))
         acquired = yield from turn.wait(votes)
         return acquired
     finally:

@@ -46,6 +46,13 @@ class HandOffResult(NamedTuple):
     exchanged: int = 0
 
 
+class _Leases(NamedTuple):
+    """The lease that a hand-off ends, and the one that it begins."""
+
+    old: Lease
+    successor: Lease
+
+
 _DONE: Final = HandOffResult(HandOff.DONE)
 _DECLINED: Final = HandOffResult(HandOff.DECLINED)
 
@@ -88,7 +95,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
         if piggyback is not None:
             piggyback.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
-            yield from _restore(engine, queue, spec, holder_spec, votes, old=lease, successor=successor)
+            yield from _restore(engine, queue, spec, holder_spec, votes, _Leases(lease, successor))
         queue.give(waiter, successor)
     except BaseException:
         for waiter in meant:
@@ -111,14 +118,7 @@ def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
 
 
 def _restore(
-    engine: Sender,
-    queue: Queue,
-    spec: LockSpec,
-    holder_spec: LockSpec,
-    votes: Votes,
-    *,
-    old: Lease,
-    successor: Lease,
+    engine: Sender, queue: Queue, spec: LockSpec, holder_spec: LockSpec, votes: Votes, leases: _Leases
 ) -> Operation[None]:
     """Restore the key on nodes that have lost it; otherwise the quorum has no margin any more.
 
@@ -127,6 +127,7 @@ def _restore(
     has no effect. On nodes that have lost the key, or whose state is unknown, any old token is deleted first.
     The successor has not received its lease yet, so it cannot end the lease before this is done.
     """
+    old, successor = leases
     lost, late, unknown = _sort_nodes(queue, votes)
     if lost | unknown:
         spec.undo(engine, old.value, lost | unknown)

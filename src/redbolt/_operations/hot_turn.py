@@ -1,8 +1,8 @@
-"""The usual turn on a lock that other processes wait for: join their queue, hear "reserved", exchange.
+"""The fast path for a lock that other processes wait for: join their queue, and claim the reservation.
 
-It is the beginning of `redbolt._waiting.turn.Turn` without its plans, for the rows "hot Lock" and "hot
-transaction" of the meter: a worker wakes with cold caches, so all code that it touches is slow. Whatever is
-unusual goes on there, with the same waiter and the same ticket.
+It is the beginning of `redbolt._waiting.turn.Turn`, for the rows "hot Lock" and "hot transaction" of the
+meter: a worker wakes with cold caches, so all code that it touches is slow. In any other case a `Turn` goes
+on, with the same waiter and the same ticket.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.sameness import spellings
 from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
-from redbolt._engine.drivers import Attempt, Operation, Sender, Wait, new_step
+from redbolt._engine.drivers import Attempt, Operation, Wait
 from redbolt._engine.listener import Listener, board_for
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.late_grants import hold_if_valid
 from redbolt._operations.leases import label_of
 from redbolt._operations.lock_object import RedisLock
-from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import PATIENCE_NS, Method, Queue
 from redbolt._waiting.server_queue import (
@@ -33,28 +33,26 @@ from redbolt._waiting.server_queue import (
     refused_engines,
     why_no_queue,
 )
-from redbolt._waiting.turn import LAST_JOIN_NS, Begun, leave_queues
-from redbolt._waiting.waiter import Piggyback, Waiter
+from redbolt._waiting.turn import LAST_JOIN_NS, QueuePlace, leave_queues
+from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import STALE_NS
 from redbolt.lease import Lease
 
-__all__ = ["LEAST_WAIT", "GoOn", "Seat", "take_hot_turn"]
+__all__ = ["LEAST_WAIT", "GeneralPath", "TicketCache", "take_hot_turn"]
 
 LEAST_WAIT: Final = 0.01
 """With fewer seconds, a caller tries before it looks for a queue on the server."""
 
-GoOn: TypeAlias = Callable[
-    [RedisLock, Sender, Lease, AcquireOptions | None, Piggyback | None, int, Begun | None], Operation[bool]
-]
-"""The general path. It gets the arguments of `take_hot_turn`, and what has begun; None after a late grant."""
+GeneralPath: TypeAlias = Callable[[Acquisition, QueuePlace | None], Operation[bool]]
+"""Continues an acquire that leaves the fast path. The place is None after a grant that came too late."""
 
 
-class Seat:
-    """What does not change from turn to turn. It stays with the queue.
+class TicketCache:
+    """The parts of a queue ticket that are the same for every acquire of one lock. The queue keeps them.
 
     Attributes:
-        profile: that of the locks for which it was made.
-        form: that of their tickets; None if their turns are never usual.
+        profile: the profile of the locks for which the cache was made.
+        form: the ticket's fixed arguments; None if these locks cannot use the fast path.
         new_token: makes tokens with the label of the last caller.
     """
 
@@ -66,23 +64,15 @@ class Seat:
         joins = (
             spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
         )
-        is_usual = joins and not why_no_queue(queue.engine, spec.key)
-        self.form = TicketForm(queue, spec) if is_usual else None
+        can_use_fast_path = joins and not why_no_queue(queue.engine, spec.key)
+        self.form = TicketForm(queue, spec) if can_use_fast_path else None
         self.new_token = partial(lock._lock_steps.new_token, b"")
 
 
-def take_hot_turn(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions | None,
-    piggyback: Piggyback | None,
-    started_ns: int,
-    go_on: GoOn,
-) -> Operation[bool] | None:
-    """The rest of an acquire that has sent nothing yet; the arguments are those of
-    `redbolt._operations.acquire.acquire`. None if its turn is not a usual one from the start.
-    """
+def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operation[bool] | None:
+    """The rest of an acquire that has sent nothing yet. None if it cannot use the fast path."""
+    lock = acquisition.lock
+    lease = acquisition.lease
     queue = lock._lock_steps.queue_of(lease)
     profile = lock._lock_profile
     if queue is None or queue.waiters or queue.outage is not None or profile.has_options:
@@ -93,22 +83,24 @@ def take_hot_turn(
     if lease.value or lease._caller.may_wait is not None or _may_be_held_here(lock, lease):
         return None
 
+    options = acquisition.options
     retry, blocking, timeout, token = options or (lock.retry, lock.blocking, lock.blocking_timeout, None)
     if not blocking or retry.count is not None or token is not None:
         return None
-    started_ns = started_ns or now
+    started_ns = acquisition.started_ns or now
     until_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9) - LAST_JOIN_NS
     if timeout is not None and (timeout <= LEAST_WAIT or now >= until_ns):
         return None
 
     if refused_engines and why_no_queue(queue.engine, lease.key):
         return None
-    seat = queue.seat
-    if seat is None or seat.profile is not profile:
-        seat = queue.seat = Seat(lock, queue)
-    if seat.form is None:
+    cache = queue.ticket_cache
+    if cache is None or cache.profile is not profile:
+        cache = queue.ticket_cache = TicketCache(lock, queue)
+    if cache.form is None:
         return None
-    return _turn(lock, engine, lease, options, piggyback, started_ns, go_on, queue, seat, now, until_ns)
+    acquisition.started_ns = started_ns
+    return _wait_in_queues(acquisition, general_path, queue, cache, now, until_ns)
 
 
 def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
@@ -122,30 +114,30 @@ def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
     return bool(lease._table.leases_of(key)) if spellings else False
 
 
-def _turn(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions | None,
-    piggyback: Piggyback | None,
-    started_ns: int,
-    go_on: GoOn,
+def _wait_in_queues(
+    acquisition: Acquisition,
+    general_path: GeneralPath,
     queue: Queue,
-    seat: Seat,
+    cache: TicketCache,
     now: int,
     until_ns: int,
 ) -> Operation[bool]:
-    """Be in both queues until the caller has the lock, or gives up."""
-    form = seat.form
+    """Stay in the queue of the process and in that on the server until the caller has the lock or gives
+    up.
+    """
+    lock = acquisition.lock
+    engine = acquisition.engine
+    lease = acquisition.lease
+    form = cache.form
     assert form is not None
     label = lease._label or label_of(lock, lease._caller)
-    new_token = seat.new_token
+    new_token = cache.new_token
     if new_token.args[0] != label:
-        new_token = seat.new_token = partial(lock._lock_steps.new_token, label)
-    waiter = Waiter(form.spec, engine, True, piggyback, new_token if label else None)
-    vars(lock)["_own_queue"] = queue
-    if waiter.engine_ref not in queue.lookouts.senders:
-        queue.lookouts.note_sender(engine)
+        new_token = cache.new_token = partial(lock._lock_steps.new_token, label)
+    waiter = Waiter(form.spec, engine, True, acquisition.piggyback, new_token if label else None)
+    lock._keep_queue(queue)
+    if waiter.engine_ref not in queue.loop_monitors.senders:
+        queue.loop_monitors.note_sender(engine)
 
     ticket = listener = failed = None
     try:
@@ -159,13 +151,12 @@ def _turn(
                 board.listeners.pop(ticket.value, None)
                 raise
             waiter.listener = weakref.ref(listener)
-            if len(queue.lookouts.senders) > 1:
-                until_ns = min(until_ns, queue.lookouts.check(queue, waiter, engine, now))
-            failed = yield from _ask(lock, engine, lease, queue, waiter, ticket, listener, now, until_ns)
+            if len(queue.loop_monitors.senders) > 1:
+                until_ns = min(until_ns, queue.loop_monitors.check(queue, waiter, engine, now))
+            failed = yield from _join_and_try(acquisition, queue, waiter, ticket, listener, until_ns)
 
         if not lease.value:
-            begun = Begun(waiter, ticket, listener, failed)
-            return (yield from go_on(lock, engine, lease, options, piggyback, started_ns, begun))
+            return (yield from general_path(acquisition, QueuePlace(waiter, ticket, listener, failed)))
     finally:
         try:
             leave_queues(engine, queue, waiter, ticket, listener)
@@ -175,25 +166,19 @@ def _turn(
 
     if lock._lock_steps.is_held(lease):
         return True
-    return (yield from go_on(lock, engine, lease, options, piggyback, started_ns, None))
+    return (yield from general_path(acquisition, None))
 
 
-def _ask(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    queue: Queue,
-    waiter: Waiter,
-    ticket: Ticket,
-    listener: Listener,
-    now: int,
-    until_ns: int,
+def _join_and_try(
+    acquisition: Acquisition, queue: Queue, waiter: Waiter, ticket: Ticket, listener: Listener, until_ns: int
 ) -> Operation[Votes | None]:
     """Join, wait for one message, and try once. Stop at anything else, and wait no longer than ``until_ns``.
 
     Returns:
         The votes of the request that has failed, if one has. After a grant, the lease has its value.
     """
+    engine = acquisition.engine
+    now = now_ns()
     heard_ns = listener.board.heard_ns[ticket.node]
     join = ticket.join(engine, listener.board.mailbox, heard_ns != 0, False, now)
     yield join
@@ -201,7 +186,7 @@ def _ask(
         return join.votes
 
     if ticket.state is BEHIND and heard_ns and now < heard_ns + STALE_NS:
-        yield new_step(Wait, (listener, ticket.confirm_ns if ticket.confirm_ns < until_ns else until_ns))
+        yield Wait(listener, min(ticket.confirm_ns, until_ns))
         _hear_message(queue, ticket, listener)
 
     if ticket.state is FIRST and ticket.try_ns < until_ns:
@@ -221,10 +206,10 @@ def _ask(
     votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
     queue.tries += 1
     try:
-        if (yield new_step(Attempt, (votes, arguments, -1))):
+        if (yield Attempt(votes, arguments)):
             if piggyback is not None:
                 piggyback.receive(token, votes)
-            hold_if_valid(lock, lease, votes)
+            hold_if_valid(acquisition.lock, acquisition.lease, votes)
             ticket.hold(engine, queue)
             return None
     except BaseException:

@@ -8,6 +8,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import interrupt_release
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
@@ -57,7 +58,7 @@ async def take(
                 raise
             acquired = steps.after_attempt(lock, lease, piggyback)
         if not acquired:
-            acquired = await run_async(acquire(lock, engine, lease, options, piggyback), engine)
+            acquired = await run_async(acquire(Acquisition(lock, engine, lease, options, piggyback)), engine)
     except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)

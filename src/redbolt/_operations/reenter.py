@@ -76,13 +76,7 @@ def _set_count(
 
 
 def _reenter(
-    lock: RedisLock,
-    engine: Sender,
-    spec: LockSpec,
-    lease: Lease,
-    retry: Retry,
-    deadline_ns: int | None,
-    start_renewal: Callable[[], object],
+    lock: RedisLock, engine: Sender, lease: Lease, retry: Retry, deadline_ns: int | None
 ) -> Operation[bool]:
     """Add one hold. If that fails, the caller restores the count.
 
@@ -94,6 +88,7 @@ def _reenter(
             attempts.
         SetupError: the server does not permit it, and waiting cannot help.
     """
+    spec, start_renewal = _wanted(lock, lease)
     tries = 0
     lease.count += 1
     while lease.held:
@@ -144,8 +139,7 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
     hold = _hold(lock, lease)
     lease.holds = [*(holds or ()), hold]
     try:
-        spec, start_renewal = _wanted(lock, lease)
-        if (yield from _reenter(lock, engine, spec, lease, retry, deadline_ns, start_renewal)):
+        if (yield from _reenter(lock, engine, lease, retry, deadline_ns)):
             if hold.on_lost is not None:
                 leases.report_loss(lease)
             return True

@@ -22,6 +22,7 @@ from redbolt._holders.callers import calling_thread, lease_of
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._holders.statements import exit_of_statement, watch_block
 from redbolt._operations.acquire import acquire
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import (
     after_attempt,
     after_release,
@@ -49,9 +50,9 @@ from redbolt.lease import Lease
 
 __all__ = [
     "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
-    "delete", "end_lease", "end_usual_block", "enter", "first_attempt", "forget", "forget_block", "give",
-    "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "new_token", "note_release",
-    "pack_arguments", "queue_of", "take", "try_first",
+    "delete", "end_lease", "end_usual_block", "enter", "exit_of_statement", "first_attempt", "forget",
+    "forget_block", "give", "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "new_token",
+    "note_release", "pack_arguments", "queue_of", "take", "try_first", "watch_block",
 ]  # fmt: skip
 
 
@@ -132,7 +133,8 @@ def go_on_taking(
     lock: RedisLock, lease: Lease, options: AcquireOptions | None, piggyback: Piggyback | None
 ) -> bool:
     """The rest of `take`."""
-    return run(acquire(lock, lock._lock_engine, lease, options, piggyback), lock._lock_engine)
+    engine = lock._lock_engine
+    return run(acquire(Acquisition(lock, engine, lease, options, piggyback)), engine)
 
 
 def give(lock: RedisLock, lease: Lease | None) -> None:

@@ -18,7 +18,6 @@ from redbolt._engine import contract
 from redbolt._engine.contract import MAX_KEY, TRACKING_LOST
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._pure.agent import AGENT
-from redbolt._pure.calm_node import receive_from_calm, send_if_calm
 from redbolt._pure.connection import (
     BROKEN,
     HANDSHAKE,
@@ -501,10 +500,8 @@ class Engine:
         self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int, quorum: int
     ) -> None:
         """Send the command, and count votes until they decide the request or it times out."""
-        now = self._ask_calm_node(votes, conn_set, request, life_ns)
-        if now is None:
-            self.start(votes, conn_set, request, life_ns)
-            now = request.begun_ns
+        self.start(votes, conn_set, request, life_ns)
+        now = request.begun_ns
 
         found = GRANTED
         if request.yes < quorum:
@@ -532,38 +529,6 @@ class Engine:
             self.measure(request, now)
         votes.ended_ns = now
         votes.verdict = found
-
-    def _ask_calm_node(
-        self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int
-    ) -> int | None:
-        """Send the command to the only node, wait for at most one slice, and return the time afterwards.
-        None if nothing was sent, because `start` is needed; see `redbolt._pure.calm_node`.
-        """
-        timeout_ns = request.node_timeout_ns
-        if self._size > 1 or conn_set.unfinished or timeout_ns < _SLICE_NS or timeout_ns % _MS:
-            return None
-        now = now_ns()
-        if now - conn_set.used_ns > _STALE_NS:
-            self.catch_up(conn_set, request, now)
-            now = conn_set.used_ns = now_ns()
-
-        conn = conn_set.conns[0]
-        votes.started_ns = now
-        conn_set.lock.acquire()
-        try:
-            if conn is None or not send_if_calm(conn, request, now, life_ns):
-                return None
-        finally:
-            conn_set.lock.release()
-
-        ready = conn_set.poll.poll(_SLICE_MS)
-        if ready == [(conn.fd, _POLLIN)] and conn.state == READY:
-            receive_from_calm(conn, request)
-            if conn.state != READY:
-                self.follow_up(conn_set, conn, request)
-        else:
-            self._take_events(conn_set, request, ready)
-        return now_ns()
 
     def _take_events(self, conn_set: ConnectionSet, request: Request, ready: list[tuple[int, int]]) -> None:
         """Process the result of a poll."""

@@ -346,9 +346,6 @@ class PreparedCommand:
         self.last = len(command.variants) - 1
         self.packers = tuple(map(_packer, command.variants))
         self.answers = _ANSWERS[command.decoder]
-        self.usual_answers = {  # by the bytes of a whole reply
-            data: self.answers[reply] for data, (reply,) in COMMON.items() if reply in self.answers
-        }
         self.native = command.native
         self.proofs = tuple(
             1 << (4 * command.index + variant) if variant < self.last else 0

@@ -28,6 +28,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.callers import Caller
 from redbolt._holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
 from redbolt._operations.acquire import acquire, raise_timeout
+from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import queue_of
 from redbolt._transaction.batch import PLAIN_ONLY, Batch, Run
 from redbolt._transaction.call import QueueEntry, TransactionCall
@@ -145,9 +146,8 @@ class Update:
             assert entry is not None
             try:
                 options = self.call.options
-                acquired = yield from acquire(
-                    locks.lock, engine, locks.lease, options, entry, started_ns=started_ns
-                )
+                acquisition = Acquisition(locks.lock, engine, locks.lease, options, entry, started_ns)
+                acquired = yield from acquire(acquisition)
             except LockError as error:
                 problem = error
 

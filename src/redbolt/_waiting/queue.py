@@ -20,13 +20,13 @@ from redbolt._engine.contract import common_order
 from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage, outage_of
-from redbolt._waiting.stalled_loops import Lookouts
+from redbolt._waiting.stalled_loops import LoopMonitors
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.node import Node
 
 if TYPE_CHECKING:
-    from redbolt._operations.hot_turn import Seat
+    from redbolt._operations.hot_turn import TicketCache
     from redbolt._waiting.server_queue import Ticket
     from redbolt._waiting.table import Table
 
@@ -73,7 +73,7 @@ class Queue:
         engine: the engine for the lock's nodes.
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
         table_key: its key and its engine, under which the table lists it.
-        seat: what the turns on a hot lock have in common; see `redbolt._operations.hot_turn`.
+        ticket_cache: the fixed parts of the tickets on the fast path; see `redbolt._operations.hot_turn`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
         arrival: when a waiter that has given up arrived there; the next ticket inherits its place.
@@ -87,7 +87,7 @@ class Queue:
         stall_checker: a waiter that wakes the first one if nothing has moved for long, since the first one
             may not know that it is first. Without a stall checker the first one is woken at once; usually
             that is not needed.
-        lookouts: the waiters that check whether the event loop of the first one still runs.
+        loop_monitors: the waiters that check whether the event loop of the first one still runs.
         last_votes: the votes of the first waiter's last request.
         outage: the outage of the servers, if no quorum answered the first waiter's last attempt.
         missed_handoffs: by node, how many hand-offs in a row it answered too late.
@@ -103,7 +103,7 @@ class Queue:
         self.engine = engine
         self.table = table
         self.table_key = (key, engine)
-        self.seat: Seat | None = None
+        self.ticket_cache: TicketCache | None = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()
@@ -124,7 +124,7 @@ class Queue:
         self.handed_off_ns = _LONG_AGO
         self.known_first: Waiter | None = None
         self.stall_checker: Waiter | None = None
-        self.lookouts = Lookouts()
+        self.loop_monitors = LoopMonitors()
         self.last_votes: Votes | None = None
         self.outage: Outage | None = None
         self._swept_ns = _LONG_AGO
@@ -391,7 +391,7 @@ class Queue:
             self.stall_checker = None
 
         if not waiter.handed and not waiter.accepted:
-            self.lookouts.note_heir(waiter)
+            self.loop_monitors.note_heir(waiter)
             waiter.handed.append(lease)
 
         if waiter.gone and not waiter.accepted:

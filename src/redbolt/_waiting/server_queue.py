@@ -20,7 +20,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Engine, Settings, Votes
 from redbolt._engine.contract import MAX_KEY
-from redbolt._engine.drivers import Arguments, Attempt, LockSpec, Sender, new_step
+from redbolt._engine.drivers import Arguments, Attempt, LockSpec, Sender
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
 from redbolt._redis.keys import has_stray_braces, related_key
 from redbolt._redis.packing import pack_command
@@ -198,7 +198,7 @@ class Ticket(Piggyback):
         tickets, places = form.keys
         extra = tickets, places, arrival if is_known else b"!" + arrival, place, life
         arguments = form.key, self.value, form.joining, extra
-        return new_step(Attempt, (engine.votes(), arguments, 1 << self.node))
+        return Attempt(engine.votes(), arguments, 1 << self.node)
 
     def hear_reply(self, queue: Queue, votes: Votes) -> bool:
         """Take the reply to a `join`. False if it is not a state."""

@@ -1,7 +1,7 @@
 """Keeps a queue moving when a task at its front cannot run, because its event loop is blocked or stopped.
 
 Only the first waiter talks to the servers, so those behind it depend on its loop. If a queue is used by
-several loops, or by a loop and by threads, one waiter of each is a lookout: it checks that the loop at the
+several loops, or by a loop and by threads, one waiter of each is a monitor: it checks that the loop at the
 front still runs callbacks. If not, the tasks of that loop are dismissed, and join the queue again when they
 run. A lease that was handed to one of them, and not accepted yet, is released.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbolt._engine.loop_engine import LoopEngine
     from redbolt._waiting.queue import Queue
 
-__all__ = ["Lookouts"]
+__all__ = ["LoopMonitors"]
 
 _INTERVAL_NS: Final = 250_000_000
 _STALLED_NS: Final = 750_000_000  # a loop that runs no callback for this long has stalled
@@ -40,17 +40,17 @@ class _Probe:
 
 
 @dataclass
-class _Lookout:
+class _Monitor:
     waiter: Waiter
     probe: _Probe | None = None
 
 
-class Lookouts:
-    """The lookouts of one queue, by sender: the engine that all threads share, or that of a loop."""
+class LoopMonitors:
+    """The monitors of one queue, by sender: the engine that all threads share, or that of a loop."""
 
     def __init__(self) -> None:
         self.senders: set[weakref.ref[Sender]] = set()
-        self.by_sender: dict[weakref.ref[Sender], _Lookout] = {}
+        self.by_sender: dict[weakref.ref[Sender], _Monitor] = {}
         self._heir: weakref.ref[Waiter] | None = None
 
     def note_sender(self, sender: Sender) -> None:
@@ -67,30 +67,30 @@ class Lookouts:
         """Check the loop at the front, if that is up to this waiter. Returns the time of its next check."""
         if len(self.senders) < 2:
             return NEVER
-        lookout = self.by_sender.setdefault(weakref.ref(sender), _Lookout(waiter))
-        if lookout.waiter is not waiter:
+        monitor = self.by_sender.setdefault(weakref.ref(sender), _Monitor(waiter))
+        if monitor.waiter is not waiter:
             return NEVER
 
         front = self._front(queue)
         other = None if front is None else front.engine
-        probe = lookout.probe
+        probe = monitor.probe
         if other is None or other is sender or other is queue.engine:
-            lookout.probe = None
+            monitor.probe = None
         elif probe is None or probe.sender() is not other or probe.has_run:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
-                lookout.probe = _Probe(weakref.ref(other), now)
+                monitor.probe = _Probe(weakref.ref(other), now)
                 loop = cast("LoopEngine", other).loop
                 if loop.ref() is not _get_running_loop():  # else this call itself blocks that loop
-                    loop.soon(lookout.probe.run)
+                    loop.soon(monitor.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)
             return now
         return now + _INTERVAL_NS
 
     def leave(self, queue: Queue, waiter: Waiter, sender: Sender) -> None:
-        """A waiter has left the queue. If it was a lookout, the last one with its sender takes over."""
-        lookout = self.by_sender.get(weakref.ref(sender))
-        if lookout is None or lookout.waiter is not waiter:
+        """A waiter has left the queue. If it was a monitor, the last one with its sender takes over."""
+        monitor = self.by_sender.get(weakref.ref(sender))
+        if monitor is None or monitor.waiter is not waiter:
             return
         self.by_sender.pop(weakref.ref(sender), None)
         for other in reversed(queue.front(None)):

@@ -32,7 +32,7 @@ from redbolt.errors import SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
 
-__all__ = ["LAST_JOIN_NS", "Begun", "Granted", "Turn", "leave_queues"]
+__all__ = ["LAST_JOIN_NS", "Granted", "QueuePlace", "Turn", "WaitTerms", "leave_queues"]
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
 
@@ -48,8 +48,8 @@ LAST_JOIN_NS: Final = 2 * _GAP_NS
 """So long before its deadline, a waiter stops relying on the queue on the server."""
 
 
-class Begun(NamedTuple):
-    """A turn that has begun in `redbolt._operations.hot_turn`, and goes on in a `Turn`.
+class QueuePlace(NamedTuple):
+    """The place in the queues that `redbolt._operations.hot_turn` has taken, and that a `Turn` takes over.
 
     Attributes:
         waiter: it has joined the queue of the process.
@@ -75,19 +75,16 @@ def leave_queues(
         ticket.quit(engine)
 
     queue.leave(waiter)
-    if queue.lookouts.by_sender:
-        queue.lookouts.leave(queue, waiter, engine)
+    if queue.loop_monitors.by_sender:
+        queue.loop_monitors.leave(queue, waiter, engine)
     if listener is not None:
         listener.close()
 
 
-class Turn:
-    """One waiting acquire, after a first try that was not granted, or without one.
+class WaitTerms(NamedTuple):
+    """How and for how long an acquire waits.
 
-    Args:
-        engine: sends the commands.
-        queue: the waiters of this process.
-        waiter: the caller's entry in it, with the lock that it wants.
+    Attributes:
         retry: the number of tries, and the pauses where no server reports changes.
         granted: called with the votes of the granted try, or with the lease that was handed to the caller,
             before anything else can happen.
@@ -97,29 +94,36 @@ class Turn:
         waiting: the only way of waiting, or None for the best that the servers have.
     """
 
-    def __init__(
-        self,
-        engine: Sender,
-        queue: Queue,
-        waiter: Waiter,
-        retry: Retry,
-        granted: Granted,
-        *,
-        started_ns: int,
-        deadline_ns: int | None,
-        token: bytes | None = None,
-        waiting: str | None = None,
-    ) -> None:
+    retry: Retry
+    granted: Granted
+    started_ns: int
+    deadline_ns: int | None
+    token: bytes | None = None
+    waiting: str | None = None
+
+
+class Turn:
+    """One waiting acquire, after a first try that was not granted, or without one.
+
+    Args:
+        engine: sends the commands.
+        queue: the waiters of this process.
+        waiter: the caller's entry in it, with the lock that it wants.
+        terms: how and for how long the caller waits.
+    """
+
+    def __init__(self, engine: Sender, queue: Queue, waiter: Waiter, terms: WaitTerms) -> None:
         self._engine = engine
         self._queue = queue
         self._waiter = waiter
         self._spec = waiter.spec
-        self._retry = retry
-        self._granted = granted
-        self._token = token
-        self._waiting = waiting
+        self._retry = terms.retry
+        self._granted = terms.granted
+        self._token = terms.token
+        self._waiting = terms.waiting
 
-        self._deadline_ns = NEVER if deadline_ns is None else deadline_ns
+        started_ns = terms.started_ns
+        self._deadline_ns = NEVER if terms.deadline_ns is None else terms.deadline_ns
         self._last_try_ns = self._deadline_ns - _GAP_NS
         self._mention_ns = started_ns + _SECOND  # see `_mention_key`
         self._releases = queue.releases
@@ -135,13 +139,13 @@ class Turn:
         self._latest_ns = 0
         self._pause_end_ns = 0  # a try counts from then on
 
-        if deadline_ns is None and retry.count is None:
+        if terms.deadline_ns is None and terms.retry.count is None:
             waiter.endless_ns = started_ns
         if (half_ns := (started_ns + self._deadline_ns) // 2) < queue.yields_until_ns:
             queue.shorten_yield(half_ns)  # it must not use up the time of any waiter
 
-    def wait(self, first: Votes | None = None, begun: Begun | None = None) -> Operation[bool]:
-        """Wait for the lock. ``first`` are the votes of the first try; None if there was none. ``begun`` is
+    def wait(self, first: Votes | None = None, place: QueuePlace | None = None) -> Operation[bool]:
+        """Wait for the lock. ``first`` are the votes of the first try; None if there was none. ``place`` is
         what the waiter has done instead, if it is in the queue already.
 
         Returns:
@@ -155,9 +159,9 @@ class Turn:
         """
         queue = self._queue
         waiter = self._waiter
-        queue.lookouts.note_sender(self._engine)
+        queue.loop_monitors.note_sender(self._engine)
         try:
-            self._begin(first, begun)
+            self._begin(first, place)
             while True:
                 if waiter.generation != process.generation:  # a signal handler has forked
                     self._join_after_fork()
@@ -173,7 +177,7 @@ class Turn:
                 if step is None:
                     return self._end()
                 if isinstance(step, Wait):
-                    until_ns = queue.lookouts.check(queue, waiter, self._engine, now)
+                    until_ns = queue.loop_monitors.check(queue, waiter, self._engine, now)
                     is_thread = self._engine is queue.engine
                     until_ns = min(until_ns, now + SLICE_NS if is_thread else NEVER)
                     yield step._replace(until_ns=until_ns) if until_ns < step.until_ns else step
@@ -186,17 +190,17 @@ class Turn:
                 self._leave()
                 raise
 
-    def _begin(self, first: Votes | None, begun: Begun | None) -> None:
+    def _begin(self, first: Votes | None, place: QueuePlace | None) -> None:
         """Join the queue of the process, and take over what the caller has done so far."""
-        if begun is None:
+        if place is None:
             self._queue.waiters.append(self._waiter)
-        elif begun.ticket is not None:
-            self._take_over(begun.ticket, begun.listener, begun.failed)
+        elif place.ticket is not None:
+            self._take_over(place.ticket, place.listener, place.failed)
         if first is not None:
             self._plan_after_first(first)
 
     def _take_over(self, ticket: Ticket, listener: Listener | None, failed: Votes | None) -> None:
-        """Go on with the place of a `Begun`."""
+        """Go on with a `QueuePlace`."""
         self._ticket = ticket
         watch = self._watch = Watch(self._engine, self._queue, self._waiter, self._waiting, True)
         watch.listener = listener
@@ -216,7 +220,7 @@ class Turn:
         """Join the queue of the child. The ticket belongs to the parent."""
         self._ticket = None
         self._waiter.stay()
-        self._queue.lookouts.note_sender(self._engine)
+        self._queue.loop_monitors.note_sender(self._engine)
         self._queue.waiters.append(self._waiter)
 
     def _leave(self) -> None:

@@ -1,4 +1,4 @@
-"""The pure engine's short way to a single node: when it is taken, and what may happen on it."""
+"""What may happen to the pure engine's request to a single node that has answered before."""
 
 from unittest.mock import Mock
 
@@ -6,10 +6,7 @@ import pytest
 
 from redbolt._base.clock import NEVER
 from redbolt._engine import Settings
-from redbolt._pure.calm_node import send_if_calm
-from redbolt._pure.connection import HANDSHAKE, Connection
-from redbolt._pure.engine import Engine
-from redbolt._pure.request import Companions, Request, undo_for
+from redbolt._pure.request import Request, undo_for
 from redbolt._pure.resp import PREPARED
 from redbolt._redis.commands import ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
@@ -23,7 +20,7 @@ from tests.support.steps import handshake
 UNDO = undo_for(PREPARED[RELEASE.index], (KEY, TOKEN))
 
 
-def calm(url):
+def connected(url):
     """Return an engine whose node has answered an attempt and a release, and its connection."""
     engine = engine_of(url)
     attempt(engine)
@@ -56,42 +53,6 @@ def while_sending(conn, action):
     conn.sock = Mock(wraps=sock, send=send)
 
 
-def test_a_calm_node_needs_neither_the_general_start_nor_the_parser(valkey, monkeypatch):
-    engine, _ = calm(valkey.url)
-    monkeypatch.setattr(Engine, "start", None)
-    monkeypatch.setattr(Connection, "take", None)
-
-    assert attempt(engine).verdict == GRANTED
-    assert ask(engine, RELEASE, TOKEN).deleted == 1
-
-
-def test_nothing_is_sent_if_anything_is_unusual(valkey):
-    _, conn = calm(valkey.url)
-    request = Request(PREPARED[RELEASE.index], (KEY, TOKEN), 10**9, 0, 1)
-    sent_ns = now()
-    unusual = [
-        (request, "open", 0),
-        (request, "asking", True),
-        (request, "companions", Companions(b"PING\r\n", 1, 0, 1)),
-        (conn, "state", HANDSHAKE),
-        (conn, "fresh_until_ns", sent_ns - 1),
-        (conn, "run", Mock()),
-        (conn, "unanswered", [(request, 0, 0)]),
-        (conn, "out", bytearray(b"\r\n")),
-        (conn.reader, "is_empty", False),
-        (conn.node, "unresponsive", True),
-        (conn.node, "pending_undos", {UNDO: NEVER}),
-        (conn.node, "failed_undos", {UNDO: (NEVER, NEVER)}),
-    ]
-
-    with conn.lock:
-        for owner, name, value in unusual:
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(owner, name, value)
-                assert not send_if_calm(conn, request, sent_ns, 10**9), name
-    assert request.written == [None]
-
-
 def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
     with scripted(OK) as node:
         engine = engine_of(node.url)
@@ -106,7 +67,7 @@ def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
 
 def test_the_end_of_a_push_is_not_taken_for_a_grant():
     with scripted(OK + b">2\r\n+invalidate\r\n") as node:
-        engine, _ = calm(node.url)
+        engine, _ = connected(node.url)
         assert said(attempt(engine, token=b"odd")) == [YES]
 
         assert said(attempt(engine, limit=0.06)) == [FAULT]  # its +OK completes the push
@@ -115,7 +76,7 @@ def test_the_end_of_a_push_is_not_taken_for_a_grant():
 
 @pytest.mark.parametrize("taken", [0, 10])
 def test_what_the_socket_does_not_take_is_sent_later(valkey, taken):
-    engine, conn = calm(valkey.url)
+    engine, conn = connected(valkey.url)
     sock = conn.sock
 
     def send(data, flags):
@@ -132,7 +93,7 @@ def test_what_the_socket_does_not_take_is_sent_later(valkey, taken):
 
 @pytest.mark.parametrize("doubt", ["unresponsive", "unconfirmed"])
 def test_a_reply_ends_a_doubt_that_has_come_up_meanwhile(valkey, doubt):
-    engine, conn = calm(valkey.url)
+    engine, conn = connected(valkey.url)
     while_sending(conn, lambda: setattr(conn.node, doubt, True))
 
     assert attempt(engine).verdict == GRANTED
@@ -140,7 +101,7 @@ def test_a_reply_ends_a_doubt_that_has_come_up_meanwhile(valkey, doubt):
 
 
 def test_a_release_cancels_a_repeat_that_has_come_up_meanwhile(valkey):
-    engine, conn = calm(valkey.url)
+    engine, conn = connected(valkey.url)
     while_sending(conn, lambda: conn.node.failed_undos.update({UNDO: (NEVER, NEVER)}))
 
     assert said(ask(engine, RELEASE, TOKEN)) == [YES]
@@ -150,7 +111,7 @@ def test_a_release_cancels_a_repeat_that_has_come_up_meanwhile(valkey):
 @pytest.mark.parametrize(("limit_ms", "longest_ms"), [(20, 20), (60, 50)])
 def test_no_wait_goes_beyond_the_timeout(limit_ms, longest_ms):
     with scripted(b"") as node:
-        engine, conn = calm(node.url)
+        engine, conn = connected(node.url)
         poll = conn.conn_set.poll = Mock(wraps=conn.conn_set.poll)
         votes = engine.votes()
 
@@ -165,7 +126,7 @@ def test_no_wait_goes_beyond_the_timeout(limit_ms, longest_ms):
 
 def test_a_command_that_is_queued_meanwhile_stays_in_the_backlog():
     with scripted(b"") as node:
-        engine, conn = calm(node.url)
+        engine, conn = connected(node.url)
         later = Request(PREPARED[ACQUIRE.index], (b"other", b"odd", b"1000"), 10**9, 0, 1).unwaited(now())
         while_sending(conn, lambda: conn.put_safely(later))
 

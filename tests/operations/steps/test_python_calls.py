@@ -65,7 +65,7 @@ LINES = {
     "acquire": (5, lambda to: calls(to.client)),
     "blocking=False": (6, lambda to: calls(to.client, blocking=False)),
     "blocking_timeout": (10, lambda to: calls(to.client, blocking_timeout=3)),
-    "refused": (10, lambda to: refused(to.client)),
+    "refused": (11, lambda to: refused(to.client)),
     "locked": (9, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
     "skip": (25, lambda to: redbolt.locked(to.client, "{name}", busy="skip")(lambda name: None)),
     "on_lost": (25, lambda to: block(redbolt.Lock, to.client, on_lost=print)),

@@ -1,0 +1,36 @@
+"""The arguments of an acquire that goes on after its first attempt. A free lock needs no such object."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._operations.lock_object import RedisLock
+from redbolt._profile.options import AcquireOptions
+from redbolt._waiting.waiter import Piggyback
+from redbolt.lease import Lease
+
+__all__ = ["Acquisition"]
+
+
+@dataclass(slots=True, eq=False)
+class Acquisition:
+    """One call of ``acquire`` whose first attempt was not granted, or was not sent.
+
+    Attributes:
+        lock: the lock.
+        engine: sends the commands: an engine, or that of an event loop.
+        lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
+        options: the options of this acquire. None for those of the lock.
+        piggyback: what a transaction reads in the request that gives it the lock.
+        started_ns: when the caller began to wait. 0 for the time of the first attempt.
+        spec: the arguments of the attempts. None for those of the lock.
+    """
+
+    lock: RedisLock
+    engine: Sender
+    lease: Lease
+    options: AcquireOptions | None = None
+    piggyback: Piggyback | None = None
+    started_ns: int = 0
+    spec: LockSpec | None = None
