@@ -96,6 +96,7 @@ nav:
       - servers.md
       - permissions.md
       - monitoring.md
+      - troubleshooting.md
   - API reference:
       - Contents: api/index.md
       - api/locks.md
@@ -117,5 +118,10 @@ nav:
       - compatibility.md
       - performance.md
       - how-it-works.md
-      - CONTRIBUTING.md
       - CHANGELOG.md
+  - Contributing:
+      - CONTRIBUTING.md
+      - test-suite.md
+      - benchmarks.md
+      - releases.md
+      - dependencies.md
