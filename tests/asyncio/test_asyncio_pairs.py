@@ -32,7 +32,7 @@ ASKING = {
     "CountDownLatch": {"wait", "count", "count_down", "set_count"},
     "MultiLock": {"acquire", "release", "extend", "locked"},
     "ReadWriteLock": set(),
-    "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available"}
+    "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available", "adjust"}
     | {"release", "change", "refund", "set", "reset_limits", "order", "counts", "reservations"},
     "RateLimiter": {"acquire", "peek", "reset"},
 }

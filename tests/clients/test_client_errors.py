@@ -173,10 +173,10 @@ def test_copies_are_valkey_pys_as_well(copies: Callable[[Any], Any]) -> None:
 
 
 def test_every_error_has_a_class_of_valkey_py() -> None:
-    public = [getattr(redbolt.errors, name) for name in redbolt.errors.__all__]
+    public = [getattr(redbolt.errors, name) for name in (*redbolt.errors.__all__, "_ServerFull")]
     assert set(PLAIN) == {one for one in public if isinstance(one, type) and issubclass(one, LockError)}
     for name, combined in errors_for_any_client()._asdict().items():
-        assert issubclass(combined, getattr(redbolt, name))
+        assert issubclass(combined, getattr(PLAIN, name))
         assert issubclass(combined, THEIRS.LockError)
 
 

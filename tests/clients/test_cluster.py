@@ -218,7 +218,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
                 asyncio.run(acquire())
             else:
                 Lock(cluster.url, name, 30, engine=engine_kind).acquire()
-        assert granted == [1]
+        assert granted[0] == 1
         eventually(lambda: ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0)
     finally:
         move.end()

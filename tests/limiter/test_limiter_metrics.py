@@ -54,6 +54,7 @@ class Exports:
 def exports(monkeypatch):
     monkeypatch.setattr(monitoring, "_collectors", [])
     monkeypatch.setattr(events, "observers", ())
+    monkeypatch.setattr(events, "wait_observers", ())
     monkeypatch.setattr(events, "call_observers", ())
     monkeypatch.setattr(events, "has_observers", False)
 

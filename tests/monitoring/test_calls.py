@@ -26,6 +26,7 @@ def _no_observers(monkeypatch):
     """Each test begins without observers and statistics, and leaves none."""
     monkeypatch.setattr(monitoring, "_collectors", [])
     monkeypatch.setattr(events, "observers", ())
+    monkeypatch.setattr(events, "wait_observers", ())
     monkeypatch.setattr(events, "call_observers", ())
     monkeypatch.setattr(events, "has_observers", False)
 
@@ -72,6 +73,7 @@ def test_each_method_is_one_call_under_its_name(new, calls, lock_events):
     stock.cancel("cart")
     stock.refund("sale", {"chair": 1})
     stock.set({"chair": 5})
+    stock.adjust({"chair": -1})
     stock.reset_limits()
     stock.available("chair")
     stock.counts(["chair"])

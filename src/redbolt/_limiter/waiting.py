@@ -28,6 +28,7 @@ _LONGEST_OUTAGE_NS: Final = 30_500_000_000  # as for a lock with the default lea
 _LEAST_LATENESS_NS: Final = 100_000_000
 _MOST_LATENESS_NS: Final = 1_000_000_000
 _LEAST_RETRY_US: Final = 1000
+_HORIZON_NS: Final = 1_500_000_000  # the script books no further ahead; see rate/wait.lua
 
 
 class Call:
@@ -254,10 +255,11 @@ class Call:
         line.due_ns = asked_ns + _REPLY_NS
         shield = None
         answer = None
+        may_be_booked = line.ready_ns <= asked_ns + _HORIZON_NS
 
         def note_sent() -> None:
             for waiter in group:
-                line.set_booked(waiter, True)
+                line.set_booked(waiter, may_be_booked)
 
         try:
             if self._is_task:
