@@ -252,12 +252,12 @@ class _Clerk:
 def main() -> None:
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # an unreachable server is expected
     settings = json.loads(sys.argv[1])
-    assert hasattr(redbolt.Stock, "refund") != settings["is_old"], f"the wrong release: {redbolt.__file__}"
+    assert hasattr(redbolt.Stock, "adjust") != settings["is_old"], f"the wrong release: {redbolt.__file__}"
     clerk = _Clerk(settings)
 
     with ExitStack() as stack:
         if clerk.is_impatient:
-            module = "script_base" if settings["is_old"] else "script_calls"
+            module = "script_calls" if hasattr(redbolt.Stock, "refund") else "script_base"
             stack.enter_context(mock.patch(f"redbolt._lock.{module}._RESOLVE_NS", int(IMPATIENT * 1e9)))
         if settings["mistake"]:
             mistakes = importlib.import_module("tests.long.history.mistakes")  # an earlier release cannot
