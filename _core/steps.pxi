@@ -20,7 +20,7 @@ from redbolt._clients import sameness as _sameness
 cdef extern from "Python.h":
     uint64_t PyThreadState_GetID(PyThreadState* state)
     object PyMethod_New(object function, object self)
-    PyObject* PyMethod_Self(object method) except NULL
+    int PY_VERSION_HEX
 
 cdef extern from *:
     """
@@ -84,7 +84,8 @@ def bind_exit(descriptor, manager, kind=None):
     """The twin of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
     if manager is None:
         return descriptor.__wrapped__
-    bound = PyMethod_New(descriptor.__wrapped__, manager)
+    function = descriptor.__wrapped__
+    bound = PyMethod_New(function, manager) if PY_VERSION_HEX < 0x030E0000 else statements.bind(function, manager)
     bound_exits.last = PyWeakref_NewRef(bound, None)
     return bound
 
@@ -431,7 +432,7 @@ cdef class Steps:
     cpdef exit_of_statement(self, manager):
         known = (<dict>bound_exits.__dict__).pop("last", None)
         bound = None if known is None else referent(known)
-        return bound if bound is not None and PyMethod_Self(bound) == <PyObject*>manager else None
+        return bound if bound is not None and bound.__self__ is manager else None
 
     cpdef watch_block(self, bound, lock, block):
         anchor, lease = get(checked(block, Block), ANCHOR), get(block, BLOCK_LEASE)

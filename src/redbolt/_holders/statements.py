@@ -12,6 +12,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
@@ -23,8 +24,8 @@ from redbolt._holders.callers import Caller
 from redbolt.errors import LockError
 
 __all__ = [
-    "WatchedExit", "bound_exits", "end_block", "exit_of_statement", "on_drop", "on_end_of_task", "watch",
-    "watch_block", "watched",
+    "WatchedExit", "bind", "bound_exits", "end_block", "exit_of_statement", "on_drop", "on_end_of_task",
+    "watch", "watch_block", "watched",
 ]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -33,6 +34,21 @@ bound_exits = original("_thread", "_local")()
 """``last`` refers weakly to the exit that a thread has bound last. No greenlet runs before its
 ``__enter__``.
 """
+
+
+class _BoundExit(partial[Any]):
+    """Stands for a bound method. Python 3.14 would drop a real one just before it calls the exit."""
+
+    @property
+    def __self__(self) -> object:
+        return self.args[0]
+
+    @property
+    def __func__(self) -> object:
+        return self.func
+
+
+bind = MethodType if sys.version_info < (3, 14) else cast("type[MethodType]", _BoundExit)
 
 
 class WatchedExit:
@@ -44,7 +60,7 @@ class WatchedExit:
     def __get__(self, manager: object, kind: object = None) -> Callable[..., Any]:
         if manager is None:
             return self.__wrapped__
-        bound = MethodType(self.__wrapped__, manager)
+        bound = bind(self.__wrapped__, manager)
         bound_exits.last = weakref.ref(bound)
         return bound
 
