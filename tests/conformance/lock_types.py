@@ -95,7 +95,7 @@ def compat(api, servers, name, **options):
 def unconfirmed(kind, **fields):
     """A type with ``confirm_release=False``."""
     arguments = {"confirm_release": False}
-    return LockType(f"unconfirmed {kind}", arguments=arguments, kind=kind, **fields)
+    return LockType(f"unconfirmed {kind}", arguments=arguments, kind=kind, rival=kind, **fields)
 
 
 TYPES = [

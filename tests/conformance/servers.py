@@ -16,7 +16,13 @@ import redbolt.asyncio.sql
 import redbolt.asyncio.zookeeper
 import redbolt.sql
 import redbolt.zookeeper
+from redbolt._operations import unconfirmed
 from tests.support.all_nodes import wait_for_writes
+from tests.support.clients import eventually
+
+
+def _is_under_way(release):
+    return release.is_unanswered and not release.is_over
 
 
 class RedisServers:
@@ -33,6 +39,7 @@ class RedisServers:
 
     def wait_for_writes(self):
         """Also needed before the clock is moved, which would time out the nodes that have yet to answer."""
+        eventually(lambda: not any(map(_is_under_way, unconfirmed._state.pending.copy())), 60)
         wait_for_writes(self._nodes)
 
     def _current_stores(self):

@@ -6,9 +6,8 @@ import sys
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
-from redbolt._operations import unconfirmed
 from tests.conformance.cases import rule
-from tests.conformance.scene import LIMIT, Visit, inside
+from tests.conformance.scene import Visit, inside
 from tests.conformance.ways import EXIT_STACK
 from tests.support.clients import eventually
 from tests.support.leases import settled
@@ -114,7 +113,6 @@ def test_a_loss_is_reported_and_the_next_holder_keeps_the_lock(scene):
         scene.servers.restore(taken)
         outcome = visit.leave()
         assert is_loss(scene, outcome) or (outcome is None and not scene.type.confirms_release), visit
-        eventually(lambda: not unconfirmed._state.pending, LIMIT)
         for before, after in zip(taken, scene.servers.snapshot(), strict=True):
             assert before.items() <= after.items(), visit
         scene.servers.erase()
