@@ -44,7 +44,6 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
     return _label(caller, file, line)
 
 
-@lru_cache(1024)
 def _label(caller: str, file: str, line: int | None) -> bytes:
     return b":%b:%b" % (clean(caller, 24), _file_and_line(file, line))
 
