@@ -113,8 +113,11 @@ def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
     """Two replies come at once, and the loop fails to schedule the callback of the second."""
     complaints = []
 
-    def fail_once(*arguments, **options):
-        del asyncio.get_running_loop().call_soon
+    def fail_once(callback, *arguments, **options):
+        loop = asyncio.get_running_loop()
+        if callback is not print:  # the test's own task may wake before the replies come
+            return type(loop).call_soon(loop, callback, *arguments, **options)
+        del loop.call_soon
         raise OSError("interrupted")
 
     async def main():
