@@ -51,9 +51,8 @@ class Call:
         self._began_ns = began_ns
         self._deadline_ns = NEVER if patience is None else int(min(began_ns + patience * 1e9, NEVER))
         self._may_wait = patience != 0
-        self._place_token = (
-            b""  # of its line, while the server may keep its claim and its place; see rate/wait.lua
-        )
+        # The token of its line, while the server may keep its claim and its place; see rate/wait.lua.
+        self._place_token = b""
         self._is_task = hasattr(requests.engine, "sleep_until")
         self._home = requests.engine if self._is_task else object()
         self._lateness_ns = min(max(requests.rules.shortest_ns // 10, _LEAST_LATENESS_NS), _MOST_LATENESS_NS)

@@ -119,7 +119,9 @@ class Row:
     def unavailable(self, cause: str) -> NodesUnavailable:
         """The error for a database that does not answer."""
         text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
-        return NodesUnavailable(text + _POOL_IS_FULL * self.may_block_pool, self.key)
+        if self.may_block_pool:
+            text += _POOL_IS_FULL
+        return NodesUnavailable(text, self.key)
 
     def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
         return _Acquire(self, label, waiter).run(deadline_ns)

@@ -65,9 +65,8 @@ class Session(Connection):
         self._waiting: dict[str, set[threading.Event]] = {}  # by the node that they wait for
         self._strays: deque[tuple[str, str]] = deque()  # folders, and marks of nodes that must not stay there
         self._folders: dict[str, None] = {}  # in the order of their last use
-        self._doubted: dict[
-            str, dict[str, int]
-        ] = {}  # by folder: marks, and until when their nodes may appear
+        # By folder and mark: until when a node may still appear.
+        self._doubted: dict[str, dict[str, int]] = {}
         self._next_look_ns = 0
         self._closed = False
         self._work = threading.Event()

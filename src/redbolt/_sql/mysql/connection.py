@@ -28,9 +28,8 @@ __all__ = ["Connection"]
 
 
 _SETUP_NS: Final = 10_000_000_000
-_CHECK_NS: Final = (
-    1_000_000_000  # a refusal makes it ask again whether the server is read-only, at most so often
-)
+# After a refusal, a connection asks again whether the server is read-only, but at most this often.
+_CHECK_NS: Final = 1_000_000_000
 
 # What the statements assume. PyMySQL trusts the greeting about autocommit, but init_connect runs after that.
 _AUTOCOMMIT: Final = "autocommit = 1"

@@ -18,11 +18,8 @@ __all__ = ["STANDBY", "meaning"]
 STANDBY: Final = "it is a standby or read-only, and locks need the primary"
 _NO_TABLE: Final = 1146
 _READ_ONLY: Final = (1290, 1792, 1836)
-_CONFLICTS: Final = (
-    1020,
-    1050,
-    1213,
-)  # a lost race under snapshot isolation, the table was just created, a deadlock
+# A lost race under snapshot isolation, a table that was just created, a deadlock.
+_CONFLICTS: Final = (1020, 1050, 1213)
 _BLOCKED: Final = 1205  # the server has given up waiting for the table or a row
 _OUTAGES: Final = (
     0,

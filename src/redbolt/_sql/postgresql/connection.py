@@ -63,9 +63,8 @@ class Connection:
         self.id = self._link.backend_pid
         self.is_busy = False
         self._results: list[PGresult] = []
-        self._doubts: list[
-            str
-        ] = []  # warnings that the outstanding statement may not have reached the standby
+        # Warnings that the outstanding statement may not have reached the standby.
+        self._doubts: list[str] = []
         self._opened.add_notice_handler(partial(_note_doubt, self._doubts))
         self._poll = greenlets.poll()
         self._poll.register(self._link.socket, select.POLLIN)
