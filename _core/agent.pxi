@@ -487,7 +487,7 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
     cdef int alive = 0
     while link[0] != NULL:
         one = link[0]
-        if alive >= MOST_RETIRED or now >= one.until_ns:
+        if alive >= MAX_RETIRED or now >= one.until_ns:
             if one.pending_undos:
                 rb_reset_on_close(one.fd)  # or the system could still deliver its commands much later
         elif not retired_ended(one):
@@ -534,7 +534,7 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
     if one.out.length == 0 and not one.shut:
         shutdown(one.fd, SHUT_WR)
         one.shut = 1
-    while chunks < MOST_CHUNKS_READ:
+    while chunks < MAX_CHUNKS_READ:
         chunks += 1
         size = recv(one.fd, discard, sizeof(discard), MSG_DONTWAIT)
         if size == 0:

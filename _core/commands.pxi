@@ -2,7 +2,7 @@
 
 from redbolt._redis import commands
 
-cdef PreparedCommand prepared[MOST_COMMANDS]
+cdef PreparedCommand prepared[MAX_COMMANDS]
 cdef list _constants = []  # owns the bytes that chunks point to
 
 cdef enum:
@@ -24,7 +24,7 @@ cdef int ASK_TTL = commands.TTL.index
 cdef int load_commands() except -1:
     cdef PreparedCommand* p
     cdef Variant* f
-    if len(commands.COMMANDS) > MOST_COMMANDS:
+    if len(commands.COMMANDS) > MAX_COMMANDS:
         raise ValueError("there are too many commands")
     for command in commands.COMMANDS:
         p = &prepared[command.index]
@@ -55,7 +55,7 @@ cdef int load_commands() except -1:
 
 
 cdef int add_chunk(Variant* variant, int argument, bytes constant) except -1:
-    if variant.chunks >= MOST_CHUNKS:
+    if variant.chunks >= MAX_CHUNKS:
         raise ValueError("a variant has too many parts")
     cdef Chunk* chunk = &variant.chunk[variant.chunks]
     _constants.append(constant)

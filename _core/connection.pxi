@@ -3,15 +3,15 @@
 
 cdef enum:
     CHUNK = 16_384
-    MOST_BACKLOG = 262_144      # bytes of unanswered commands
-    MOST_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
+    MAX_BACKLOG = 262_144      # bytes of unanswered commands
+    MAX_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
     FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
     REQUEST_WEIGHT = 1024       # what each loop request adds to it, since the node needs time for short ones, too
     REPLY_WEIGHT = 8192         # what the replies to its companions add: they may be long
-    MOST_FED = 1_048_576        # bytes of one reply; redbolt._engine.contract.MAX_REPLY
+    MAX_FED = 1_048_576        # bytes of one reply; redbolt._engine.contract.MAX_REPLY
     MOST_VALUE = 1_015_808      # redbolt._engine.contract.MAX_VALUE
-    MOST_CHUNKS_READ = 8        # before other connections are read
-    MOST_RETIRED = 32
+    MAX_CHUNKS_READ = 8        # before other connections are read
+    MAX_RETIRED = 32
     HANDSHAKE_LOGIN = -1        # an error ends the connection
     HANDSHAKE_PING = -2         # any reply will do
     HANDSHAKE_HELLO = -3        # an error ends the connection, and the next one does not use HELLO
@@ -707,7 +707,7 @@ cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept no
     cdef char[CHUNK] chunk
     cdef ssize_t size
     cdef int chunks = 0
-    while conn.state >= HANDSHAKE and chunks < MOST_CHUNKS_READ * (16 if conn.skips else 1):
+    while conn.state >= HANDSHAKE and chunks < MAX_CHUNKS_READ * (16 if conn.skips else 1):
         chunks += 1
         size = recv(conn.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
         if size < 0 and errno == EINTR:
@@ -779,13 +779,13 @@ cdef void conn_take_replies(
         size -= conn.skips
         conn.skips = 0
     conn.fed += size
-    if conn.fed > MOST_FED:
+    if conn.fed > MAX_FED:
         conn_fail(e, cs, conn, b"the reply is too long for any lock", False)
         return
     redisReaderFeed(conn.reader, chunk, size)
     while conn.state >= HANDSHAKE:
         reply = NULL
-        conn.reply.most = MOST_FED if conn.slots and slot_at(conn, 0).command == COMPANION else RB_MOST_TEXT
+        conn.reply.most = MAX_FED if conn.slots and slot_at(conn, 0).command == COMPANION else RB_MAX_TEXT
         if redisReaderGetReply(conn.reader, &reply) != REDIS_OK:
             conn_fail(e, cs, conn, rb_reader_error(conn.reader), False)
             return

@@ -30,13 +30,13 @@ cdef ConnectionSet* conn_set_new(Engine_* e, int kind) noexcept nogil:
         cs.conn[i].fd = -1
         cs.conn[i].node = i
         cs.conn[i].kind = kind
-        cs.conn[i].most_backlog = MOST_BACKLOG
+        cs.conn[i].most_backlog = MAX_BACKLOG
     return cs
 
 
 cdef void conn_set_free_memory(ConnectionSet* cs) noexcept nogil:
     cdef int i
-    for i in range(MOST_VARIANTS):
+    for i in range(MAX_VARIANTS):
         text_free(&cs.packed[i])
     free(cs.conn)
     text_free(&cs.events)

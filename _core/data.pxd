@@ -18,13 +18,13 @@ from hiredis cimport rb_reply, redisReader
 from tls cimport rb_tls, rb_tls_settings
 
 cdef enum:
-    MOST_NODES = 64
-    MOST_PENDING_UNDOS = 1024
-    MOST_COMMANDS = 112
-    MOST_VARIANTS = 4
-    MOST_CHUNKS = 20
-    MOST_ARGS = 8
-    MOST_ADDRESSES = 8
+    MAX_NODES = 64
+    MAX_PENDING_UNDOS = 1024
+    MAX_COMMANDS = 112
+    MAX_VARIANTS = 4
+    MAX_CHUNKS = 20
+    MAX_ARGS = 8
+    MAX_ADDRESSES = 8
     CAUSE = 200
     CONSTANT = -1
     PACKED = -2
@@ -39,7 +39,7 @@ cdef struct Chunk:              # constant bytes, or one argument
 cdef struct Variant:
     int chunks
     int words                   # without those of a PACKED argument
-    Chunk chunk[MOST_CHUNKS]
+    Chunk chunk[MAX_CHUNKS]
 
 cdef struct PreparedCommand:
     int decoder
@@ -52,7 +52,7 @@ cdef struct PreparedCommand:
     int tries
     int undo                    # the command that undoes it, below 0: none
     int after                   # index of the argument with another token whose writes it must follow, 0: none
-    Variant variant[MOST_VARIANTS]
+    Variant variant[MAX_VARIANTS]
 
 cdef struct Text:               # growable bytes
     char* bytes
@@ -199,8 +199,8 @@ cdef struct Connection:
     int left_fd                 # this descriptor is closed,
     RetiredConnection* left     # or this connection is retired, if it is not NULL
     uint64_t channel            # hash of the channel that it subscribed to last; 0: none
-    uint8_t[MOST_COMMANDS] proven  # a bit per variant: answered on this connection
-    uint8_t[MOST_COMMANDS] unloaded  # the node lacks the script, and said so too late for an EVAL to follow
+    uint8_t[MAX_COMMANDS] proven  # a bit per variant: answered on this connection
+    uint8_t[MAX_COMMANDS] unloaded  # the node lacks the script, and said so too late for an EVAL to follow
     size_t fed                  # bytes since the last complete reply
     uint64_t skips              # bytes still to come of a value that is too long
     rb_tls* tls                 # its TLS session, or NULL
@@ -224,8 +224,8 @@ cdef struct NodeState:
     char port[8]
     char path[108]
     int addresses
-    sockaddr_storage address[MOST_ADDRESSES]
-    socklen_t address_size[MOST_ADDRESSES]
+    sockaddr_storage address[MAX_ADDRESSES]
+    socklen_t address_size[MAX_ADDRESSES]
     int turn                    # index of the address to try first
     void* discovery             # finds the host and the port, see redbolt._clients.discovery; or NULL
     int resolving
@@ -260,12 +260,12 @@ cdef struct NodeState:
     int64_t next_ns             # the earliest time of the next connect
     int64_t* next_connect_ns    # the same for all engines of the process; 0: the node is reachable (atomic)
     int64_t back_off_ns
-    uint8_t variant[MOST_COMMANDS]
-    uint8_t answered[MOST_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
+    uint8_t variant[MAX_COMMANDS]
+    uint8_t answered[MAX_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
     int hang_ups                # handshakes of key trackers in a row on which it closed the connection
     int64_t track_again_ns      # when `no_push` and `no_tracking` end if a hang-up has set them; else 0
     int64_t lacks_ns            # since when it is known to lack a feature, 0: it lacks none
-    PackedCommand* pending_undo[MOST_PENDING_UNDOS]
+    PackedCommand* pending_undo[MAX_PENDING_UNDOS]
     int pending_undos
     Text misses                 # a Miss for each of the latest such undos that have not found their token
     PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done,
@@ -292,8 +292,8 @@ cdef struct ConnectionSet:
     uint64_t late               # a bit per token hash that may have an unanswered write here (Engine_.mutex)
     uint64_t late_since         # the bits that other threads added since its user last checked (Engine_.mutex)
     int64_t used_ns
-    Text packed[MOST_VARIANTS]
-    uint64_t packed_for[MOST_VARIANTS]  # number of the request that it was packed for
+    Text packed[MAX_VARIANTS]
+    uint64_t packed_for[MAX_VARIANTS]  # number of the request that it was packed for
     int of_loop                 # it belongs to an event loop; the fields below are for the loop's requests
     LoopRequest* requests       # the running requests, oldest first
     LoopRequest* last_request
@@ -313,7 +313,7 @@ cdef struct Engine_:
     int nodes
     NodeState** node
     int64_t round_ns            # how long recent rounds with an adaptive timeout took, 0: there was none (atomic)
-    int[MOST_NODES] order       # the order in which nodes are written to
+    int[MAX_NODES] order       # the order in which nodes are written to
     ConnectionSet* idle
     int loops                   # loop connections in use, without key trackers
     int closings                # how often the engine was closed
@@ -327,7 +327,7 @@ cdef struct Engine_:
     int lease_room
     RenewedLease* voted         # leases with uncounted votes; empty whenever renewal_mutex is free
     uint64_t waiting            # a bit per node whose connection renewals wait for (renewal_mutex)
-    size_t[MOST_NODES] queued_bytes  # bytes to send when the connection is ready (renewal_mutex)
+    size_t[MAX_NODES] queued_bytes  # bytes to send when the connection is ready (renewal_mutex)
     int64_t used_ns
     int64_t idle_ns             # when it was created, or the last use of the connection sets that it no longer has
     Engine_* next               # in the agent's list
@@ -352,14 +352,14 @@ cdef struct Request:
     ConnectionSet* conn_set
     int command
     int args
-    Bytes arg[MOST_ARGS]        # 0: the key, 1: the token or first argument
+    Bytes arg[MAX_ARGS]        # 0: the key, 1: the token or first argument
     Bytes companions            # further commands, which are sent right behind it
     int companion_count
     int least                   # the last companion says how many replicas have the write; that many have to
     Text replies                # to the companions; see `add_reply`
     uint64_t held_back          # a bit per node that said yes, while replies to the companions are missing
-    uint32_t[MOST_NODES] missing  # replies to companions, by node
-    uint8_t[MOST_NODES] variant # that was sent last, by node; with companions only
+    uint32_t[MAX_NODES] missing  # replies to companions, by node
+    uint8_t[MAX_NODES] variant # that was sent last, by node; with companions only
     uint64_t tag
     int asking                  # it follows an ASKING: the node gets its slot, but does not have it yet
     int fresh                   # the token is new, so it has no unanswered writes
@@ -385,7 +385,7 @@ cdef struct Request:
     int deleted
     int verdict
     uint64_t sent               # a bit per node that it was sent to or queued for
-    uint8_t vote[MOST_NODES]
+    uint8_t vote[MAX_NODES]
     char* causes                # nodes x CAUSE bytes, or NULL if there are no causes
     int too_late                # of an acquire attempt: a quorum voted yes, but no validity was left
     int interrupted

@@ -93,8 +93,8 @@ cdef class Engine:
     slot = None
 
     def __cinit__(self, tuple nodes not None):
-        if not 0 < len(nodes) <= MOST_NODES:
-            raise ValueError(f"an engine has from 1 to {MOST_NODES} nodes, not {len(nodes)}")
+        if not 0 < len(nodes) <= MAX_NODES:
+            raise ValueError(f"an engine has from 1 to {MAX_NODES} nodes, not {len(nodes)}")
         self.nodes = nodes
         self.set_up()
 
@@ -408,7 +408,7 @@ cdef int prepare_try(
     for argument in extra:
         set_argument(r, argument)
     if settings.lease_ms:
-        if r.args == MOST_ARGS:
+        if r.args == MAX_ARGS:
             raise ValueError("a command has too many arguments")
         r.arg[r.args].bytes = digits
         r.arg[r.args].length = rb_digits(digits, <uint64_t>settings.lease_ms)
@@ -479,7 +479,7 @@ cdef int set_arguments(Request* r, int command, bytes key, tuple args, int64_t m
 cdef int set_argument(Request* r, bytes argument, bint packed=False) except -1:
     if argument is None:
         raise TypeError("the arguments of a command are bytes")
-    if r.args == MOST_ARGS:
+    if r.args == MAX_ARGS:
         raise ValueError("a command has too many arguments")
     if packed:
         if not 4 <= PyBytes_GET_SIZE(argument) <= MOST_PACKED:

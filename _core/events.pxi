@@ -13,7 +13,7 @@ cdef int TRACKING_LOST = contract.TRACKING_LOST
 cdef int HUNG_UP = contract.HUNG_UP
 cdef int NODE_READY = contract.NODE_READY
 cdef int MESSAGE = contract.MESSAGE
-cdef size_t MOST_EVENT_BYTES = 4 * contract.MAX_REPLY
+cdef size_t MAX_EVENT_BYTES = 4 * contract.MAX_REPLY
 
 
 cdef void notify(
@@ -22,7 +22,7 @@ cdef void notify(
     """Store an event. A MESSAGE is followed by its ``value`` bytes. The caller owns the connection set."""
     cdef Event event = Event(what=what, node=node, key_id=key_id, value=value)
     cdef size_t length = <size_t>value if what == MESSAGE else 0
-    if cs.events.length < MOST_EVENT_BYTES and text_reserve(&cs.events, sizeof(event) + length):
+    if cs.events.length < MAX_EVENT_BYTES and text_reserve(&cs.events, sizeof(event) + length):
         text_add(&cs.events, <char*>&event, sizeof(event))
         text_add(&cs.events, message, length)
     else:

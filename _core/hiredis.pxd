@@ -17,7 +17,7 @@ cdef extern from "reply.h" nogil:
         int broken
     ctypedef struct redisReader:
         pass
-    enum: RB_MOST_TEXT
+    enum: RB_MAX_TEXT
     enum: RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER
     redisReader* rb_reader(rb_reply*)
     const char* rb_reader_error(redisReader*)

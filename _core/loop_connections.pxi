@@ -29,7 +29,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
         raise MemoryError()
     cs.of_loop = 1
     for i in range(e.nodes):
-        cs.conn[i].most_backlog = MOST_LINE_BACKLOG
+        cs.conn[i].most_backlog = MAX_LINE_BACKLOG
     cs.used_ns = rb_now_ns()
     pthread_mutex_lock(&e.mutex)
     cs.taken_at = e.closings

@@ -2,9 +2,9 @@
 # when enough of its nodes have voted. All functions here are called with the GIL held.
 
 cdef enum:
-    MOST_FREE_REQUESTS = 64
-    MOST_FREE_ROOM = 1024   # for the arguments of a request in the free list
-    MOST_CATCH_UPS = 16     # reads before time limits are checked: 2 MB, so that a whole reply is among them
+    MAX_FREE_REQUESTS = 64
+    MAX_FREE_ROOM = 1024   # for the arguments of a request in the free list
+    MAX_CATCH_UPS = 16     # reads before time limits are checked: 2 MB, so that a whole reply is among them
 
 cdef int64_t HELD_UP_NS = 10_000_000    # if an iteration of the loop takes longer, the nodes get more time
 cdef LoopRequest* free_requests = NULL
@@ -53,7 +53,7 @@ cdef void loop_request_free(LoopRequest* c) noexcept nogil:
     packed_free(c.request.undo)
     free(c.request.causes)
     text_free(&c.request.replies)
-    if free_request_count < MOST_FREE_REQUESTS and c.arguments.room <= MOST_FREE_ROOM:
+    if free_request_count < MAX_FREE_REQUESTS and c.arguments.room <= MAX_FREE_ROOM:
         c.next = free_requests
         free_requests = c
         free_request_count += 1
@@ -458,7 +458,7 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
             loop_advance(e, cs, i, stirring(conn))
         elif conn.state == READY and conn.slots:  # the loop may have been blocked
             loop_advance(e, cs, i, POLLIN)
-            for _ in range(MOST_CATCH_UPS):
+            for _ in range(MAX_CATCH_UPS):
                 if conn.state != READY or conn.skips or not stirring(conn) & POLLIN:
                     break
                 loop_advance(e, cs, i, POLLIN)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from redbolt._base import process as _process
 
 cdef enum:
-    MOST_HANG_UPS = 5
+    MAX_HANG_UPS = 5
 
 cdef int64_t MS = 1_000_000
 cdef int64_t APART_NS = 100_000_000     # shortest time between connects to an unreachable node
@@ -215,7 +215,7 @@ cdef int resolve_into(NodeState* node, int flags) noexcept nogil:
         at = found
         next_one = node.address[node.turn % max(1, node.addresses)]
         node.turn = 0
-        while at != NULL and count < MOST_ADDRESSES:
+        while at != NULL and count < MAX_ADDRESSES:
             memset(&node.address[count], 0, sizeof(sockaddr_storage))
             memcpy(&node.address[count], at.ai_addr, at.ai_addrlen)
             if memcmp(&node.address[count], &next_one, sizeof(next_one)) == 0:
@@ -320,7 +320,7 @@ cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
     """Keep a delete for the next connection. Takes over the reference. The node's mutex is held."""
     if packed == NULL:
         return
-    if node.pending_undos == MOST_PENDING_UNDOS:
+    if node.pending_undos == MAX_PENDING_UNDOS:
         packed_free(node.pending_undo[0])
         node.pending_undos -= 1
         memmove(node.pending_undo, node.pending_undo + 1, node.pending_undos * sizeof(PackedCommand*))
@@ -400,7 +400,7 @@ cdef void node_repeat_later(NodeState* node, PackedCommand* undo) noexcept nogil
             others += 1
         packed = packed.next
     repeat_ns = ((rb_now_ns() + others * 2 * MS) // REPEAT_NS + 2) * REPEAT_NS  # rounded, to send many at once
-    if others < MOST_PENDING_UNDOS:
+    if others < MAX_PENDING_UNDOS:
         packed = node_note_late_undo(node, packed_keep(undo))
     if packed != NULL:
         packed.failed = 1
@@ -476,7 +476,7 @@ cdef void note_hang_up(NodeState* node, int64_t now) noexcept nogil:
     """The node has closed a key tracker's connection in the handshake. A proxy does that every time, and a fault of
     the network does not. Connections that end together count once. The node's mutex is held.
     """
-    if not node.track_again_ns and node.hang_ups < MOST_HANG_UPS:
+    if not node.track_again_ns and node.hang_ups < MAX_HANG_UPS:
         rb_store64(&node.track_again_ns, now + (HUNG_UP_NS << node.hang_ups))
         node.hang_ups += 1
 

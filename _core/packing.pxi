@@ -1,4 +1,5 @@
-# The twin of `redbolt._redis.packing.pack_arguments`, for the rows "transaction" and "hot transaction" of the meter.
+# The native version of `redbolt._redis.packing.pack_arguments`, for the rows "transaction" and "hot transaction" of
+# the meter.
 
 from redbolt._redis import packing as _packing
 

@@ -73,9 +73,9 @@ static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(valu
  * files. So the identity of each descriptor's file is recorded, and a descriptor that refers to another file is left
  * alone. */
 
-#define RB_MOST_FDS (1 << 20)
-static uint64_t rb_open_fds[RB_MOST_FDS / 64];
-static uint64_t rb_fd_is[RB_MOST_FDS]; /* unused pages take no memory */
+#define RB_MAX_FDS (1 << 20)
+static uint64_t rb_open_fds[RB_MAX_FDS / 64];
+static uint64_t rb_fd_is[RB_MAX_FDS]; /* unused pages take no memory */
 
 static uint64_t rb_what_is(int fd) {
     struct stat s;
@@ -92,7 +92,7 @@ static int rb_is_ours(int fd) {
 }
 
 static inline int rb_is_recorded(int fd) {
-    return fd >= 0 && fd < RB_MOST_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
+    return fd >= 0 && fd < RB_MAX_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
 }
 
 /* Record a new descriptor and return it. It gets another number if its own is still recorded: the program has closed
@@ -104,7 +104,7 @@ static inline int rb_mark(int fd) {
         fd = moved;
     }
     if (fd < 0) return fd;
-    if (fd >= RB_MOST_FDS) {
+    if (fd >= RB_MAX_FDS) {
         close(fd);
         errno = EMFILE;
         return -1;
@@ -127,7 +127,7 @@ static inline void rb_reset_on_close(int fd) {
 }
 
 static void rb_close_all(void) {
-    for (int word = 0; word < RB_MOST_FDS / 64; word++)
+    for (int word = 0; word < RB_MAX_FDS / 64; word++)
         while (rb_open_fds[word]) rb_close(word * 64 + __builtin_ctzll(rb_open_fds[word]));
 }
 

@@ -1,4 +1,4 @@
-# Creates a lock object whose profile is known; the twin of `redbolt._profile.profile.profile_for`.
+# Creates a lock object whose profile is known; the native version of `redbolt._profile.profile.profile_for`.
 
 import threading
 
@@ -10,7 +10,7 @@ from libc.stdlib cimport getenv
 
 from redbolt import node as _node
 
-cdef Py_ssize_t USUAL_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
+cdef Py_ssize_t MAX_UNCHECKED_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
 cdef object Node = _node.Node
 cdef object node_of_url = _node.node_of_url
 cdef dict of_threading = vars(threading)
@@ -195,7 +195,7 @@ def set_up_known(dict known not None, lock, clients, name, tuple options not Non
     if template.prefix:
         key = template.prefix + key
     attributes = vars_of(lock)
-    if len(key) > USUAL_KEY or (attributes and "_lock_profile" in attributes):
+    if len(key) > MAX_UNCHECKED_KEY or (attributes and "_lock_profile" in attributes):
         return False
     template.apply(lock, attributes, name, key)
     return True

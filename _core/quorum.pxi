@@ -67,16 +67,16 @@ cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.TABLE
     const char* bytes
 
 cdef enum:
-    MOST_ROWS = 64
+    MAX_ROWS = 64
 
-cdef ErrorRow[MOST_ROWS] rows
+cdef ErrorRow[MAX_ROWS] rows
 cdef int row_count = 0
 
 
 cdef int load_table() except -1:
     global row_count
     for begins, text, meaning in server_errors.TABLE:
-        if row_count == MOST_ROWS:
+        if row_count == MAX_ROWS:
             raise ValueError("the table of errors is too long")
         rows[row_count].begins = begins
         rows[row_count].meaning = meaning

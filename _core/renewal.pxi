@@ -3,15 +3,15 @@
 from cython cimport final, freelist, no_gc
 
 cdef enum:
-    MOST_AT_ONCE = 256          # leases that are processed before their renewals are sent
-    MOST_RENEWAL_ARGUMENTS = 3                   # arguments of the commands that renew and restore a lease: key, token, TTL
+    MAX_AT_ONCE = 256          # leases that are processed before their renewals are sent
+    MAX_RENEWAL_ARGUMENTS = 3                   # arguments of the commands that renew and restore a lease: key, token, TTL
 
 cdef int LEASE_GONE = contract.GONE
 cdef int LEASE_UNANSWERED = contract.UNANSWERED
 cdef int LEASE_HELD_TOO_LONG = contract.HELD_TOO_LONG
 cdef int LEASE_RAN_OUT = contract.RAN_OUT
 
-cdef int64_t MOST_SLACK_NS = 500_000_000
+cdef int64_t MAX_SLACK_NS = 500_000_000
 cdef int64_t FULL_NS = 10_000_000       # delay of a renewal while too many commands are unanswered
 cdef int64_t LATE_NS = 500_000_000      # how late the agent may run on a busy machine
 
@@ -103,7 +103,7 @@ cdef void plan(Engine_* e, RenewedLease* k) noexcept nogil:
         from_ns = gains_from_ns(k)
         due = max(k.retry_ns if k.failures else usually_due_ns(k), from_ns)
         if not k.failures:
-            slack = min(k.lease_ms * MS // 20, min(MOST_SLACK_NS, due - from_ns))
+            slack = min(k.lease_ms * MS // 20, min(MAX_SLACK_NS, due - from_ns))
     if k.running or (k.open and due > k.round_ends_ns):  # nodes that have not replied by then are unresponsive
         due = k.round_ends_ns
         slack = 0
@@ -211,8 +211,8 @@ cdef int renew_index(command) except -2:
     if command is None:
         return -1
     cdef int i = command.index
-    if prepared[i].argument_count > MOST_RENEWAL_ARGUMENTS:
-        raise ValueError(f"what renews a lease needs {MOST_RENEWAL_ARGUMENTS} words at most, not {prepared[i].argument_count}")
+    if prepared[i].argument_count > MAX_RENEWAL_ARGUMENTS:
+        raise ValueError(f"what renews a lease needs {MAX_RENEWAL_ARGUMENTS} words at most, not {prepared[i].argument_count}")
     return i
 
 
@@ -221,8 +221,8 @@ cdef int restore_index(command) except -2:
     if command is None:
         return -1
     cdef int i = command.index
-    if prepared[i].argument_count > MOST_RENEWAL_ARGUMENTS or not prepared[i].tries or prepared[i].undo < 0:
-        raise ValueError(f"what puts a lease back is a try of {MOST_RENEWAL_ARGUMENTS} words at most, with an undo")
+    if prepared[i].argument_count > MAX_RENEWAL_ARGUMENTS or not prepared[i].tries or prepared[i].undo < 0:
+        raise ValueError(f"what puts a lease back is a try of {MAX_RENEWAL_ARGUMENTS} words at most, with an undo")
     return i
 
 

@@ -14,7 +14,7 @@ cdef bint may_be_sent(const RenewedLease* k, int64_t now) noexcept nogil:
 
 cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept nogil:
     """Queue the renewal on a renewal connection; it is flushed later. The connection's mutex is held."""
-    cdef Bytes[MOST_RENEWAL_ARGUMENTS] arg
+    cdef Bytes[MAX_RENEWAL_ARGUMENTS] arg
     cdef char[24] digits
     cdef Text text
     cdef PendingReply reply_slot
@@ -118,7 +118,7 @@ cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil
 cdef void restore_token(Engine_* e, RenewedLease* k) noexcept nogil:
     """A quorum has the token, but some nodes have lost it: write it again on those nodes."""
     cdef Text text
-    cdef Bytes[MOST_RENEWAL_ARGUMENTS] arg
+    cdef Bytes[MAX_RENEWAL_ARGUMENTS] arg
     cdef char[24] digits
     cdef PendingReply reply_slot
     cdef Connection* conn

@@ -101,7 +101,7 @@ cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) n
     pthread_mutex_lock(&renewal_mutex)
     if e.renewal_set != NULL:
         service_renewal_connections(e, due)
-    batches = 2 + e.lease_count // MOST_AT_ONCE
+    batches = 2 + e.lease_count // MAX_AT_ONCE
     while do_what_is_due(e) and batches:
         batches -= 1
     if e.renewal_set != NULL:
@@ -191,7 +191,7 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
     cdef RenewedLease* k
     if e.lease_count == 0 or e.leases[0].due_ns > now:
         return False
-    while done < MOST_AT_ONCE and e.lease_count and e.leases[0].due_ns - e.leases[0].slack_ns <= now:
+    while done < MAX_AT_ONCE and e.lease_count and e.leases[0].due_ns - e.leases[0].slack_ns <= now:
         k = e.leases[0]
         done += 1
         now = rb_now_ns()
@@ -213,7 +213,7 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
         for i in range(e.nodes):
             flush_renewals(&e.renewal_set.conn[e.order[i]])
     count_voted(e)
-    return done == MOST_AT_ONCE
+    return done == MAX_AT_ONCE
 
 
 cdef bint is_due(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
@@ -236,7 +236,7 @@ cdef bint is_full(Engine_* e, RenewedLease* k) noexcept nogil:
         pthread_mutex_lock(&conn.mutex)
         bytes = conn.backlog + e.queued_bytes[i]
         pthread_mutex_unlock(&conn.mutex)
-        if bytes and bytes + most_bytes(k) > MOST_BACKLOG:
+        if bytes and bytes + most_bytes(k) > MAX_BACKLOG:
             return True
     return False
 

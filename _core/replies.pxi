@@ -3,7 +3,7 @@
 
 cdef enum:
     FALL_BACK = 4       # in addition to OPEN, YES, NO, FAULT: the node does not know this variant
-    MOST_MISSES = 1024
+    MAX_MISSES = 1024
     BROKEN = 5          # not a valid reply to this command
 
 cdef const char* UNASKED = b"a reply that nobody asked for"
@@ -31,7 +31,7 @@ cdef inline bint is_beginning(int command) noexcept nogil:
 
 
 cdef inline int error_meaning(const rb_reply* reply) noexcept nogil:
-    return meaning_in(reply.text, min(reply.length, <size_t>RB_MOST_TEXT))
+    return meaning_in(reply.text, min(reply.length, <size_t>RB_MAX_TEXT))
 
 
 cdef int decode_error(int meaning, int decoder, bint answered) noexcept nogil:
@@ -120,7 +120,7 @@ cdef bint learn_age(Connection* conn, NodeState* node) noexcept nogil:
     cdef bint negative
     if reply.type == REDIS_REPLY_INTEGER:
         uptime_s = min(max(0, reply.integer), 1 << 30)
-    elif reply.type == REDIS_REPLY_STRING and reply.length <= RB_MOST_TEXT:
+    elif reply.type == REDIS_REPLY_STRING and reply.length <= RB_MAX_TEXT:
         negative = reply.length > 0 and reply.text[0] == 45
         at = negative
         while at < reply.length and 48 <= reply.text[at] <= 57:
@@ -218,7 +218,7 @@ cdef bint add_reply(Text* replies, Connection* conn, const char* text) noexcept 
 
 cdef inline void drop_long_text(rb_reply* reply) noexcept nogil:
     """Free the memory of a text that is longer than those of other replies."""
-    if reply.room > RB_MOST_TEXT:
+    if reply.room > RB_MAX_TEXT:
         free(reply.text)
         reply.text = NULL
         reply.room = 0
@@ -253,8 +253,8 @@ cdef void note_miss(NodeState* node, const PendingReply* reply_slot) noexcept no
     """An undo has not found its token. The oldest such notes are dropped if nobody asks for them."""
     cdef Miss miss = Miss(reply_slot.undo.key_hash, reply_slot.tag, reply_slot.sent_ns)
     pthread_mutex_lock(&node.mutex)
-    if node.misses.length >= 2 * MOST_MISSES * sizeof(Miss):
-        text_drop(&node.misses, MOST_MISSES * sizeof(Miss))
+    if node.misses.length >= 2 * MAX_MISSES * sizeof(Miss):
+        text_drop(&node.misses, MAX_MISSES * sizeof(Miss))
     text_add(&node.misses, <const char*>&miss, sizeof(Miss))
     pthread_mutex_unlock(&node.mutex)
 
@@ -405,7 +405,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             set_vote(r, conn.node, vote)
         if vote == FAULT or prepared[reply_slot.command].decoder == TEXT:
             if vote == YES and reply.type == REDIS_REPLY_STRING:
-                copy_cause(text, reply.text, min(reply.length, <size_t>RB_MOST_TEXT))
+                copy_cause(text, reply.text, min(reply.length, <size_t>RB_MAX_TEXT))
             set_cause(r, conn.node, text)
     if reply_slot.loop_request != NULL:
         loop_request_free(reply_slot.loop_request)

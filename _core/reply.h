@@ -10,8 +10,8 @@
 
 #include "portable.h"
 
-#define RB_MOST_TEXT 65600 /* a little more than the longest key or token */
-#define RB_MOST_KEY 65536  /* redbolt._engine.MAX_KEY */
+#define RB_MAX_TEXT 65600 /* a little more than the longest key or token */
+#define RB_MAX_KEY 65536  /* redbolt._engine.MAX_KEY */
 
 typedef struct {
     int type;
@@ -62,7 +62,7 @@ static inline int rb_keep(rb_reply *reply, const char *text, size_t length, size
 static inline void rb_inside(const redisReadTask *task, const char *text, size_t length) {
     const redisReadTask *parent = task->parent, *above = parent->parent;
     rb_reply *reply = task->privdata;
-    if (length > RB_MOST_KEY) return; /* longer than any key of a lock */
+    if (length > RB_MAX_KEY) return; /* longer than any key of a lock */
     if (!above && parent->type == REDIS_REPLY_PUSH) {
         if (task->idx == 0)
             reply->kind = rb_is(text, length, "invalidate")  ? RB_INVALIDATE

@@ -204,8 +204,8 @@ cdef void run_request(Request* r) noexcept nogil:
         r.started_ns = rb_now_ns()
     fix_timeout(r)
     cs.running = r
-    if is_calm(r):
-        ask_calm_node(r)
+    if can_use_fast_path(r):
+        run_fast_path(r)
     else:
         make_undo(r)
         for i in range(e.nodes):
@@ -318,8 +318,8 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
     cdef Engine_* e = r.engine
     cdef ConnectionSet* cs = r.conn_set
     cdef Connection* conn
-    cdef pollfd[MOST_NODES] fds
-    cdef int[MOST_NODES] place
+    cdef pollfd[MAX_NODES] fds
+    cdef int[MAX_NODES] place
     cdef int64_t deadline = r.started_ns + r.node_timeout_ns
     cdef int64_t now, wait_ns
     cdef int i, n, got, last = 0

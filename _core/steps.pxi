@@ -1,12 +1,13 @@
-# The twin of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for every type
-# of lock and every option; what only some of them need is left to the Python functions. It exists because a `with`
-# takes twice as long without it (the row "Lock" of the meter).
+# The native version of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for
+# every type of lock and every option; what only some of them need is left to the Python functions. It exists because a
+# `with` takes twice as long without it (the row "Lock" of the meter).
 #
-# `Lease`, `Block` and `Caller` are Python classes with `__slots__`, which both twins share. Compiled code would look up
-# each attribute by name, and a `with` touches about a hundred. So `load_steps` asks the classes for the offsets of their
-# slots, and `get` and `put` use those; see slots.pxi. A slot that is renamed in Python fails there, at the first lock.
+# `Lease`, `Block` and `Caller` are Python classes with `__slots__`, which both versions share. Compiled code would
+# look up each attribute by name, and a `with` touches about a hundred. So `load_steps` asks the classes for the offsets
+# of their slots, and `get` and `put` use those; see slots.pxi. A slot that is renamed in Python fails there, at the
+# first lock.
 #
-# tests/operations/steps/test_twins.py holds the two together: the same methods, and the same fields in a lease after each of them.
+# tests/operations/steps/test_twins.py checks that both have the same methods, and leave the same fields in a lease.
 
 from cpython.contextvars cimport PyContextVar_Set, get_value
 from cpython.pystate cimport PyThreadState, PyThreadState_Get
@@ -47,10 +48,10 @@ cdef extern from *:
 cdef int64_t NEVER = _clock.NEVER
 cdef dict of_process = vars(_process)
 cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
-cdef dict of_events = vars(_events), spellings = _sameness.spellings
+cdef dict of_events = vars(_events), aliases = _sameness.aliases
 cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
 cdef object Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
-cdef object statements, bound_exits, on_drop, on_end_of_task, end_cut_block, on_freed, is_lost
+cdef object statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost
 cdef dict expected
 
 cdef struct LeaseSlots:
@@ -67,7 +68,7 @@ cdef enum:
 
 cdef LeaseSlots L
 cdef Py_ssize_t generation_at = 0, observers_at = 0
-cdef int64_t run_turns, run_ns, most_runs
+cdef int64_t streak_turns, streak_ns, max_streaks
 cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
 
 
@@ -81,7 +82,7 @@ _process.on_fork(know_generation)
 
 
 def bind_exit(descriptor, manager, kind=None):
-    """The twin of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
+    """The native version of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
     if manager is None:
         return descriptor.__wrapped__
     function = descriptor.__wrapped__
@@ -92,18 +93,19 @@ def bind_exit(descriptor, manager, kind=None):
 
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
-    global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
+    global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
+    global streak_turns, streak_ns, max_streaks
     global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
-    global statements, bound_exits, on_drop, on_end_of_task, end_cut_block, on_freed, is_lost, expected
+    global statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost, expected
     from functools import partial
     from redbolt._holders import statements
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller, Life
     from redbolt._holders.dropped import expected, on_freed
-    from redbolt._holders.statements import bound_exits, end_block as end_cut_block, on_drop, on_end_of_task
+    from redbolt._holders.statements import bound_exits, end_block as end_interrupted_block, on_drop, on_end_of_task
     from redbolt._operations import leases, steps
     from redbolt._operations.leases import is_lost
-    from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
+    from redbolt._waiting.table import MAX_STREAKS, STREAK_NS, STREAK_TURNS
     from redbolt.lease import Lease
 
     offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
@@ -113,7 +115,7 @@ cdef int load_steps() except -1:
     ]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
     CALLER = offset_of(Life, "caller")
-    run_turns, run_ns, most_runs = RUN_TURNS, RUN_NS, MOST_RUNS
+    streak_turns, streak_ns, max_streaks = STREAK_TURNS, STREAK_NS, MAX_STREAKS
     statements.WatchedExit.__get__ = bind_exit
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
@@ -160,7 +162,7 @@ cdef class Steps:
     cdef object last_life       # refers to its `Life`
     cdef object table, terms, lease_ms, settings, thread_kind, of_thread, wake_event
     cdef list first_hold    # of each reentrant lease, if it needs nothing else of `apply_options`
-    cdef dict leases, queues, runs
+    cdef dict leases, queues, streaks
     cdef Settings limits
     cdef int renew_index, restore_index, generation
     cdef int64_t hold_ns
@@ -174,7 +176,7 @@ cdef class Steps:
             load_steps()
         options, self.settings = profile.options, profile.settings
         self.table, self.leases, self.queues = profile.table, profile.table.leases, profile.table.queues
-        self.runs = profile.table.runs
+        self.streaks = profile.table.streaks
         self.terms, self.is_renewed, self.hold_ns = options.terms, options.terms.renewed, options.terms.hold_ns
         self.lease_ms = options.terms.lease_ms
         self.limits = read_settings(self.settings)
@@ -235,7 +237,7 @@ cdef class Steps:
         cdef dict leases = self.leases_of(lock, caller)
         if not leases:
             return None
-        if self.is_reentrant and spellings:
+        if self.is_reentrant and aliases:
             return python.lease_of(lock, caller)
         return leases.get(self.holder_key_of(lock, caller))
 
@@ -329,10 +331,10 @@ cdef class Steps:
         extra = () if self.is_plain else self.layout_of(lock).extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
-    cpdef take(self, lock, lease, options=None, piggyback=None):
+    cpdef acquire_lease(self, lock, lease, options=None, piggyback=None):
         if has_observers() or (options is not None and options.token is not None):
-            return steps.take(lock, lease, options, piggyback)
-        return self.try_first(lock, lease, piggyback) or steps.go_on_taking(lock, lease, options, piggyback)
+            return steps.acquire_lease(lock, lease, options, piggyback)
+        return self.try_first(lock, lease, piggyback) or steps.continue_acquire(lock, lease, options, piggyback)
 
     cpdef bint try_first(self, lock, lease, piggyback=None) except -1:
         cdef Request r
@@ -407,7 +409,7 @@ cdef class Steps:
         self.leases_of(lock, caller)[get(lease, L._holder_key)] = lease
         if not self.is_shared:
             self.leases[get(lease, L.key)] = PyWeakref_NewRef(lease, None)
-            if len(self.leases) > 1 and len(self.leases) > self.table.room:
+            if len(self.leases) > 1 and len(self.leases) > self.table.sweep_threshold:
                 self.table.sweep()
         if get(lease, L._is_of_block) is False:
             life, callback = get(caller, LIFE)(), partial(orphan, PyWeakref_NewRef(lease, None))
@@ -423,7 +425,7 @@ cdef class Steps:
 
     def enter(self, lock, block, lease, original):
         bound = self.exit_of_statement(lock)
-        if not (self.take(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
+        if not (self.acquire_lease(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
             return False
         self.begin_block(lock, block, lease)
         self.watch_block(bound, lock, block)
@@ -441,15 +443,15 @@ cdef class Steps:
 
         caller, count = get(block, BLOCK_CALLER), get(lease, L.count)
         if type(caller) is Caller or caller.is_thread:
-            callback = PyMethod_New(on_drop, (anchor, end_cut_block, lock, block, count))
+            callback = PyMethod_New(on_drop, (anchor, end_interrupted_block, lock, block, count))
             put(block, WATCH, PyWeakref_NewRef(bound, callback))
         else:
             life = caller.life()
-            callback = PyMethod_New(on_end_of_task, (PyWeakref_NewRef(bound, None), end_cut_block, lock, block, count))
+            callback = PyMethod_New(on_end_of_task, (PyWeakref_NewRef(bound, None), end_interrupted_block, lock, block, count))
             put(block, WATCH, None if life is None else PyWeakref_NewRef(life, callback))
 
     def leave(self, lock, original):
-        block = self.usual_block(lock, None) if has_method(lock, "release", original) else None
+        block = self.sole_block(lock, None) if has_method(lock, "release", original) else None
         if block is None:
             return False
 
@@ -462,7 +464,7 @@ cdef class Steps:
         else:
             self.forget_block(lock, block)
         try:
-            self.give(lock, lease)
+            self.release_lease(lock, lease)
         except steps.LockError:
             put(block, WATCH, None)
             raise
@@ -517,14 +519,14 @@ cdef class Steps:
         put(block, ANCHOR, None)
         return 0
 
-    cpdef end_usual_block(self, lock, caller=None):
-        block = self.usual_block(lock, caller)
+    cpdef end_sole_block(self, lock, caller=None):
+        block = self.sole_block(lock, caller)
         if block is not None:
             self.forget_block(lock, block)
         return block
 
-    cdef object usual_block(self, lock, caller):
-        """The block that `end_usual_block` ends, or None."""
+    cdef object sole_block(self, lock, caller):
+        """The block that `end_sole_block` ends, or None."""
         cdef list blocks = self.blocks_of(lock)
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
         if len(blocks) != 1:
@@ -583,8 +585,8 @@ cdef class Steps:
         votes = self.votes_of_release(lease, sender)
         return votes, command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
 
-    cpdef give(self, lock, lease):
-        return steps.give(lock, lease) if lease is None or has_observers() else self.delete(lock, lease)
+    cpdef release_lease(self, lock, lease):
+        return steps.release_lease(lock, lease) if lease is None or has_observers() else self.delete(lock, lease)
 
     cpdef delete(self, lock, lease):
         engine = get(checked(lease, Lease), L._engine)
@@ -595,7 +597,7 @@ cdef class Steps:
         try:
             votes = self.send_delete(lock, lease, <Engine>engine) if self.take_from_holder(lock, lease) else None
             if votes is None or not self.after_release(lock, lease, engine, votes):
-                steps.go_on_giving(lock, lease, votes)
+                steps.continue_release(lock, lease, votes)
         except BaseException:
             python.interrupt_release(lock, lease)
             raise
@@ -636,15 +638,15 @@ cdef class Steps:
         if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L._table) is not self.table:
             return python.note_release(lease)
         key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
-        run = self.runs.get(key)
-        if run is not None:
-            turns, held_ns, ended_ns = <tuple?>run
-        if run is None or began_ns < ended_ns:
+        streak = self.streaks.get(key)
+        if streak is not None:
+            turns, held_ns, ended_ns = <tuple?>streak
+        if streak is None or began_ns < ended_ns:
             turns = held_ns = 0
         turns, held_ns = turns + 1, held_ns + now - began_ns
-        if (turns >= run_turns and held_ns >= run_ns) or len(self.runs) >= most_runs:
+        if (turns >= streak_turns and held_ns >= streak_ns) or len(self.streaks) >= max_streaks:
             return python.note_release(lease)
-        self.runs[key] = turns, held_ns, now
+        self.streaks[key] = turns, held_ns, now
 
     cpdef end_lease(self, lease, bint handed_off=False):
         renewal = get(checked(lease, Lease), L.renewal)

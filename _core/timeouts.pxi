@@ -1,14 +1,14 @@
-# Adaptive node timeouts; the twin of `redbolt._redis.timeouts`, which explains them.
+# Adaptive node timeouts; the native version of `redbolt._redis.timeouts`, which explains them.
 
 cdef enum:
-    MOST_HEADROOM_MS = 3000
+    MAX_HEADROOM_MS = 3000
     PATIENCE_MS = 1000
     ROUNDS_CONNECTED = 5
     ROUNDS_CONNECTING = 12
 
 
 cdef inline bint is_adaptive(int64_t timeout_ns) noexcept nogil:
-    return timeout_ns > MS and 0 < timeout_ns % MS <= MOST_HEADROOM_MS
+    return timeout_ns > MS and 0 < timeout_ns % MS <= MAX_HEADROOM_MS
 
 
 cdef inline int64_t longest_ns(int64_t timeout_ns) noexcept nogil:

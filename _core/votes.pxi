@@ -12,7 +12,7 @@ cdef class Votes:
     cdef readonly int64_t started_ns, ended_ns, valid_until_ns, maybe_written
     cdef int nodes
     cdef bint too_late
-    cdef uint8_t[MOST_NODES] vote
+    cdef uint8_t[MAX_NODES] vote
     cdef char* causes
     cdef public bint asking             # see `redbolt._engine.Votes`
     cdef bytes companions               # packed commands that go along with the next request, or None

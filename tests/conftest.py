@@ -21,8 +21,7 @@ from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
-from redbolt._waiting import outage, table
-from redbolt._waiting import turn as acquire
+from redbolt._waiting import outage, table, wait_loop
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
 from tests.support.both_apis import WAYS, Make, making
@@ -323,8 +322,8 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     def wake_event(step: drivers.Wait) -> object:
         return step[0] if inspect.iscoroutinefunction(step[0].wait) else SimpleNamespace(wait=skip)
 
-    monkeypatch.setattr(acquire, "SLICE_NS", _clock.NEVER)
-    monkeypatch.setattr(acquire, "now_ns", now_ns)
+    monkeypatch.setattr(wait_loop, "SLICE_NS", _clock.NEVER)
+    monkeypatch.setattr(wait_loop, "now_ns", now_ns)
     monkeypatch.setattr(drivers.Wait, "wake_event", property(wake_event))
     monkeypatch.setattr(
         drivers, "sleep_until", lambda until_ns: taken.append((until_ns - _clock.now_ns()) / 1e9)
@@ -350,7 +349,7 @@ def _forgets_earlier_tests() -> None:
     the turns of many tests would add up to a run, after which a lock yields and sends a further script.
     """
     for each in list(table._tables.values()):
-        each.runs.clear()
+        each.streaks.clear()
         each.leases.clear()
     outage._outages.clear()
 

@@ -109,8 +109,8 @@ class Lease:
         "__weakref__", "_abandoned", "_awaited", "_awaits_end_event", "_caller", "_engine", "_guards",
         "_holder_key", "_is_busy", "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock",
         "_loss_code", "_number", "_offers", "_previous", "_previous_holds", "_queue_key", "_request",
-        "_started_ns", "_table", "_valid_until_ns", "_votes", "_was_cut", "acquired_ns", "blocks", "count",
-        "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
+        "_started_ns", "_table", "_valid_until_ns", "_votes", "_was_interrupted", "acquired_ns", "blocks",
+        "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
         "max_validity_ns", "on_lost", "owner", "receipt_key", "release_unknown", "renewal", "renewal_terms",
         "token_exposed", "value",
     )  # fmt: skip
@@ -175,7 +175,7 @@ class Lease:
         self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
         self._is_handed_off = False
         self._awaits_end_event = False  # observers know that it was acquired, and not that it has ended
-        self._was_cut = False  # they were told of its end when its release was interrupted
+        self._was_interrupted = False  # they were told of its end when its release was interrupted
         self._awaited = False  # a thread or task waits for the loss, and has to be told of any other end
 
         if votes is not None:

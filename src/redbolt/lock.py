@@ -8,7 +8,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
 from redbolt._lock.sync import SyncLock
-from redbolt._operations.by_key import take_in_thread
+from redbolt._operations.by_key import acquire_key_in_thread
 
 __all__ = ["Grant", "Lock", "RedLock"]
 
@@ -122,7 +122,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec = self._by_key.spec_for(resource, self._checked_ttl(ttl_ms))
-        return take_in_thread(self._lock_engine, spec, self._manager_retry, None, grant)
+        return acquire_key_in_thread(self._lock_engine, spec, self._manager_retry, None, grant)
 
     def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.

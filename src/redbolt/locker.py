@@ -21,7 +21,7 @@ from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import LockSpec, run
-from redbolt._operations.by_key import ByKey, take_in_thread
+from redbolt._operations.by_key import ByKey, acquire_key_in_thread
 from redbolt._profile.keywords import EngineName
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
 from redbolt.node import Node, NodeLike, _as_own, as_node, as_nodes, with_grace, with_own_names
@@ -161,7 +161,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
-        return take_in_thread(self._lock_engine, spec, retry, limit, token_of)
+        return acquire_key_in_thread(self._lock_engine, spec, retry, limit, token_of)
 
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.

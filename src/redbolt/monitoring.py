@@ -41,7 +41,7 @@ BOUNDS: Final = (
 """Upper bounds of the histogram buckets in seconds. Longer durations go into an overflow bucket."""
 OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
 """The values of `Call.outcome`."""
-_MOST_GROUPS: Final = 200
+_MAX_GROUPS: Final = 200
 
 
 def group_of(name: str) -> str:
@@ -50,7 +50,7 @@ def group_of(name: str) -> str:
 
 
 def label_for(group: Callable[[str], str]) -> Callable[[str], str]:
-    """The function, as exporters use it for a label. After `_MOST_GROUPS` values, `group_of` gives "..." for
+    """The function, as exporters use it for a label. After `_MAX_GROUPS` values, `group_of` gives "..." for
     all others: names may contain what users type, and each value takes memory forever.
     """
     if group is not group_of:
@@ -60,7 +60,7 @@ def label_for(group: Callable[[str], str]) -> Callable[[str], str]:
     def label(name: str) -> str:
         found = group_of(name)
         if found not in known:
-            if len(known) >= _MOST_GROUPS:
+            if len(known) >= _MAX_GROUPS:
                 return "..."
             known.add(found)
         return found
@@ -237,7 +237,7 @@ class Stats(Counts):
 
     def _group_for(self, name: str) -> Counts:
         group = group_of(name)
-        if group not in self.groups and len(self.groups) >= _MOST_GROUPS:
+        if group not in self.groups and len(self.groups) >= _MAX_GROUPS:
             group = "..."
         return self.groups.get(group) or self.groups.setdefault(group, Counts())
 

@@ -167,7 +167,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         caller = locks[0]._lock_steps.calling_thread()
         ended: list[Block[Lease]] = []
         for lock in locks[::-1]:
-            block = lock._lock_steps.end_usual_block(lock, caller)
+            block = lock._lock_steps.end_sole_block(lock, caller)
             if block is None:  # it has to be found by its anchor, or has more to release or to report
                 anchor = anchor_of_block()
                 make_calls(end_blocks(anchor, locks, caller, error, self.release, SyncLock._end_block, ended))
@@ -222,7 +222,7 @@ def _release_at_once(pairs: Pairs) -> bool:
         engine.round(*arguments)
     except BaseException:
         if report is not None:
-            report.cut()
+            report.interrupted()
         raise
     finally:
         end_releases(pairs, votes)

@@ -34,7 +34,7 @@ def test_older_and_newer_locks_of_a_client_are_on_one_cluster(engine_kind, clust
 
 
 def test_spellings_that_clients_link_have_one_rank(monkeypatch):
-    monkeypatch.setattr(sameness, "spellings", {})
+    monkeypatch.setattr(sameness, "aliases", {})
     first, second, third, unrelated = (sameness.servers_of([redbolt.Node(host)]) for host in "abcd")
 
     sameness.note_same(second, [first])

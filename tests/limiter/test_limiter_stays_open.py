@@ -8,7 +8,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._limiter.line import Booking, WaitingCall, join
+from redbolt._limiter.queue import Booking, WaitingCall, join
 from redbolt._limiter.requests import Answer
 from redbolt._limiter.rules import new_rules
 from redbolt.local import LocalNodes

@@ -220,7 +220,7 @@ class Game:
 @pytest.mark.parametrize("seed", range(6))
 def test_each_answer_is_that_of_the_model(engine_kind, valkey, clock, monkeypatch, seed):
     # A waiter that wakes a second late books again, and a stall of the machine must not cause that.
-    monkeypatch.setattr("redbolt._limiter.waiting._MOST_LATENESS_NS", HOUR * 10**9)
+    monkeypatch.setattr("redbolt._limiter.waiting._MAX_LATENESS_NS", HOUR * 10**9)
 
     with CountingClock(valkey) as server_clock, Client(valkey) as server:
         game = Game(seed, engine_kind, server, server_clock, clock)

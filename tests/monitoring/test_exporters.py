@@ -35,7 +35,7 @@ def test_prometheus(engine_kind: str, valkey: LocalNode) -> None:
 
 def test_names_that_users_type(engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are not kept without a limit."""
-    monkeypatch.setattr(monitoring, "_MOST_GROUPS", 3)
+    monkeypatch.setattr(monitoring, "_MAX_GROUPS", 3)
     registry, own = CollectorRegistry(), CollectorRegistry()
     stops = [redbolt.prometheus.export(registry), redbolt.prometheus.export(own, lambda name: name)]
     for name in ("alice", "bob", 'c"\n', "dave", "eve", "bob"):

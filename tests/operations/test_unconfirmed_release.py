@@ -136,7 +136,7 @@ def test_a_release_that_fails_is_repeated_and_is_no_loss(actors, valkey, proxy, 
 
 def test_at_the_bound_the_caller_waits(actors, valkey, proxy, monkeypatch):
     settled()
-    monkeypatch.setattr(unconfirmed, "MOST_PENDING", 2)
+    monkeypatch.setattr(unconfirmed, "MAX_PENDING", 2)
     holder, locks = actors.new(), [new(actors, proxy.url, prefix=f"{number}:") for number in range(3)]
     for lock in locks:
         assert holder.do(lock.acquire)

@@ -35,7 +35,7 @@ __all__ = ["Play", "play"]
 NAME = b"name"
 FASTEST = 1.0099  # the highest permitted rate of a node's clock relative to ours: just below the drift factor
 SLACK = 0.01  # seconds that a call may exceed its timeout: a round trip, and the pauses of the engine
-MOST_COMMANDS = 60  # per call and node
+MAX_COMMANDS = 60  # per call and node
 MOST_IN_WAITING = 250  # per waiter, second and node: some retry after 50 ms at the latest
 
 
@@ -274,7 +274,7 @@ class Play(Simulation):
             raise Violation(next(iter(self.late.values())))
         commands = max(server.commands for server in world.servers.values())
         waited = len(self.tasks) * (world.now - self.begun_ns) / 1e9
-        if commands > MOST_COMMANDS * self.calls + MOST_IN_WAITING * waited:
+        if commands > MAX_COMMANDS * self.calls + MOST_IN_WAITING * waited:
             raise Violation(f"{self.calls} calls took {commands} commands on one node")
         self.seen["commands"] = commands
         self.seen["calls"] = self.calls

@@ -99,18 +99,18 @@ def contents_after(node, call, has_log=False):
 
 
 @pytest.fixture
-def usual_calls(monkeypatch):
+def fast_path_calls(monkeypatch):
     """Only the first sale of a stock inspects it, so later ones are usual however slow the machine is."""
     inspected = []
-    note_all_clear = profile.StockProfile.note_all_clear
+    note_nothing_abandoned = profile.StockProfile.note_nothing_abandoned
 
     def note(one):
         inspected.append(one)
-        note_all_clear(one)
+        note_nothing_abandoned(one)
 
-    monkeypatch.setattr(profile.StockProfile, "note_all_clear", note)
+    monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", note)
     monkeypatch.setattr(profile, "_INSPECT_NS", 3600 * 10**9)
     yield
     for one in inspected:  # equal stocks of later tests share these profiles
         one.inspect_ns = 0
-        one.is_usual = False
+        one.uses_fast_path = False

@@ -14,9 +14,9 @@ from tests.stock.every_call import (
     MANY,
     contents,
     contents_after,
+    fast_path_calls,  # noqa: F401
     fill,
     new_prefix,
-    usual_calls,  # noqa: F401
 )
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
@@ -25,7 +25,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 
-pytestmark = pytest.mark.usefixtures("usual_calls")
+pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
 FAULTS = {
     "reset": lambda proxy: proxy.drop_reply(then="reset"),

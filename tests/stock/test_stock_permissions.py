@@ -11,13 +11,13 @@ from tests.stock.every_call import (
     CHANGES,
     contents,
     contents_after,
+    fast_path_calls,  # noqa: F401
     fill,
     new_prefix,
-    usual_calls,  # noqa: F401
 )
 from tests.support.clients import eventually, raw
 
-pytestmark = pytest.mark.usefixtures("usual_calls")
+pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
 RIGHTS_OF_691C65A = (
     *("+eval", "+evalsha", "+get", "+set", "+incrby", "+decrby", "+hget", "+hset", "+hdel"),

@@ -14,9 +14,9 @@ from tests.stock.every_call import (
     MANY,
     contents,
     contents_after,
+    fast_path_calls,  # noqa: F401
     fill,
     new_prefix,
-    usual_calls,  # noqa: F401
 )
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
@@ -24,7 +24,7 @@ from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
 from tests.support.requests import InBackground
 from tests.transaction.test_transaction_replicas import replica, servers  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("usual_calls")
+pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
 
 def use_all(new_stock):

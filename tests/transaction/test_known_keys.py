@@ -51,9 +51,9 @@ def test_the_number_and_size_of_known_keys_are_bounded(valkey):
     lock.transaction(*[f"{number:0100}" for number in range(100)])
     assert not call._known_reads
 
-    for number in range(3 * call._MOST_KNOWN):
+    for number in range(3 * call._MAX_KNOWN):
         lock.transaction(f"stock:{number}")
-        assert 0 < len(call._known_reads) <= call._MOST_KNOWN
+        assert 0 < len(call._known_reads) <= call._MAX_KNOWN
 
 
 @pytest.mark.slow

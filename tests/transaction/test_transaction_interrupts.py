@@ -223,5 +223,5 @@ def test_an_interrupt_in_an_update_that_follows(threads, ahead):
 
     follow("first", trace)
     follow("second", trace)
-    assert any(place[0].co_qualname == "Turn.wait" for place in seen)
+    assert any(place[0].co_qualname == "WaitLoop.wait" for place in seen)
     assert sum(follow(f"name {n}", partial(interrupted, at)) for n, at in enumerate(some_of(list(seen))))

@@ -27,7 +27,7 @@ def test_a_follower_keeps_its_own_timeout(queue, options):
 def test_the_holder_does_not_follow_its_own_waiters(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
-        monkeypatch.setattr("redbolt._operations.acquire.Turn", lambda *_, **__: pytest.fail("it waits"))
+        monkeypatch.setattr("redbolt._operations.acquire.WaitLoop", lambda *_, **__: pytest.fail("it waits"))
         with pytest.raises(LockError, match="held by this caller"):
             lock.update(count, "n")
     assert ahead.result(30) == 1

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 import redbolt
-import redbolt._waiting.turn
+import redbolt._waiting.wait_loop
 import redbolt.retry
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt._engine.drivers import Attempt, LockSpec, Wait
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn, WaitTerms
+from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
@@ -80,7 +80,7 @@ class Virtual:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 0.0
         self.tries_s: list[float] = []
-        monkeypatch.setattr(redbolt._waiting.turn, "now_ns", lambda: int(self.now_s * 1e9))
+        monkeypatch.setattr(redbolt._waiting.wait_loop, "now_ns", lambda: int(self.now_s * 1e9))
 
     def run(
         self, verdicts: list[int], retry: Retry, deadline_s: float | None, round_s: float, yes: int = 0
@@ -102,7 +102,7 @@ class Virtual:
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)
         deadline_ns = None if deadline_s is None else int(deadline_s * 1e9)
         terms = WaitTerms(retry, lambda votes: None, 0, deadline_ns, waiting="polling")
-        turn = Turn(engine, Queue(Stub(nodes=engine.nodes)), Waiter(target, engine), terms)
+        turn = WaitLoop(engine, Queue(Stub(nodes=engine.nodes)), Waiter(target, engine), terms)
         steps = turn.wait(votes(next(left)))
         try:
             outcome = None

@@ -1,6 +1,7 @@
 """Waiters share a connection, and the answer to a query does not say which of them has asked.
 
-The board here has no connection: the tests give it the events in the order in which a server may send them.
+The dispatcher here has no connection: the tests give it the events in the order in which a server may send
+them.
 """
 
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import pytest
 import redbolt
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
-from redbolt._engine.listener import Board
+from redbolt._engine.listener import Dispatcher
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch
@@ -18,22 +19,22 @@ from redbolt._waiting.watch import Watch
 ABSENT, HELD = -2, 30_000
 
 
-class UnconnectedBoard(Board):
+class UnconnectedDispatcher(Dispatcher):
     def ask(self, key, nodes, node_timeout_ns, channel):
         """Send nothing: the test answers."""
 
 
-class SharedBoard:
+class SharedDispatcher:
     """Waiters for one key that have a channel each, as those of a `FairLock` have."""
 
     def __init__(self, lock):
         self._engine, self._spec = lock._lock_engine, lock._lock_spec
-        self._board = UnconnectedBoard(self._engine, "channel", {})
+        self._dispatcher = UnconnectedDispatcher(self._engine, "channel", {})
         self._watches = []
 
     def waiter(self, channel):
         """A waiter that has asked for its subscription and for the TTL of the key."""
-        sender = SimpleNamespace(nodes=self._engine.nodes, board=lambda method: self._board)
+        sender = SimpleNamespace(nodes=self._engine.nodes, dispatcher=lambda method: self._dispatcher)
         spec = self._spec._replace(channel=channel, methods=("channel", "polling"))
         waiter = Waiter(spec, self._engine, accepts_handoff=False)
         watch = Watch(sender, Queue(self._engine), waiter, None, False)
@@ -42,11 +43,11 @@ class SharedBoard:
         return watch
 
     def send(self, what, name=b"", value=0):
-        self._board.notify(what, 0, self._engine.key_id(name) if name else 0, value)
+        self._dispatcher.notify(what, 0, self._engine.key_id(name) if name else 0, value)
         for watch in self._watches:
             while watch.listener.events:
                 event, index, _, heard = watch.listener.events.pop(0)
-                watch.take(None, event, index, heard, now_ns())
+                watch.handle_event(None, event, index, heard, now_ns())
 
     def answer(self, ttl_ms):
         self.send(TTL_REPORTED, self._spec.key, ttl_ms)
@@ -62,7 +63,7 @@ def tries(watch):
 
 @pytest.fixture
 def scene(valkey, engine_kind):
-    return SharedBoard(redbolt.FairLock(valkey.url, "name", engine=engine_kind))
+    return SharedDispatcher(redbolt.FairLock(valkey.url, "name", engine=engine_kind))
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
@@ -100,7 +101,7 @@ def test_a_later_waiter_costs_no_attempt_while_the_lock_is_held(scene):
 
 
 def test_a_waiter_for_a_reentrant_lock_also_gets_its_own_answer(valkey, engine_kind):
-    scene = SharedBoard(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
+    scene = SharedDispatcher(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
     scene.waiter(b"of another type of lock")
     watch = scene.waiter(b"own")
 

@@ -16,7 +16,7 @@ import pytest
 import redbolt
 from redbolt._engine import event_loop
 from redbolt._redis.commands import QUEUE_JOIN
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.wait_loop import WaitLoop
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
@@ -133,7 +133,7 @@ def taken(request: pytest.FixtureRequest, for_tasks: Tasks) -> Iterator[Tasks]:
 def test_a_thread_is_interrupted_as_the_lock_becomes_its(
     taken: Tasks, line: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin, victims = Turn.__init__, []
+    begin, victims = WaitLoop.__init__, []
 
     def begin_interrupted(turn, engine, queue, waiter, terms):
         def interrupt(votes):
@@ -144,7 +144,7 @@ def test_a_thread_is_interrupted_as_the_lock_becomes_its(
 
         begin(turn, engine, queue, waiter, terms._replace(granted=interrupt))
 
-    monkeypatch.setattr(Turn, "__init__", begin_interrupted)
+    monkeypatch.setattr(WaitLoop, "__init__", begin_interrupted)
 
     def work(lock: AnyThreadLock) -> bool:
         if lock.acquire():

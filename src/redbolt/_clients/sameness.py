@@ -8,14 +8,14 @@ from typing import Protocol, TypeAlias
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 
-__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "rank_of", "servers_of", "spellings"]
+__all__ = ["Servers", "addresses_of", "aliases", "aliases_of", "note_same", "rank_of", "servers_of"]
 
 Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
 """Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
 login and settings."""
 
-spellings: dict[Servers, frozenset[Servers]] = {}
-"""See `other_spellings`."""
+aliases: dict[Servers, frozenset[Servers]] = {}
+"""See `aliases_of`."""
 
 
 class _Node(Protocol):
@@ -48,18 +48,18 @@ def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
     """
     for other in earlier:
         if other != servers:
-            spellings[servers] = other_spellings(servers) | {other}
-            spellings[other] = other_spellings(other) | {servers}
+            aliases[servers] = aliases_of(servers) | {other}
+            aliases[other] = aliases_of(other) | {servers}
 
 
-def other_spellings(servers: Servers) -> frozenset[Servers]:
+def aliases_of(servers: Servers) -> frozenset[Servers]:
     """The other values that stand for the same cluster."""
-    return spellings.get(servers, frozenset())
+    return aliases.get(servers, frozenset())
 
 
 def rank_of(servers: Servers) -> str:
-    """A text by which every process sorts servers. It is equal for all spellings of one cluster."""
+    """A text by which every process sorts servers. It is equal for all aliases of one cluster."""
     same = {servers}
-    while more := {other for known in same for other in other_spellings(known)} - same:
+    while more := {other for known in same for other in aliases_of(known)} - same:
         same |= more
     return min("".join(sorted(map(str, addresses_of(spelling)))) for spelling in same)

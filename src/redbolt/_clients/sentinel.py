@@ -28,7 +28,7 @@ __all__ = ["SentinelPrimary", "forget_primaries", "on_find", "primary_of_pool", 
 
 _log = logging.getLogger("redbolt")
 _PORT: Final = 26379
-_MOST_TEXT: Final = 200
+_MAX_TEXT: Final = 200
 _LIMIT: Final = 0.5  # seconds for one sentinel to answer, if the program names none
 _GRACE: Final = 0.02  # seconds for the next sentinel, once there is a usable answer
 _NAMES: Final = ("sentinelMasterId", "master_name", "service_name")  # as other clients spell it in a query
@@ -208,7 +208,7 @@ class SentinelPrimary:
         for name, value in self.options:
             if "password" in name and value:
                 text = text.replace(str(value), "***")
-        return text[:_MOST_TEXT]
+        return text[:_MAX_TEXT]
 
 
 # ---- URLs ----

@@ -5,6 +5,7 @@ driver performs each one and sends back its result.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, final
 
 from redbolt._base.clock import sleep_until
@@ -21,15 +22,17 @@ __all__ = [
     "LockSpec",
     "Operation",
     "Round",
+    "RoundFields",
     "Sender",
     "Sleep",
-    "Step", "Through",
+    "Step",
+    "Through",
     "Wait",
     "WakeEvent",
-    "new_step",
+    "round_from",
     "run",
     "run_async",
-]  # fmt: skip
+]
 
 FENCE_COMMANDS: Final = 4
 """How many commands `LockSpec.counting` packs."""
@@ -90,7 +93,7 @@ class LockSpec(NamedTuple):
     is the pub/sub channel on which a release is published, or empty. ``fence`` is the key of the fence
     counter, or empty, and ``counting`` packs the commands that increment it. ``retry_ns``: a waiter tries
     that often, since the key does not tell whether the lock is free; 0: it does tell. ``methods`` are the
-    ways of waiting, best first; empty for the usual ones. ``confirmation`` is the packed command that waits
+    ways of waiting, best first; empty for the default ones. ``confirmation`` is the packed command that waits
     for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
     ``reads`` is a packed command that goes along with each attempt, or empty.
@@ -189,9 +192,12 @@ class Through(NamedTuple):
     operation: Operation[Any]
 
 
-new_step: Final = tuple.__new__
-"""``new_step(Round, (votes, ...))`` makes a step from all its fields, without the Python call of its
-constructor. For the row "RateLimiter" of the meter.
+RoundFields: TypeAlias = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
+"""All fields of a `Round`, which are the arguments of `redbolt._engine.Engine.round`."""
+
+round_from: Final[Callable[[RoundFields], Round]] = partial(tuple.__new__, Round)
+"""Makes a `Round` without a Python call, for the rows "take", "transaction" and "RateLimiter" of the
+meter.
 """
 
 Step: TypeAlias = Attempt | Round | Wait | Sleep | Through

@@ -19,14 +19,14 @@ from redbolt._engine.contract import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST
 from redbolt._engine.drivers import WakeEvent
 from redbolt._engine.thread_tracker import ThreadTracker
 
-__all__ = ["Board", "Listener", "board_for"]
+__all__ = ["Dispatcher", "Listener", "dispatcher_for"]
 
-_MOST_CHANNELS: Final = 256  # a connection never unsubscribes, so it is replaced after so many
+_MAX_CHANNELS: Final = 256  # a connection never unsubscribes, so it is replaced after so many
 _NO_KEYS: Final[frozenset[int]] = frozenset()
 
 
 class Listener:
-    """One waiter's share of a board. It is a `WakeEvent` whose wait also ends with an event.
+    """One waiter's share of a dispatcher. It is a `WakeEvent` whose wait also ends with an event.
 
     Attributes:
         asked: a bit for each node whose answer to `track` it awaits. Other answers do not concern it.
@@ -36,28 +36,28 @@ class Listener:
         ticket: the word that its messages begin with; empty if it gets none.
     """
 
-    def __init__(self, board: Board, wake_event: WakeEvent, ticket: bytes = b"") -> None:
-        self.board = board
+    def __init__(self, dispatcher: Dispatcher, wake_event: WakeEvent, ticket: bytes = b"") -> None:
+        self.dispatcher = dispatcher
         self.wake_event = wake_event
         self.ticket = ticket
         self.events: list[Event] = []
         self.key_ids = _NO_KEYS
         self.asked = 0
         self.has_channel = False
-        board.listeners[ticket or self] = self
+        dispatcher.listeners[ticket or self] = self
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""
-        board = self.board
+        dispatcher = self.dispatcher
         self.has_channel |= bool(channel)
         self.asked |= nodes
-        with board.lock:
-            for key_id in map(board.engine.key_id, filter(None, (key, channel))):
+        with dispatcher.lock:
+            for key_id in map(dispatcher.engine.key_id, filter(None, (key, channel))):
                 self.key_ids |= {key_id}
-                board.by_key.setdefault(key_id, {})[self] = None
+                dispatcher.by_key.setdefault(key_id, {})[self] = None
         if channel:
-            board.channels.add(channel)
-        board.ask(key, nodes, node_timeout_ns, channel or board.mailbox)
+            dispatcher.channels.add(channel)
+        dispatcher.ask(key, nodes, node_timeout_ns, channel or dispatcher.mailbox)
 
     def wait(self, until_ns: int) -> Any:
         """Wait for an event, a `wake` or that time. A task has to await this."""
@@ -69,46 +69,47 @@ class Listener:
 
     def close(self) -> None:
         """Stop receiving events. May be called again."""
-        self.board.listeners.pop(self.ticket or self, None)
+        self.dispatcher.listeners.pop(self.ticket or self, None)
         if self.key_ids:
             self._untrack()
 
     def _untrack(self) -> None:
-        board = self.board
-        if board.generation != process.generation:
+        dispatcher = self.dispatcher
+        if dispatcher.generation != process.generation:
             return
-        with board.lock:
+        with dispatcher.lock:
             for key_id in self.key_ids:
-                others = board.by_key.get(key_id, {})
+                others = dispatcher.by_key.get(key_id, {})
                 others.pop(self, None)
                 if not others:
-                    board.by_key.pop(key_id, None)
-        if board.channels and (not board.listeners or len(board.channels) > _MOST_CHANNELS):
-            board.retire()
+                    dispatcher.by_key.pop(key_id, None)
+        if dispatcher.channels and (not dispatcher.listeners or len(dispatcher.channels) > _MAX_CHANNELS):
+            dispatcher.retire()
 
 
-class Board(ABC):
-    """The connections for one way of waiting, and who gets which of their events.
+class Dispatcher(ABC):
+    """The shared connections for one method of waiting. Passes each of their events to the listeners that it
+    concerns.
 
     Attributes:
         listeners: all of them, by their tickets if they have one.
         by_key: those that track a key, by its id.
         channels: those that waiters have subscribed to, except the mailbox.
         mailbox: the channel on which the queue on the server wakes these waiters; empty for other ways.
-        heard_ns: for each node, when it has last answered on the connection that is in use; 0: it has not.
+        replied_ns: for each node, when it has last answered on the connection that is in use; 0: it has not.
     """
 
     listener_type = Listener
 
-    def __init__(self, engine: Engine, method: str, boards: dict[str, Board]) -> None:
-        self.engine, self._method, self._boards = engine, method, boards
+    def __init__(self, engine: Engine, method: str, dispatchers: dict[str, Dispatcher]) -> None:
+        self.engine, self._method, self._dispatchers = engine, method, dispatchers
         self.generation = process.generation
         self.lock = threading.RLock()
         self.listeners: dict[object, Listener] = {}
         self.by_key: dict[int, dict[Listener, None]] = {}
         self.channels: set[bytes] = set()
         self.mailbox = MAILBOX + fresh_token()[:20] if method == "queue" else b""
-        self.heard_ns = [0] * len(engine.nodes)
+        self.replied_ns = [0] * len(engine.nodes)
 
     @abstractmethod
     def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
@@ -122,14 +123,14 @@ class Board(ABC):
         """Pass an event to the listeners that it concerns."""
         what, index, key_id, value = event
         if what == MESSAGE:
-            self.heard_ns[index] = now_ns()
+            self.replied_ns[index] = now_ns()
             addressee = self.listeners.get(value.partition(b" ")[0])
             if addressee is not None:
                 addressee.events.append(event)
                 addressee.wake_event.wake()
             return
 
-        self.heard_ns[index] = 0 if what in (TRACKING_LOST, NODE_READY) else now_ns()
+        self.replied_ns[index] = 0 if what in (TRACKING_LOST, NODE_READY) else now_ns()
         concerned = list(self.by_key.get(key_id, ()) if key_id else self.listeners.values())
         for listener in concerned:
             if what == TTL_REPORTED:
@@ -141,10 +142,10 @@ class Board(ABC):
             listener.wake_event.wake()
 
     def retire(self) -> None:
-        """Have the listeners move to a new board."""
-        if self._boards.get(self._method) is self:
-            self._boards.pop(self._method, None)
-        for index in range(len(self.heard_ns)):
+        """Have the listeners move to a new dispatcher."""
+        if self._dispatchers.get(self._method) is self:
+            self._dispatchers.pop(self._method, None)
+        for index in range(len(self.replied_ns)):
             self.notify(TRACKING_LOST, index, 0, 0)
         for listener in list(self.listeners.values()):
             listener.wake()
@@ -153,50 +154,52 @@ class Board(ABC):
 class _ThreadListener(Listener):
     """One of the waiting threads reads the connections for all, so a single one is woken by its socket."""
 
-    board: _ThreadBoard
+    dispatcher: _ThreadDispatcher
 
     def wake(self) -> None:
         self.wake_event.wake()
-        if self.board.reader.get(None) is self:
-            self.board.tracker.wake()
+        if self.dispatcher.reader.get(None) is self:
+            self.dispatcher.tracker.wake()
 
     def wait(self, until_ns: int) -> bool:
-        board = self.board
+        dispatcher = self.dispatcher
         try:
-            board.sleepers[self] = None
-            if board.reader.setdefault(None, self) is not self:
+            dispatcher.sleepers[self] = None
+            if dispatcher.reader.setdefault(None, self) is not self:
                 return bool(self.wake_event.wait(until_ns))
             while not self.wake_event.wait(0):
-                while board.to_track:
-                    board.tracker.track(*board.to_track.popleft())
-                for event in board.tracker.wait(until_ns):
-                    board.deliver(event)
+                while dispatcher.to_track:
+                    dispatcher.tracker.track(*dispatcher.to_track.popleft())
+                for event in dispatcher.tracker.wait(until_ns):
+                    dispatcher.deliver(event)
                 if not self.events and now_ns() >= until_ns:
                     return False
             return True
         except RuntimeError:
-            if board.generation == process.generation:
+            if dispatcher.generation == process.generation:
                 raise
             return True  # a signal handler has forked, and the tracker is the parent's
         finally:
-            if board.reader.get(None) is self:
-                board.reader.clear()
-            board.sleepers.pop(self, None)
-            if board.sleepers:
-                board.pass_on()
+            if dispatcher.reader.get(None) is self:
+                dispatcher.reader.clear()
+            dispatcher.sleepers.pop(self, None)
+            if dispatcher.sleepers:
+                dispatcher.pass_on()
 
     def close(self) -> None:
-        board = self.board
-        board.listeners.pop(self.ticket or self, None)
-        if self in board.sleepers or board.reader.get(None) is self:  # an interrupt has hit the end of a wait
+        dispatcher = self.dispatcher
+        dispatcher.listeners.pop(self.ticket or self, None)
+        if (
+            self in dispatcher.sleepers or dispatcher.reader.get(None) is self
+        ):  # an interrupt has hit the end of a wait
             self.wake_event.wake()
             self.wait(0)
         if self.key_ids:
             self._untrack()
 
 
-class _ThreadBoard(Board):
-    """A board for threads. Its connections are closed when nothing refers to it any more.
+class _ThreadDispatcher(Dispatcher):
+    """A dispatcher for threads. Its connections are closed when nothing refers to it any more.
 
     Attributes:
         tracker: has the connections. Only the reader uses it.
@@ -207,8 +210,8 @@ class _ThreadBoard(Board):
 
     listener_type = _ThreadListener
 
-    def __init__(self, engine: Engine, method: str, boards: dict[str, Board]) -> None:
-        super().__init__(engine, method, boards)
+    def __init__(self, engine: Engine, method: str, dispatchers: dict[str, Dispatcher]) -> None:
+        super().__init__(engine, method, dispatchers)
         self.to_track: deque[tuple[bytes, int, int, bytes]] = deque()
         self.reader: dict[None, Listener] = {}
         self.sleepers: dict[Listener, None] = {}
@@ -230,30 +233,32 @@ class _ThreadBoard(Board):
                 self.sleepers.popitem()[0].wake_event.wake()
 
 
-_boards: dict[Engine, dict[str, Board]] = {}
+_dispatchers: dict[Engine, dict[str, Dispatcher]] = {}
 
 
-def board_for(sender: Any, method: str) -> Board:
-    """The board of an engine, or of an engine in an event loop. In a cluster it changes with the server.
+def dispatcher_for(sender: Any, method: str) -> Dispatcher:
+    """The dispatcher of an engine, or of an engine in an event loop. In a cluster it changes with the server.
 
     Args:
         sender: that engine.
         method: "queue", "tracking" or "channel".
     """
-    if hasattr(sender, "board"):
-        return sender.board(method)  # type: ignore[no-any-return]
+    if hasattr(sender, "dispatcher"):
+        return sender.dispatcher(method)  # type: ignore[no-any-return]
     engine = sender if sender.slot is None else sender.inner
-    boards = _boards.get(engine) or _boards.setdefault(engine, {})
-    return boards.get(method) or boards.setdefault(method, _ThreadBoard(engine, method, boards))
+    dispatchers = _dispatchers.get(engine) or _dispatchers.setdefault(engine, {})
+    return dispatchers.get(method) or dispatchers.setdefault(
+        method, _ThreadDispatcher(engine, method, dispatchers)
+    )
 
 
 def _retire(is_surplus: Callable[[Engine], bool] = lambda engine: True) -> None:
-    for engine in filter(is_surplus, list(_boards)):
-        for board in list(_boards.pop(engine, {}).values()):
-            board.retire()
+    for engine in filter(is_surplus, list(_dispatchers)):
+        for dispatcher in list(_dispatchers.pop(engine, {}).values()):
+            dispatcher.retire()
 
 
 on_close(_retire)
 on_idle(_retire)
-process.on_fork(_boards.clear)
-process.on_patch(_boards.clear)
+process.on_fork(_dispatchers.clear)
+process.on_patch(_dispatchers.clear)

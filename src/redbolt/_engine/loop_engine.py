@@ -8,21 +8,21 @@ from redbolt._engine import (
     Engine,
     LoopConnections,
 )
-from redbolt._engine.listener import Board
+from redbolt._engine.listener import Dispatcher
 from redbolt._engine.loop_adapter import LoopAdapter
 from redbolt._engine.loop_state import Loop, WakeEvent
 
 __all__ = ["LoopEngine"]
 
 
-class _LoopBoard(Board):
-    """A board whose connections the event loop reads."""
+class _LoopDispatcher(Dispatcher):
+    """A dispatcher whose connections the event loop reads."""
 
-    def __init__(self, engine: Engine, method: str, boards: dict[str, Board], loop: Loop) -> None:
+    def __init__(self, engine: Engine, method: str, dispatchers: dict[str, Dispatcher], loop: Loop) -> None:
         self._adapter = LoopAdapter(loop, self.notify)
         self._connections = engine.loop_connections(self._adapter, method != "channel")
         self._adapter.serve(self._connections)
-        super().__init__(engine, method, boards)
+        super().__init__(engine, method, dispatchers)
 
     def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
         self._connections.track(key, nodes, node_timeout_ns, channel)
@@ -44,7 +44,7 @@ class LoopEngine:
         self.loop = loop
         self.engine = engine
         self.nodes = engine.nodes
-        self._boards: dict[str, Board] = {}
+        self._dispatchers: dict[str, Dispatcher] = {}
         self._begin()
         self.votes = engine.votes
         self.pending = engine.pending
@@ -56,7 +56,7 @@ class LoopEngine:
         adapter = LoopAdapter(self.loop)
         connections = self.engine.loop_connections(adapter)
         adapter.serve(connections)
-        self.end = partial(_retire, connections, adapter, self._boards)
+        self.end = partial(_retire, connections, adapter, self._dispatchers)
         self.attempt = connections.attempt
         self.round = connections.round
         self.cancel = connections.cancel
@@ -67,11 +67,11 @@ class LoopEngine:
         """A new wake event for a task."""
         return WakeEvent(self.loop)
 
-    def board(self, method: str) -> Board:
-        """The board of the loop's waiters for a way of waiting."""
-        boards = self._boards
-        return boards.get(method) or boards.setdefault(
-            method, _LoopBoard(self.engine, method, boards, self.loop)
+    def dispatcher(self, method: str) -> Dispatcher:
+        """The dispatcher of the loop's waiters for a way of waiting."""
+        dispatchers = self._dispatchers
+        return dispatchers.get(method) or dispatchers.setdefault(
+            method, _LoopDispatcher(self.engine, method, dispatchers, self.loop)
         )
 
     def close(self) -> None:
@@ -81,8 +81,8 @@ class LoopEngine:
         end()
 
 
-def _retire(connections: LoopConnections, adapter: LoopAdapter, boards: dict[str, Board]) -> None:
+def _retire(connections: LoopConnections, adapter: LoopAdapter, dispatchers: dict[str, Dispatcher]) -> None:
     connections.close()
     adapter.end()
-    for board in list(boards.values()):
-        board.retire()
+    for dispatcher in list(dispatchers.values()):
+        dispatcher.retire()

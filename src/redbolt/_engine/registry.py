@@ -25,8 +25,8 @@ __all__ = ["close_engines", "engines", "get_or_create", "is_in_use", "on_close",
 _IDLE_NS: Final = 30_000_000_000
 _CHECK_NS: Final = 2_000_000_000
 _FEW: Final = 3  # idle engines that stay connected for any time
-_MOST_CONNECTED: Final = 32  # those that stay connected for `_IDLE_NS`
-_MOST_KEPT: Final = (
+_MAX_CONNECTED: Final = 32  # those that stay connected for `_IDLE_NS`
+_MAX_KEPT: Final = (
     256  # those that are kept for `_IDLE_NS`, so that many regular logins do not evict one another
 )
 _END_S: Final = 0.1  # longest wait for the end of the thread
@@ -52,8 +52,8 @@ def get_or_create(
         _all.add(engine)
         if len(logins) > _FEW:
             _start_sweeper()
-    if len(logins) > _MOST_CONNECTED:
-        _sweep(logins, _MOST_CONNECTED)
+    if len(logins) > _MAX_CONNECTED:
+        _sweep(logins, _MAX_CONNECTED)
     return engine
 
 
@@ -109,7 +109,7 @@ def _sweep(logins: dict[tuple[Node, ...], Engine], most_connected: int) -> None:
     surplus: weakref.WeakSet[Engine] = weakref.WeakSet()
     old = []
     for rank, (since_ns, reference) in enumerate(_idle_ones(logins)[_FEW:], _FEW):
-        is_old = rank >= _MOST_KEPT or since_ns <= long_ago_ns
+        is_old = rank >= _MAX_KEPT or since_ns <= long_ago_ns
         if (is_old or rank >= most_connected) and (engine := reference()) is not None:
             engine.disconnect()
             surplus.add(engine)
@@ -170,7 +170,7 @@ def _keep_sweeping() -> None:
                 return
         while crowded:
             with survivor:
-                _sweep(crowded.pop(), _MOST_KEPT)
+                _sweep(crowded.pop(), _MAX_KEPT)
 
 
 def _is_ended() -> bool:

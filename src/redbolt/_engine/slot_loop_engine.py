@@ -8,7 +8,7 @@ from typing import Any
 from redbolt._base.clock import now_ns
 from redbolt._engine.contract import Engine, Votes
 from redbolt._engine.drivers import Round
-from redbolt._engine.listener import Board
+from redbolt._engine.listener import Dispatcher
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
 from redbolt._engine.slot_engine import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
@@ -108,9 +108,9 @@ class SlotLoopEngine:
         """A new wake event for a task."""
         return self._there().wake_event()
 
-    def board(self, method: str) -> Board:
-        """As `LoopEngine.board`, on the server that has the slot now."""
-        return self._there().board(method)
+    def dispatcher(self, method: str) -> Dispatcher:
+        """As `LoopEngine.dispatcher`, on the server that has the slot now."""
+        return self._there().dispatcher(method)
 
     @staticmethod
     def close() -> None:

@@ -1,4 +1,4 @@
-"""What a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
+"""The protocol that a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
 
 from __future__ import annotations
 
@@ -38,23 +38,23 @@ class AnyLease(Protocol):
 
     @property
     def held(self) -> bool:
-        """Whether it is valid, by the local clock."""
+        """Whether the lease is valid, by the local clock."""
 
     @property
     def ended(self) -> bool:
-        """Whether it was released, handed off or found lost."""
+        """Whether the lease was released, handed off or found lost."""
 
     @property
     def found_lost(self) -> str | bool:
-        """True, or the reason, if it was found lost other than by the local clock."""
+        """True, or the reason, if the lease was found lost other than by the local clock."""
 
     @property
     def lost_reason(self) -> str:
-        """Why it was lost; empty if it was not."""
+        """Why the lease was lost; empty if it was not."""
 
     @property
     def holds(self) -> Sized | bool | None:
-        """True, or not empty, if it may be held more than once."""
+        """True, or not empty, if the lease may be held more than once."""
 
 
 # A plain `Block` or `Owned` is one on Redis. Python has defaults of type variables only since 3.13.

@@ -38,10 +38,10 @@ class Block(Generic[LeaseT]):
     """An open ``with`` block.
 
     Attributes:
-        anchor: what identifies it; None after its end.
+        anchor: the frame or exit stack that identifies the block; None after its end.
         caller: the thread or task that began it.
         lease: the lease that it owns; None if a replaced ``acquire`` has reported success without one.
-        watch: ends it if its exit is cut short; see `redbolt._holders.statements`.
+        watch: ends the block if its exit is interrupted; see `redbolt._holders.statements`.
     """
 
     __slots__ = ("anchor", "caller", "lease", "watch")
@@ -76,8 +76,8 @@ def anchor_of_block(depth: int = 2) -> object:
 
 
 def _exit_stack_of(frame: FrameType) -> object:
-    """The anchor of the exit stack whose method runs in a frame, or None. It is the stack's collection of
-    callbacks, because ``pop_all`` moves that to another stack.
+    """Return the anchor of the exit stack whose method runs in a frame, or None. The anchor is the stack's
+    collection of callbacks, because ``pop_all`` moves that collection to another stack.
     """
     if frame.f_globals.get("__name__") != "contextlib":
         return None
@@ -140,7 +140,7 @@ def _is_current(block: Block[LeaseT]) -> bool:
 
 
 def forget_block(lock: Owned[LeaseT], block: Block[LeaseT]) -> None:
-    """Undo `begin_block`. May be called again."""
+    """Remove a block from the open blocks of its lock and of this context. Idempotent."""
     if block in lock._open_blocks:
         lock._open_blocks.remove(block)
         if block.lease is not None and block.lease.blocks:
@@ -171,7 +171,9 @@ def find_block(lock: Owned[LeaseT], anchor: object, caller: Caller, holds: bool)
 
 
 def block_of_destroyed_task(lock: Owned[LeaseT], anchor: object) -> Block[LeaseT] | None:
-    """As `find_block`, outside of any task. None if its block cannot be told from the others."""
+    """Find the block of a task that is being destroyed, outside of any task. Return None if it cannot be told
+    from the lock's other blocks.
+    """
     blocks = lock._open_blocks[::-1]
     if _can_move(anchor):
         return _find(blocks, anchor, None)
@@ -205,11 +207,12 @@ def release_block(
     release: Callable[[LeaseT | None], object],
     lost_error: Callable[[str], LockLost],
 ) -> Calls:
-    """Release what a block owns at its end, and raise ``lost_error(reason)`` if that was lost meanwhile.
+    """Release the lease that a block owns at its end, and raise ``lost_error(reason)`` if it was lost
+    meanwhile.
 
-    That is the lease that it began with, or if that was released or handed over inside the block, the one
-    that its caller acquired there instead. A lease that was acquired there after a loss is released, too.
-    ``current`` is the current lease of its caller.
+    A block owns the lease that it began with. If that was released or handed over inside the block, it owns
+    the lease that its caller acquired there instead. A lease that was acquired there after a loss is
+    released, too. ``current`` is the current lease of the block's caller.
     """
     first = block.lease
     owner = block.caller.owner

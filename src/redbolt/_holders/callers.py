@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from redbolt._base import process
-from redbolt._clients.sameness import other_spellings
+from redbolt._clients.sameness import aliases_of
 from redbolt._engine import Engine
 from redbolt._holders.any_lease import AnyLease, LeaseT
 from redbolt._holders.blocks import Block, is_inside
@@ -31,22 +31,22 @@ __all__ = [
 ]  # fmt: skip
 
 Name: TypeAlias = tuple[Any, bytes, bytes]
-"""What makes two objects the same reentrant lock: its servers, its key, and its side if it has two."""
+"""The identity of a reentrant lock: its servers, its key, and its side if it has two."""
 ANYBODY: Final = 0
 """Stands for the owner of a lease that any thread or task may release."""
 
-_MOST_EXPIRED: Final = 32
+_MAX_EXPIRED: Final = 32
 
 
 class Owned(Protocol[LeaseT]):
     """A lock on any backend, with its type of lease.
 
     Attributes:
-        _own_leases: by the number of their owner. Without ``thread_local``, the current one is that of
-            `ANYBODY`; the others have ended, and their owners may not know that.
-        _open_blocks: in the order in which they began.
+        _own_leases: the leases, by the number of their owner. Without ``thread_local``, the current one is
+            under `ANYBODY`; the others have ended, and their owners may not know that.
+        _open_blocks: the open ``with`` blocks, in the order in which they began.
         _reentry_name: None unless the lock is reentrant.
-        _is_per_caller: its ``thread_local``.
+        _is_per_caller: the lock's ``thread_local``.
     """
 
     _own_leases: dict[int, LeaseT]
@@ -56,21 +56,22 @@ class Owned(Protocol[LeaseT]):
 
     @property
     def _lock_steps(self) -> LockSteps | None:
-        """`redbolt._operations.steps`, or its native twin; None on other backends."""
+        """`redbolt._operations.steps`, or its native version; None on other backends."""
 
 
 class Caller:
     """A thread or greenlet that uses locks.
 
     Attributes:
-        owner: its number, which no other thread or task ever gets.
+        owner: the caller's number, which no other thread or task ever gets.
         reentrant: its leases of reentrant locks. The servers in a name decide the type of its lease.
-        life: refers to its `Life`.
-        source: gives the thread or task, which has a name.
-        may_wait: if set, gets each of its waiters, so that another thread can dismiss that; False gives up.
+        life: a weak reference to its `Life`.
+        source: a weak reference to the thread or task.
+        may_wait: if set, it is called with each new waiter, so that another thread can dismiss the waiter.
+            If it returns False, the acquire gives up.
     """
 
-    __slots__ = ("life", "may_wait", "owner", "reentrant", "room", "source")
+    __slots__ = ("life", "may_wait", "owner", "reentrant", "source", "sweep_threshold")
 
     noun = "thread"
     is_thread = True
@@ -78,7 +79,7 @@ class Caller:
     def __init__(self, source: Callable[[], Any], life: Callable[[], Life | None]) -> None:
         self.owner = process.number()
         self.reentrant: dict[Name, Any] = {}
-        self.room = 2 * _MOST_EXPIRED  # with so many reentrant leases, `drop_expired` looks at them
+        self.sweep_threshold = 2 * _MAX_EXPIRED  # with so many reentrant leases, `drop_expired` looks at them
         self.source = source
         self.life = life
         self.may_wait: Callable[[Waiter], bool] | None = None
@@ -89,33 +90,37 @@ class Caller:
         return str(getattr(self.source(), "name", ""))
 
     def is_calling(self) -> bool:
-        """Whether it runs now, so that it cannot release anything while a call for it waits."""
+        """Whether this caller is the one that is running, so that it cannot release anything while its call
+        waits.
+        """
         return True
 
     def is_inside(self, lease: AnyLease) -> bool:
-        """Whether it runs inside the block that began with this lease of its own."""
+        """Whether this caller runs inside the block that began with its lease."""
         # Tasks of a running event loop share the thread, and waiting would block them all.
         return lease.count > lease.blocks or is_inside(lease) or _get_running_loop() is not None
 
     def note_request(self, lease: AnyLease) -> None:
-        """Record for which task or request it has acquired a reentrant lock."""
+        """Record for which task or request this thread has acquired a reentrant lock."""
         lease._request = current_request(self.owner)
 
     def note_reentry(self, lease: AnyLease) -> None:
-        """Warn if it enters a lock again for another task or request."""
+        """Warn if this thread re-enters a lock for another task or request."""
         warn_if_shared(lease, self.owner)
 
     def sender(self, engine: Engine) -> Sender:
-        """What sends its commands through an engine."""
+        """Return the sender through which this caller uses an engine."""
         return engine
 
     def listener(self, on_lost: OnLost) -> OnLost:
-        """A callback for the thread that detects a loss. It calls ``on_lost``."""
+        """Wrap ``on_lost`` so that the thread that detects a loss can call it."""
         return on_lost
 
 
 class Life:
-    """Exists for as long as a thread or task runs. Blocks and tracebacks keep its caller, but not this."""
+    """An object that exists only while a thread or task runs, so that weak references to it show the caller's
+    end. Blocks and tracebacks keep the `Caller` alive, but not this object.
+    """
 
     __slots__ = ("__weakref__", "caller")
 
@@ -127,7 +132,9 @@ lives: Final = process.ThreadLocal(lambda: Life(Caller, threading.current_thread
 
 
 def calling_thread() -> Caller:
-    """The caller that is running. It also notices a fork, and that threads have become greenlets."""
+    """Return the `Caller` of the running thread. Also detect a fork, and that threads have become
+    greenlets.
+    """
     process.check_process()
     return lives.get().caller
 
@@ -145,7 +152,7 @@ def lease_of(lock: Owned[LeaseT], caller: Caller) -> LeaseT | None:
 
     # The caller may have acquired it through another spelling of the same servers. Prefer a valid lease.
     lease: LeaseT | None = caller.reentrant.get(name)
-    for servers in other_spellings(name[0]):
+    for servers in aliases_of(name[0]):
         other = caller.reentrant.get((servers, *name[1:]))
         if other is not None and (lease is None or other.held > lease.held):
             lease = other
@@ -169,16 +176,16 @@ def drop_expired(caller: Caller) -> None:
     """Forget the oldest reentrant leases of a caller if they were left to expire. The latest ones stay, so
     that a late release still reports the loss.
     """
-    if len(caller.reentrant) < caller.room:
+    if len(caller.reentrant) < caller.sweep_threshold:
         return
     expired = [name for name, lease in caller.reentrant.copy().items() if not lease.blocks and not lease.held]
-    for name in expired[:-_MOST_EXPIRED]:
+    for name in expired[:-_MAX_EXPIRED]:
         caller.reentrant.pop(name, None)
-    caller.room = max(2 * len(caller.reentrant), 2 * _MOST_EXPIRED)
+    caller.sweep_threshold = max(2 * len(caller.reentrant), 2 * _MAX_EXPIRED)
 
 
 def remove_lease(lock: Owned[LeaseT], lease: LeaseT) -> None:
-    """Undo `store_lease`, unless another lease has taken its place."""
+    """Remove a lease from where `store_lease` has put it, unless another lease has taken its place."""
     key = lease._holder_key
     if isinstance(key, tuple):
         if lease._caller.reentrant.get(key) is lease:

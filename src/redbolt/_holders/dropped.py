@@ -19,8 +19,8 @@ __all__ = ["expect_release", "expected", "forget", "on_freed", "warn"]
 _log = logging.getLogger("redbolt")
 
 expected: dict[int, weakref.ref[Any]] = {}
-"""By the id of each lease that is to be released. The garbage collector calls back only for a weak reference
-that is no garbage itself, so a lease cannot keep its own.
+"""Weak references to the leases that are to be released, by id. The garbage collector calls back only for a
+weak reference that is no garbage itself, so a lease cannot keep its own.
 """
 
 
@@ -31,7 +31,7 @@ def expect_release(lease: object, key: bytes, label: bytes, is_lost: Callable[[]
 
 
 def forget(lease: object) -> None:
-    """A lease needs no warning any more."""
+    """Cancel the warning for a lease."""
     expected.pop(id(lease), None)
 
 
@@ -46,7 +46,9 @@ def warn(lease: object, why: str) -> None:
 def on_freed(
     details: tuple[Any, ...], known: object, why: str = "nothing refers to the lock any more"
 ) -> None:
-    """The callback of a reference in `expected`."""
+    """Log the warning for a lease that was not released. It is the callback of the weak references in
+    `expected`.
+    """
     number, key, label, is_lost = details
     if expected.pop(number, None) is None or process.fork_is_pending() or is_lost():
         return

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class AwaitableLoss(Protocol):
-    """Whether a lock was lost, and why; tasks can wait for it."""
+    """The loss of a lock: whether it has happened, and why. Tasks can wait for it."""
 
     @property
     def reason(self) -> str: ...
@@ -58,7 +58,7 @@ class BlockGuard(ABC, Generic[T]):
 
     @abstractmethod
     def _held(self) -> tuple[T, AwaitableLoss]:
-        """What the block gets, and the loss of the lock that the task holds."""
+        """Return the value for the ``as`` clause, and the loss of the lock that the task holds."""
 
     @abstractmethod
     async def _exit(self, error: BaseException | None) -> None:

@@ -1,4 +1,5 @@
-"""Tasks that a holder has started while it holds a lock. They may extend that lease, as a heartbeat does.
+"""Recognises the tasks that a holder has started while it holds a lock. They may extend its lease, as a
+heartbeat does.
 
 A new task inherits the context of the task that starts it. So each acquire leaves its number in the context,
 and a task knows which leases its ancestors had when it began.
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["helped_holder", "number_acquire"]
 
-_MOST_ANCESTORS: Final = 16  # tasks that start one another for ever must not pile up
+_MAX_ANCESTORS: Final = 16  # tasks that start one another for ever must not pile up
 
 _numbers: Final = count(1)
 _latest: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar("redbolt_latest_acquires", default=())
@@ -29,14 +30,14 @@ def number_acquire(caller: Caller) -> int:
     number = next(_numbers)
     ancestors = _latest.get()
     if ancestors:
-        ancestors = ancestors[1:] if ancestors[0][0] is caller else ancestors[:_MOST_ANCESTORS]
+        ancestors = ancestors[1:] if ancestors[0][0] is caller else ancestors[:_MAX_ANCESTORS]
     _latest.set(((caller, number), *ancestors))
     return number
 
 
 def helped_holder(lock: RedisLock, caller: Caller) -> Caller | None:
-    """The task that has started the running one while it had its current lease; None if the caller has a
-    lease itself, or there is no such task.
+    """Return the ancestor task that already had its current lease when it started the running task. Return
+    None if the caller has a lease itself, or if there is no such task.
     """
     if lease_of(lock, caller) is not None:
         return None

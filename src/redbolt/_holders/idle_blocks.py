@@ -29,7 +29,7 @@ _AFTER_YIELD, _AFTER_YIELD_FROM = 1, 2  # the low bits in the argument of RESUME
 
 @dataclass
 class _Seen:
-    """A block in a generator, and where that was when it last seemed to run."""
+    """A block in a generator, and the state of the generator when it last seemed to run."""
 
     name: bytes
     line: int
@@ -44,7 +44,7 @@ _is_running = False
 
 
 def add(lock: Any, block: Block[Any], frame: FrameType) -> None:
-    """Look at a block in the generator of this frame from now on."""
+    """Start monitoring a block in the generator of this frame."""
     global _is_running
     lease_ns = lock._renewed_lease_ns()
     if not lease_ns or _is_context_manager(frame):
@@ -118,8 +118,8 @@ def _rests_at_yield(frame: FrameType) -> bool:
 
 
 def _is_stream(code: CodeType) -> bool:
-    """Whether it may yield more than once. A dependency or a fixture does not, and rests while others
-    work.
+    """Whether a generator may yield more than once. A dependency or a fixture yields once, and is idle while
+    other code runs.
     """
     instructions = list(dis.get_instructions(code))
     resumes = [(one.offset, (one.arg or 0) & 3) for one in instructions if one.opname == "RESUME"]

@@ -1,4 +1,4 @@
-"""Who holds a lock: how a caller is named in its tokens."""
+"""The label in a token, which names the holder's thread or task and its line of code."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurren
 
 
 def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
-    """The label for a caller of this name, with the innermost place in the code that is not redbolt's. The
-    search begins ``depth`` frames above this function. ``warns``: about a Django transaction that is open.
+    """Return the label for a caller of this name, with the innermost line of code that is not redbolt's. The
+    search begins ``depth`` frames above this function. With ``warns``, also warn about an open Django
+    transaction.
     """
     frame = sys._getframe(depth)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
@@ -50,7 +51,9 @@ def _label(caller: str, file: str, line: int | None) -> bytes:
 
 @lru_cache(1024)
 def _file_and_line(file: str, line: int | None) -> bytes:
-    """Cached by itself, since a server has a task with a new name for each request."""
+    """Format a file and a line for a label. This has its own cache, since a web server has a task with a new
+    name for each request.
+    """
     return b"%b:%d" % (clean(os.path.basename(file), 40), line or 0)
 
 

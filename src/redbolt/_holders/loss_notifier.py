@@ -73,8 +73,8 @@ class Losses:
                     raise
 
     def forget(self, lease: Lease) -> None:
-        """The lease was released, or belongs to another lock. A loss that was found before is still reported,
-        even if nothing else refers to the lease any more.
+        """Stop monitoring a lease that was released or belongs to another lock. A loss that was found before
+        is still reported, even if nothing else refers to the lease any more.
         """
         known = weakref.ref(lease)
         found = self._known.pop(known, None)

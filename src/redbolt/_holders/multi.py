@@ -16,7 +16,8 @@ Group: TypeAlias = tuple[int, ...]
 
 
 class Operations(NamedTuple):
-    """What `acquire_all` does with the lock that has an index. Tasks await all results but that of ``held``.
+    """The calls that `acquire_all` makes on a lock, which is given by its index. Tasks await all results but
+    that of ``held``.
 
     Attributes:
         acquire: acquires it, with a ``blocking`` and a ``blocking_timeout``.
@@ -99,7 +100,7 @@ def _refresh_each(locks: Operations, taken: dict[int, int]) -> Calls:
 
 
 def _undo(taken: Iterable[int], release: Callable[[int], Any]) -> Calls:
-    """Release locks again. What cannot be released ends with its lease."""
+    """Release the locks that were acquired so far. A lock that cannot be released expires with its lease."""
     try:
         yield from release_all([(index,) for index in taken], None, release)
     except LockError:

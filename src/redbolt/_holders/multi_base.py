@@ -1,4 +1,4 @@
-"""Several locks as one: which they are, and in what order they are acquired."""
+"""The base of the multi-locks: checks their members, and fixes the order in which they are acquired."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _WaitDefaults(Protocol):
 
 
 class _Member(Protocol):
-    """What a multi-lock asks of its locks on any backend."""
+    """The methods that a multi-lock needs of its locks, on any backend."""
 
     @property
     def held(self) -> bool: ...

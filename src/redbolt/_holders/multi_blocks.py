@@ -47,13 +47,13 @@ def end_blocks(
         release: the multi-lock's method, which a subclass may extend. It is used if the caller still holds
             the leases of all blocks.
         end_one: otherwise releases what the block of a lock owns.
-        ended: the usual blocks of the last locks, if the caller has ended them already, the last one first.
+        ended: the blocks that the caller has already ended by `end_sole_block`, from the last lock backwards.
     """
     blocks: dict[int, Block[LeaseT] | None] = dict(zip(reversed(range(len(locks))), ended, strict=False))
     holds_all = True
     for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
         steps: Any = lock._lock_steps  # only a lock on Redis has them, which its type here does not show
-        blocks[at] = None if steps is None else steps.end_usual_block(lock, caller)
+        blocks[at] = None if steps is None else steps.end_sole_block(lock, caller)
         if blocks[at] is not None:
             continue
 
@@ -77,7 +77,7 @@ def end_blocks(
 
 
 def remove_watches(blocks: Iterable[Block[LeaseT] | None]) -> None:
-    """The exit of these blocks has run to its end; see `redbolt._holders.statements`."""
+    """Remove the watches of blocks whose exit has completed; see `redbolt._holders.statements`."""
     for block in blocks:
         if block is not None:
             block.watch = None

@@ -1,4 +1,4 @@
-"""Locks that the end of a ``with`` statement releases. An error of its body goes before that of a release."""
+"""Reports a failed release at the end of a ``with`` statement, without hiding an exception of its body."""
 
 from __future__ import annotations
 

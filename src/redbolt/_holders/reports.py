@@ -19,8 +19,8 @@ __all__ = [
     "ReleaseReport",
     "outcome_of_release",
     "report_acquire",
-    "report_cut",
     "report_failure",
+    "report_interrupt",
     "while_waiting",
 ]
 
@@ -44,14 +44,14 @@ def report_failure(lock: Source, error: BaseException, began_ns: int) -> None:
         report_span(lock, began_ns, error)
 
 
-def report_cut(lock: Source, lease: Lease, has_expired: bool = False) -> None:
+def report_interrupt(lock: Source, lease: Lease, has_expired: bool = False) -> None:
     """Report the end of a lease that is given up after an interrupt or a cancellation. If it has ended
     already, only the caller knows whether it had expired.
     """
     if not lease._awaits_end_event:
         return
     lease._awaits_end_event = False
-    lease._was_cut = True
+    lease._was_interrupted = True
 
     is_lost = has_expired or lease.found_lost or (not lease.ended and now_ns() >= lease.valid_until_ns)
     renewals = 0 if lease.renewal is None else lease.renewal.renewed
@@ -68,7 +68,7 @@ def while_waiting(lock: Source, operation: Operation[T]) -> Operation[T]:
 
 
 class _Ending(NamedTuple):
-    """What is known of a lease just before its release."""
+    """The state of a lease just before its release."""
 
     lock: Source
     lease: Lease
@@ -83,26 +83,26 @@ class ReleaseReport:
     def __init__(self, held: Iterable[tuple[RedisLock, Lease | None]]) -> None:
         self._endings: list[_Ending] = []
         for lock, lease in held:
-            if lease is not None and lease.count == 1 and not lease._was_cut:
+            if lease is not None and lease.count == 1 and not lease._was_interrupted:
                 is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
                 lease._awaits_end_event = False
                 self._endings.append(_Ending(lock, lease, lease.acquired_ns, lease.renewal, is_lost))
 
     def ended(self, error: Exception | None = None) -> None:
-        """Report the outcome."""
+        """Report the outcome of the release."""
         what: What = "released" if error is None else outcome_of_release(error)
         for lock, _, acquired_ns, renewal, is_lost in self._endings:
             renewals = 0 if renewal is None else renewal.renewed
             report("lost" if is_lost else what, lock, acquired_ns, renewals, error, is_release=True)
 
-    def cut(self) -> None:
-        """The release was interrupted. Report the leases that are given up, and leave the others to
-        `report_cut`.
+    def interrupted(self) -> None:
+        """Report the leases that an interrupted release has given up. `report_interrupt` reports the others
+        later.
         """
         for lock, lease, *_ in self._endings:
             lease._awaits_end_event = True
             if not lease.is_claimed():
-                report_cut(lock, lease)
+                report_interrupt(lock, lease)
 
     def after(self, operation: Operation[T]) -> Operation[T]:
         """Run the operation that releases, and report its outcome."""
@@ -112,7 +112,7 @@ class ReleaseReport:
             self.ended(error)
             raise
         except BaseException:
-            self.cut()
+            self.interrupted()
             raise
         self.ended()
         return result

@@ -30,7 +30,7 @@ _mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0
 
 
 class Request(NamedTuple):
-    """What a thread is working on.
+    """The task, job or context that a thread is working on.
 
     Attributes:
         task: the running task, if any.
@@ -44,7 +44,7 @@ class Request(NamedTuple):
 
 
 def current_request(owner: int) -> Request:
-    """What the calling thread, which has this number, is working on."""
+    """Return the `Request` of the calling thread, whose number is ``owner``."""
     loop = _get_running_loop()
     task = None if loop is None else current_task(loop)
     if _mark.get()[0] != owner:  # the requests of a pool may all inherit one mark from another thread

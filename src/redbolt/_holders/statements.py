@@ -37,7 +37,7 @@ bound_exits = original("_thread", "_local")()
 
 
 class _BoundExit(partial[Any]):
-    """Stands for a bound method. Python 3.14 would drop a real one just before it calls the exit."""
+    """A substitute for a bound method. Python 3.14 would drop a real one just before it calls the exit."""
 
     @property
     def __self__(self) -> object:
@@ -52,7 +52,9 @@ bind = MethodType if sys.version_info < (3, 14) else cast("type[MethodType]", _B
 
 
 class WatchedExit:
-    """An exit method that notes each binding. The native engine replaces ``__get__`` with its twin."""
+    """A descriptor for an exit method that records each binding. The native engine replaces its ``__get__``
+    with a faster version.
+    """
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__ = function
@@ -78,7 +80,7 @@ def exit_of_statement(manager: object) -> MethodType | None:
 
 
 def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
-    """Have a function called if a statement ends while the result is kept.
+    """Call a function when a ``with`` statement ends, unless the returned watch has been dropped by then.
 
     Args:
         bound: see `exit_of_statement`.
@@ -97,7 +99,9 @@ def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) 
 
 
 def on_drop(details: tuple[Any, ...], gone: object) -> None:
-    """The callback of a thread's watch. A method that any other frame drops was not a statement's."""
+    """Call the watch's function if the frame of a thread's ``with`` statement has dropped the bound exit. If
+    any other frame drops it, no statement has ended.
+    """
     anchor, function, *arguments = details
     with suppress(ValueError, LockError):
         if sys._getframe(1) is anchor:
@@ -105,14 +109,16 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
 
 
 def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
-    """The callback of a task's watch."""
+    """Call the watch's function if a task has ended, and its ``async with`` statement with it."""
     bound, function, *arguments = details
     if bound() is None:  # else the block goes on in a generator
         function(*arguments)
 
 
 def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
-    """`watch` a block that has just begun. If it is in a generator, also look whether that goes on."""
+    """Set the watch of a block that has just begun. If the block is in a generator, also monitor whether the
+    generator still runs.
+    """
     anchor = block.anchor
     if block.lease is None or not isinstance(anchor, FrameType):
         block.watch = None
@@ -124,6 +130,8 @@ def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
 
 
 def end_block(lock: Any, block: Block[Any], count: int) -> None:
-    """End a block whose exit was cut short. ``count`` were the holds of its lease when it began."""
+    """End a block whose exit was interrupted. ``count`` is the hold count of its lease when the block
+    began.
+    """
     block.watch = None
-    lock._end_cut_block(block, count)
+    lock._end_interrupted_block(block, count)

@@ -55,7 +55,7 @@ class _TaskCaller(Caller):
         return True
 
     def note_request(self, lease: AnyLease) -> None:
-        """Nothing to record: each task is a holder of its own."""
+        """Record nothing, since each task is a holder of its own."""
 
     note_reentry = note_request
 
@@ -84,8 +84,8 @@ def caller_of(task: Any) -> Caller:
 
 
 def awaiting(lock: RedisLock, task: object = None) -> tuple[Caller, LoopEngine]:
-    """The caller for a task, by default the running one, and a lock's engine in the running loop. It
-    also notices a fork, and that threads have become greenlets.
+    """Return the `Caller` of a task, by default the running one, and the lock's engine in the running loop.
+    Also detect a fork, and that threads have become greenlets.
 
     Raises:
         RuntimeError: no task is running.
@@ -98,7 +98,9 @@ def awaiting(lock: RedisLock, task: object = None) -> tuple[Caller, LoopEngine]:
 
 
 def caller_and_engine(engine: Engine, task: object = None) -> tuple[Caller, LoopEngine] | None:
-    """`caller_of` a task, by default the running one, and `loop_engine`; None if no task is running."""
+    """Return the `Caller` of a task, by default the running one, and the engine in its loop; None if no task
+    is running.
+    """
     loop = _get_running_loop()  # only once: before Python 3.12 this is a system call
     if loop is None:
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-__all__ = ["IN_DOUBT", "Finding", "Outcome", "judge_release"]
+__all__ = ["IN_DOUBT", "Outcome", "ReleaseEvidence", "judge_release"]
 
 IN_DOUBT: Final = (
     "a request got no answer, and the next one found the token gone: either the first request released the"
@@ -19,15 +19,15 @@ IN_DOUBT: Final = (
 
 
 class Outcome(Enum):
-    """How a release ends: without an error, with `LockLost`, or with `ReleaseUnconfirmed`."""
+    """The outcome of a release: no error, `LockLost`, or `ReleaseUnconfirmed`."""
 
     RELEASED = auto()
     LOST = auto()
     UNCONFIRMED = auto()
 
 
-class Finding(NamedTuple):
-    """What is known when the servers have answered a release.
+class ReleaseEvidence(NamedTuple):
+    """The facts that decide the outcome of a release, once the servers have answered it.
 
     Attributes:
         was_there: this request has found the token.
@@ -46,12 +46,12 @@ class Finding(NamedTuple):
     is_undisputed: bool = False
 
 
-def judge_release(finding: Finding) -> Outcome:
-    """Whether a lock counts as released."""
-    if finding.was_there:
+def judge_release(evidence: ReleaseEvidence) -> Outcome:
+    """Decide whether a lock was released, was lost, or is in doubt."""
+    if evidence.was_there:
         return Outcome.RELEASED
-    if not finding.is_repeat or finding.is_overdue:
+    if not evidence.is_repeat or evidence.is_overdue:
         return Outcome.LOST
-    if finding.is_doubt_reported or finding.is_undisputed:
+    if evidence.is_doubt_reported or evidence.is_undisputed:
         return Outcome.RELEASED
     return Outcome.UNCONFIRMED

@@ -14,11 +14,11 @@ from redbolt._base.arguments import Seconds, seconds_text
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import is_of_slot
-from redbolt._engine.drivers import Operation, Round, Sender, new_step, run, run_async
+from redbolt._engine.drivers import Operation, Sender, round_from, run, run_async
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.limits import Limit, check_name
-from redbolt._limiter.line import lines
 from redbolt._limiter.names import namer
+from redbolt._limiter.queue import queues
 from redbolt._limiter.requests import Requests
 from redbolt._limiter.rules import OWN, Quotas, Rules, known_rules, new_rules
 from redbolt._limiter.waiting import Call
@@ -41,7 +41,7 @@ _OPTION_NAMES: Final = frozenset(RateLimiterKeywords.__annotations__)
 
 
 class LimiterBase(ScriptBase):
-    """What does not depend on how a limiter waits."""
+    """The part of a rate limiter that is the same for threads and tasks."""
 
     @constructor_of("RateLimiter")
     @lists_options(Lock)
@@ -69,7 +69,7 @@ class LimiterBase(ScriptBase):
             check_braces(self._lock._server_key)
 
     def __getstate__(self) -> object:
-        """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
+        """Return the attributes that 0.1.0 has, so that either version can load the other's pickles."""
         rules = self._limiter_rules
         quotas = dict(rules.limits)
         words = [b"%d" % number for count, period in quotas.pop(OWN) for number in (count, 1000 * period)]
@@ -84,7 +84,9 @@ class LimiterBase(ScriptBase):
 
     @cached_property
     def _limiter_rules(self) -> Rules:
-        """Of a limiter that comes from a pickle; the constructor sets them for the others."""
+        """The rules of a limiter that was loaded from a pickle. The constructor sets this attribute for all
+        others.
+        """
         words = vars(self)["_limits"]
         own = tuple((int(count), int(us) // 1000) for count, us in zip(words[::2], words[1::2], strict=True))
         return Rules({OWN: own, **vars(self).get("_quota_limits", {})})
@@ -98,8 +100,8 @@ class LimiterBase(ScriptBase):
         uses: Mapping[str, int] | None,
         report: CallReport | None = None,
     ) -> Operation[Admission]:
-        """The usual call is sent here, for the row "RateLimiter, new name" of the meter. Unless it is granted
-        at once, it goes on in `Call`.
+        """Ask for an admission. A call of weight 1 is sent here, for the row "RateLimiter, new name" of the
+        meter. Unless it is granted at once, `Call` takes over.
         """
         if events.has_observers and report is None:
             with CallReport(self, "acquire") as report:
@@ -118,11 +120,11 @@ class LimiterBase(ScriptBase):
             options = lock._acquire_options(None, blocking, blocking_timeout)
 
         votes = None
-        is_usual = type(weight) is int and weight == 1 and uses is None
-        if is_usual and not (lines and (lock._lock_profile.nodes, key) in lines):
+        uses_fast_path = type(weight) is int and weight == 1 and uses is None
+        if uses_fast_path and not (queues and (lock._lock_profile.nodes, key) in queues):
             votes = engine.votes()
             timeout_ns = lock._lock_profile.spec.node_timeout_ns
-            yield new_step(Round, (votes, RATE_BOOK, key, rules.usual_arguments, 1, timeout_ns, -1))
+            yield round_from((votes, RATE_BOOK, key, rules.fast_path_arguments, 1, timeout_ns, -1))
 
             words = votes.outcomes()[0][1].split()
             if votes.verdict == GRANTED and words[0] == "DONE" and now_ns() - began_ns < rules.stale_ns:
@@ -151,8 +153,8 @@ class LimiterBase(ScriptBase):
         self._lock._check_named()
         requests = Requests(engine, self._lock, self._limiter_rules)
         yield from requests.reset()
-        if (line := lines.get(requests.line_name)) is not None:
-            line.forget_bookings()
+        if (queue := queues.get(requests.queue_name)) is not None:
+            queue.forget_bookings()
 
     def _reported_steps(self, call: str, steps: Operation[T]) -> Operation[T]:
         if not events.has_observers:
@@ -161,7 +163,7 @@ class LimiterBase(ScriptBase):
             return (yield from steps)
 
     def _enter_calls(self, engine: Sender) -> Operation[None]:
-        """As `_acquire_steps`, for ``with`` and the decorator."""
+        """Ask for an admission for ``with`` or the decorator, and raise `RateLimited` if it is refused."""
         admission = yield from self._acquire_steps(engine, 1, None, None, None)
         if admission:
             return

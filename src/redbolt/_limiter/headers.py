@@ -6,7 +6,9 @@ __all__ = ["headers_for"]
 
 
 def headers_for(retry_after: float, limit: int, remaining: int, reset_after: float) -> dict[str, str]:
-    """Times are whole seconds from now, rounded up. A limit of 0 is not known, and is left out."""
+    """Build the headers, with times in whole seconds from now, rounded up. A limit of 0 is unknown, and is
+    left out.
+    """
     headers = {}
     if limit:
         headers["X-RateLimit-Limit"] = str(limit)

@@ -6,10 +6,12 @@ __all__ = ["claim_key", "quota_key"]
 
 
 def quota_key(key: bytes, quota: str) -> bytes:
-    """The bookings of a quota, in the same format as those of the limiter."""
+    """Return the key of a quota's bookings, which have the same format as the limiter's own."""
     return related_key("redbolt_quota", key) + b":" + quota.encode()
 
 
 def claim_key(key: bytes) -> bytes:
-    """A sorted set with the token of the process that books next. It expires within a second."""
+    """Return the key of the claim: a sorted set with the token of the process that books next. It expires
+    within a second.
+    """
     return related_key("redbolt_claim", key)

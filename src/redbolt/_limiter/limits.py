@@ -12,9 +12,9 @@ __all__ = ["Limit", "check_name", "checked_limits"]
 Limit: TypeAlias = str | tuple[int, Seconds]
 """``"10/s"``, ``"30k per minute"``, ``"5/10s"``, or a count and a period."""
 
-_MOST_LIMITS: Final = 16
-_MOST_COUNT: Final = 10**15  # numbers in Lua are exact up to 2**53
-_MOST_CACHED: Final = 1024
+_MAX_LIMITS: Final = 16
+_MAX_COUNT: Final = 10**15  # numbers in Lua are exact up to 2**53
+_MAX_CACHED: Final = 1024
 _LONGEST: Final = 200  # characters
 _FACTORS: Final = {"k": 1000, "K": 1000, "M": 1_000_000}
 
@@ -56,13 +56,13 @@ def checked_limits(limits: tuple[Limit, ...]) -> tuple[tuple[int, int], ...]:
     except (KeyError, TypeError):  # TypeError: a limit is not hashable
         pass
 
-    if not 0 < len(limits) <= _MOST_LIMITS:
-        raise ValueError(f"a RateLimiter needs from 1 to {_MOST_LIMITS} limits, such as '10/s'")
+    if not 0 < len(limits) <= _MAX_LIMITS:
+        raise ValueError(f"a RateLimiter needs from 1 to {_MAX_LIMITS} limits, such as '10/s'")
     checked = tuple(map(_checked, limits))
 
     # Only text is cached: the invalid (1.0, 1) is equal to the valid (1, 1).
     if all(type(limit) is str for limit in limits):
-        if len(_cache) >= _MOST_CACHED:
+        if len(_cache) >= _MAX_CACHED:
             _cache.clear()
         _cache[limits] = checked
     return checked
@@ -115,13 +115,13 @@ def _checked(limit: Limit) -> tuple[int, int]:
         count = _count(parts[0], text)
         period_ms = _period_ms(parts[1])
 
-    if not 0 < count <= _MOST_COUNT:
+    if not 0 < count <= _MAX_COUNT:
         raise ValueError("the count of a limit must be from 1 to 10**15")
     return count, period_ms
 
 
 def _split(text: str) -> tuple[str, str] | None:
-    """What stands before and after the "/" or "per"."""
+    """Split a limit into the amount before the "/" or "per", and the period after it."""
     found = re.fullmatch(_LIMIT, text.strip()) if len(text) <= _LONGEST else None
     return (found[1], found[2]) if found else None
 

@@ -49,7 +49,7 @@ class Requests:
         self.rules = rules
         self.key = lock._server_key
         self.spec = lock._lock_profile.spec
-        self.line_name = lock._lock_profile.nodes, self.key
+        self.queue_name = lock._lock_profile.nodes, self.key
 
     def arguments(self, demand: Demand, *words: bytes) -> tuple[bytes, ...]:
         keys = [quota_key(self.key, name) for name in demand if name != OWN]
@@ -64,7 +64,7 @@ class Requests:
         After a lost reply it is sent again, which can waste a booking.
         """
         call = ScriptCall(RATE_BOOK, self.key, arguments)
-        return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, is_hasty=True)))
+        return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, fails_fast=True)))
 
     def peek(self, demand: Demand) -> Operation[Answer]:
         return self.ask(self.arguments(demand, b"peek"))

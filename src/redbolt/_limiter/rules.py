@@ -1,4 +1,4 @@
-"""The checked limits and quotas of a limiter, and what a call asks of them."""
+"""The checked limits and quotas of a limiter, and the demand of a call on them."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ Demand: TypeAlias = dict[str, int]
 OWN: Final = ""
 """Stands for the limiter's own limits among the names of its quotas."""
 
-_MOST_QUOTAS: Final = 16
-_MOST_KNOWN: Final = 1024
+_MAX_QUOTAS: Final = 16
+_MAX_KNOWN: Final = 1024
 
 known_rules: Final[dict[object, Rules]] = {}
 """The rules of limiters without quotas, by their limits. Only for text: as keys, 1 and True are equal."""
 
 
 class Rules:
-    """What equal limiters share.
+    """The limits and quotas of a limiter, which equal limiters share.
 
     Attributes:
-        limits: those of the limiter under `OWN`, and those of each quota.
+        limits: the limiter's own limits under `OWN`, and the limits of each quota under its name.
         most: for each of these, the smallest count.
         shortest_ns: the shortest of all periods.
         stale_ns: a grant whose request began longer ago is not used.
-        usual_arguments: the arguments of the script for a call of weight 1 that does not wait.
+        fast_path_arguments: the arguments of the script for a call of weight 1 that does not wait.
     """
 
     def __init__(self, limits: dict[str, Limits]) -> None:
@@ -46,10 +46,10 @@ class Rules:
         self.most = {name: min(each)[0] for name, each in limits.items()}
         self.shortest_ns = 1_000_000 * min(period for each in limits.values() for _, period in each)
         self.stale_ns = max(self.shortest_ns // 2, 500_000_000)
-        self.usual_arguments = (b"", b"1", pack_arguments((self.plan({OWN: 1}),)))
+        self.fast_path_arguments = (b"", b"1", pack_arguments((self.plan({OWN: 1}),)))
 
     def demand(self, weight: int, uses: Mapping[str, int] | None, limiter: object) -> Demand:
-        """Check the arguments of a call."""
+        """Check the arguments of a call, and return its demand."""
         demand = {OWN: whole(weight, "weight")}
         if not 0 < demand[OWN] <= self.most[OWN]:
             raise ValueError(f"weight must be from 1 to {self.most[OWN]}, the lowest limit of {limiter!r}")
@@ -72,7 +72,7 @@ class Rules:
         return demand
 
     def plan(self, demand: Demand) -> bytes:
-        """The first argument of ``rate.lua``."""
+        """Pack a demand with its limits, as the first argument of ``rate.lua``."""
         numbers: list[int] = []
         for name, amount in demand.items():
             limits = self.limits[name]
@@ -97,7 +97,7 @@ def new_rules(limits: tuple[Limit, ...], quotas: Quotas | None) -> Rules:
 
     rules = Rules(checked)
     if all(type(limit) is str for limit in limits):
-        if len(known_rules) >= _MOST_KNOWN:
+        if len(known_rules) >= _MAX_KNOWN:
             known_rules.clear()
         known_rules[limits] = rules
     return rules
@@ -108,8 +108,8 @@ def _checked_quotas(quotas: Quotas) -> dict[str, Limits]:
         raise TypeError(
             f"quotas must be a mapping such as {{'tokens': '30k/min'}}, not {type(quotas).__name__}"
         )
-    if len(quotas) > _MOST_QUOTAS:
-        raise ValueError(f"a RateLimiter has at most {_MOST_QUOTAS} quotas")
+    if len(quotas) > _MAX_QUOTAS:
+        raise ValueError(f"a RateLimiter has at most {_MAX_QUOTAS} quotas")
 
     checked = {}
     for name, given in quotas.items():
@@ -124,7 +124,7 @@ def _checked_quotas(quotas: Quotas) -> dict[str, Limits]:
 
 
 def _as_several(given: object) -> tuple[Limit, ...]:
-    """A tuple that begins with a number is one limit."""
+    """Return the limits of a quota as a tuple. A tuple that begins with a number is a single limit."""
     if isinstance(given, list) or (isinstance(given, tuple) and given and isinstance(given[0], str | tuple)):
         return tuple(given)
     return (given,)  # type: ignore[return-value]  # `checked_limits` refuses other types

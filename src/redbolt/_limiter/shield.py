@@ -14,7 +14,8 @@ _GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
 
 
 class Shield:
-    """Stands for the engine of a loop in one `Round`, and calls ``on_send`` just before that is sent.
+    """Wraps the engine of a loop for one `Round`, and shields that request from cancellation. Calls
+    ``on_send`` just before the request is sent.
 
     Attributes:
         has_ended: whether the votes are complete, even if the task was cancelled.

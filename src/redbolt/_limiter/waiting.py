@@ -1,4 +1,4 @@
-"""A call of a rate limiter that is not simply granted, as steps: it waits in its line, or is refused."""
+"""The steps of a rate limiter's call that is not granted at once: it waits in its queue, or is refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import SLICE_NS, Operation, Round, Sleep, Through, Wait
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import claim_key
-from redbolt._limiter.line import Booking, Line, WaitingCall, join, line_of
+from redbolt._limiter.queue import Booking, CallQueue, WaitingCall, join, queue_of
 from redbolt._limiter.requests import Answer, Requests, answer_in
 from redbolt._limiter.rules import OWN, Demand
 from redbolt._redis.quorum import GRANTED
@@ -25,9 +25,9 @@ _MONITOR_NS: Final = 250_000_000  # how often a waiter checks that the first one
 _REPLY_NS: Final = 500_000_000  # how long the others allow for a request of the first
 _OUTAGE_PAUSE_NS: Final = 100_000_000
 _LONGEST_OUTAGE_NS: Final = 30_500_000_000  # as for a lock with the default lease
-_LEAST_LATENESS_NS: Final = 100_000_000
-_MOST_LATENESS_NS: Final = 1_000_000_000
-_LEAST_RETRY_US: Final = 1000
+_MIN_LATENESS_NS: Final = 100_000_000
+_MAX_LATENESS_NS: Final = 1_000_000_000
+_MIN_RETRY_US: Final = 1000
 _HORIZON_NS: Final = 1_500_000_000  # the script books no further ahead; see rate/wait.lua
 
 
@@ -35,41 +35,43 @@ class Call:
     """One call of ``acquire`` or ``peek``.
 
     Args:
-        requests: how it reaches the server.
-        demand: what it asks for.
-        patience: for how many seconds it may wait; None for no limit.
+        requests: builds and sends the call's requests.
+        demand: its weight, and its use of each quota.
+        timeout: for how many seconds it may wait; None for no limit.
         began_ns: when it began.
 
     Attributes:
         has_waited: whether it could not be granted at once.
     """
 
-    def __init__(self, requests: Requests, demand: Demand, patience: float | None, began_ns: int) -> None:
+    def __init__(self, requests: Requests, demand: Demand, timeout: float | None, began_ns: int) -> None:
         self.has_waited = False
         self._requests = requests
         self._demand = demand
         self._began_ns = began_ns
-        self._deadline_ns = NEVER if patience is None else int(min(began_ns + patience * 1e9, NEVER))
-        self._may_wait = patience != 0
-        # The token of its line, while the server may keep its claim and its place; see rate/wait.lua.
+        self._deadline_ns = NEVER if timeout is None else int(min(began_ns + timeout * 1e9, NEVER))
+        self._may_wait = timeout != 0
+        # The token of its queue, while the server may keep its claim and its place; see rate/wait.lua.
         self._place_token = b""
         self._is_task = hasattr(requests.engine, "sleep_until")
-        self._home = requests.engine if self._is_task else object()
-        self._lateness_ns = min(max(requests.rules.shortest_ns // 10, _LEAST_LATENESS_NS), _MOST_LATENESS_NS)
+        self._scheduler = requests.engine if self._is_task else object()
+        self._lateness_ns = min(max(requests.rules.shortest_ns // 10, _MIN_LATENESS_NS), _MAX_LATENESS_NS)
 
     def peek(self) -> Operation[Admission]:
-        """What a call that does not wait would be told."""
-        line = line_of(self._requests.line_name, self._home)
-        if line is not None:
-            return (yield from self._refusal(line.demand_with(self._demand, self._requests.rules)))
+        """Return the admission that a call would get without waiting."""
+        queue = queue_of(self._requests.queue_name, self._scheduler)
+        if queue is not None:
+            return (yield from self._refusal(queue.demand_with(self._demand, self._requests.rules)))
         answer = yield from self._requests.peek(self._demand)
         return answer.admission(answer.wait_us)
 
     def acquire(self, first: Votes | None) -> Operation[Admission]:
-        """``first`` has the votes of a request to book without a wait, if one was sent."""
+        """Return the call's admission, waiting for it if allowed. ``first`` holds the votes of a request to
+        book without a wait, if one was sent.
+        """
         requests = self._requests
         ready_ns = 0
-        if first is not None or line_of(requests.line_name, self._home) is None:
+        if first is not None or queue_of(requests.queue_name, self._scheduler) is None:
             try:
                 answer = yield from self._try_at_once(first)
             except NodesUnavailable:
@@ -81,15 +83,18 @@ class Call:
                     return answer.admission(answer.wait_us)
 
         total = None
-        if self._deadline_ns < NEVER and (line := line_of(requests.line_name, self._home)) is not None:
-            total = line.demand_with(self._demand, requests.rules)
-            soonest_ns = max(now_ns(), line.ready_ns) + requests.rules.least_span_ns(total)
+        if (
+            self._deadline_ns < NEVER
+            and (queue := queue_of(requests.queue_name, self._scheduler)) is not None
+        ):
+            total = queue.demand_with(self._demand, requests.rules)
+            soonest_ns = max(now_ns(), queue.ready_ns) + requests.rules.least_span_ns(total)
             if not self._may_wait or soonest_ns > self._deadline_ns:
                 return (yield from self._refusal(total))
 
         self.has_waited = self._may_wait
-        waiter = WaitingCall(requests.rules, self._demand, requests.engine.wake_event(), self._home)
-        return (yield from self._stand_in_line(waiter, total, ready_ns))
+        waiter = WaitingCall(requests.rules, self._demand, requests.engine.wake_event(), self._scheduler)
+        return (yield from self._wait_in_queue(waiter, total, ready_ns))
 
     def _try_at_once(self, first: Votes | None) -> Operation[Answer]:
         """Book if there is no wait. A grant that the caller sees much later is booked once more."""
@@ -100,15 +105,17 @@ class Call:
             answer = yield from requests.ask(arguments)
         return answer
 
-    def _stand_in_line(
+    def _wait_in_queue(
         self, waiter: WaitingCall, total: Demand | None, ready_ns: int
     ) -> Operation[Admission]:
-        """Wait, and whatever happens leave the line. ``total`` includes the demand of those before it."""
+        """Wait in the queue, and leave it whatever happens. ``total`` includes the demand of the waiters
+        ahead.
+        """
         try:
-            line = join(self._requests.line_name, waiter)
-            if line.first is waiter:
-                line.ready_ns = ready_ns
-                line.note_delay(self._began_ns)
+            queue = join(self._requests.queue_name, waiter)
+            if queue.first is waiter:
+                queue.ready_ns = ready_ns
+                queue.note_delay(self._began_ns)
             admission = None if total is None else (yield from self._early_refusal(waiter, total))
             while admission is None:
                 admission = yield from self._step(waiter)
@@ -123,11 +130,13 @@ class Call:
         return admission
 
     def _early_refusal(self, waiter: WaitingCall, total: Demand) -> Operation[Admission | None]:
-        """Ask the server whether the line before a waiter takes too long."""
+        """Ask the server whether the queue before a waiter takes too long."""
         asked_ns = now_ns()
         with suppress(NodesUnavailable):
             answer = yield from self._requests.peek(total)
-            is_next = waiter.booking is not None or (waiter.line is not None and waiter.line.first is waiter)
+            is_next = waiter.booking is not None or (
+                waiter.queue is not None and waiter.queue.first is waiter
+            )
             if answer.wait_us and not is_next and asked_ns + 1000 * answer.wait_us > self._deadline_ns:
                 return answer.admission(answer.wait_us)
         return None
@@ -135,40 +144,40 @@ class Call:
     def _refusal(self, total: Demand) -> Operation[Admission]:
         """Refuse a call because of the waiters before it."""
         answer = yield from self._requests.peek(total)
-        return answer.admission(max(answer.wait_us, _LEAST_RETRY_US))
+        return answer.admission(max(answer.wait_us, _MIN_RETRY_US))
 
     def _step(self, waiter: WaitingCall) -> Operation[Admission | None]:
-        """Do the next thing that a waiter has to do. Returns None if the call goes on."""
-        line = waiter.line or join(self._requests.line_name, waiter)
-        if line.first is not waiter:
-            return (yield from self._follow(waiter, line))
+        """Perform a waiter's next step. Return its admission, or None if the call continues."""
+        queue = waiter.queue or join(self._requests.queue_name, waiter)
+        if queue.first is not waiter:
+            return (yield from self._follow(waiter, queue))
         if waiter.booking is not None:
-            return (yield from self._use_booking(waiter, line, waiter.booking))
+            return (yield from self._use_booking(waiter, queue, waiter.booking))
 
         asked_ns = now_ns()
         try:
-            refusal = yield from self._book(waiter, line)
+            refusal = yield from self._book(waiter, queue)
         except NodesUnavailable as error:
             now = now_ns()
-            line.outage_ns = line.outage_ns or now
+            queue.outage_ns = queue.outage_ns or now
             self._log_outage(error, asked_ns)
-            is_too_long = now >= max(line.outage_ns, self._began_ns) + _LONGEST_OUTAGE_NS
+            is_too_long = now >= max(queue.outage_ns, self._began_ns) + _LONGEST_OUTAGE_NS
             if now >= self._deadline_ns or (self._deadline_ns == NEVER and is_too_long):
                 raise
-            line.due_ns = min(now + _OUTAGE_PAUSE_NS, self._deadline_ns)
-            yield Sleep(line.due_ns)
+            queue.due_ns = min(now + _OUTAGE_PAUSE_NS, self._deadline_ns)
+            yield Sleep(queue.due_ns)
             return None
 
-        if line.outage_ns is not None and self._outage().end(now_ns()):
+        if queue.outage_ns is not None and self._outage().end(now_ns()):
             _log.info("the server of rate limiter %s is available again", quoted(self._requests.key))
-        line.outage_ns = None
+        queue.outage_ns = None
         return refusal
 
     def _outage(self) -> Outage:
-        return outage_of(*self._requests.line_name, now_ns())
+        return outage_of(*self._requests.queue_name, now_ns())
 
     def _log_outage(self, error: NodesUnavailable, asked_ns: int) -> None:
-        """As a waiter for a lock does: after a second, and then once a minute."""
+        """Log an outage of the server after a second, and then once a minute, as a waiter for a lock does."""
         outage = self._outage()
         if outage.fault(asked_ns, now_ns()):
             _log.warning(
@@ -178,87 +187,89 @@ class Call:
                 one_line("; ".join(f"{node}: {cause}" for node, cause in error.causes.items())),
             )
 
-    def _follow(self, waiter: WaitingCall, line: Line) -> Operation[Admission | None]:
-        """Wait behind others."""
+    def _follow(self, waiter: WaitingCall, queue: CallQueue) -> Operation[Admission | None]:
+        """Wait behind the first waiter, until woken or until the deadline."""
         now = now_ns()
         if now >= self._deadline_ns:
             yield from self._withdraw(self._leave(waiter))
-            return (yield from self._refusal(line.demand_with(self._demand, waiter.rules)))
+            return (yield from self._refusal(queue.demand_with(self._demand, waiter.rules)))
 
-        until_ns = now + _MONITOR_NS if line.is_monitor(waiter) else NEVER
+        until_ns = now + _MONITOR_NS if queue.is_monitor(waiter) else NEVER
         yield Wait(waiter.event, min(until_ns, self._deadline_ns))
-        line.drop_stalled(waiter.home)
+        queue.drop_stalled(waiter.scheduler)
         return None
 
-    def _use_booking(self, waiter: WaitingCall, line: Line, booking: Booking) -> Operation[Admission | None]:
-        """Wait for the booked time, and go."""
+    def _use_booking(
+        self, waiter: WaitingCall, queue: CallQueue, booking: Booking
+    ) -> Operation[Admission | None]:
+        """Wait for the booked time, and then return the admission."""
         now = now_ns()
         if now < booking.latest_ns:
             if booking.earliest_ns > self._deadline_ns:  # it was made for a more patient waiter
                 refusal = booking.answer._replace(remaining=0)
                 return refusal.admission((booking.latest_ns - now) // 1000 + 1)
-            line.due_ns = booking.latest_ns
-            line.ready_ns = booking.earliest_ns
+            queue.due_ns = booking.latest_ns
+            queue.ready_ns = booking.earliest_ns
             yield Wait(waiter.event, min(booking.latest_ns, now + SLICE_NS))
             return None
 
         waiter.booking = None
-        is_late = now > booking.earliest_ns + line.usual_delay_ns(booking) + self._lateness_ns
-        line.note_delay(booking.earliest_ns)
+        is_late = now > booking.earliest_ns + queue.typical_delay_ns(booking) + self._lateness_ns
+        queue.note_delay(booking.earliest_ns)
         if is_late:
             # The call would fall into a window in which it is not counted. The tolerance grows, so that a
             # caller that is always late gets through in the end.
             self._lateness_ns *= 2
             return None
 
-        line.since_ns = now
-        line.room = booking.answer.remaining
+        queue.since_ns = now
+        queue.remaining = booking.answer.remaining
         return booking.answer.admission(0)
 
-    def _book(self, waiter: WaitingCall, line: Line) -> Operation[Admission | None]:
-        """Ask for a booking. Where there is room, one request serves a group: a line must be able to move
+    def _book(self, waiter: WaitingCall, queue: CallQueue) -> Operation[Admission | None]:
+        """Ask for a booking. Where there is room, one request serves a group: a queue must be able to move
         faster than one waiter for each round trip.
         """
         requests = self._requests
-        group, total = line.group_of(waiter)
-        line.room = 0
+        group, total = queue.group_of(waiter)
+        queue.remaining = 0
         if len(group) > 1:
-            yield from self._request(line, group, requests.arguments(total))
+            yield from self._request(queue, group, requests.arguments(total))
             return None
 
         now = now_ns()
-        patience_us = b"%d" % (max(self._deadline_ns - now, 0) // 1000)
-        waited_us = b"%d" % ((now - line.since_ns) // 1000)
-        words = b"wait", patience_us, waited_us, line.token, claim_key(requests.key)
-        self._place_token = line.token
-        answer = yield from self._request(line, group, requests.arguments(self._demand, *words))
+        timeout_us = b"%d" % (max(self._deadline_ns - now, 0) // 1000)
+        waited_us = b"%d" % ((now - queue.since_ns) // 1000)
+        words = b"wait", timeout_us, waited_us, queue.token, claim_key(requests.key)
+        self._place_token = queue.token
+        answer = yield from self._request(queue, group, requests.arguments(self._demand, *words))
         if answer.word != "LATER":
             self._place_token = b""
         if answer.word == "UNBOOKED":
             return answer.admission(answer.wait_us)
 
         if answer.word == "LATER":
-            line.ready_ns = now + 1000 * answer.wait_us
-            line.due_ns = now_ns() + 1000 * answer.detail
-            yield Wait(waiter.event, line.due_ns)
+            queue.ready_ns = now + 1000 * answer.wait_us
+            queue.due_ns = now_ns() + 1000 * answer.detail
+            yield Wait(waiter.event, queue.due_ns)
         return None
 
     def _request(
-        self, line: Line, group: list[WaitingCall], arguments: tuple[bytes, ...]
+        self, queue: CallQueue, group: list[WaitingCall], arguments: tuple[bytes, ...]
     ) -> Operation[Answer]:
         """Send a request, and give each waiter of the group its part of what is booked."""
         requests = self._requests
         votes = requests.engine.votes()
         step = requests.round(votes, arguments)
         asked_ns = now_ns()
-        line.due_ns = asked_ns + _REPLY_NS
+        queue.due_ns = asked_ns + _REPLY_NS
         shield = None
         answer = None
-        may_be_booked = line.ready_ns <= asked_ns + _HORIZON_NS
+        may_be_booked = queue.ready_ns <= asked_ns + _HORIZON_NS
 
         def note_sent() -> None:
             for waiter in group:
-                line.set_booked(waiter, may_be_booked)
+                queue.set_booked(waiter, may_be_booked)
 
         try:
             if self._is_task:
@@ -277,18 +288,18 @@ class Call:
             if answer is not None and answer.is_booked:
                 _share(answer, group, asked_ns)
             for waiter in group:
-                line.set_booked(waiter, waiter.booking is not None)
+                queue.set_booked(waiter, waiter.booking is not None)
 
     def _leave(self, waiter: WaitingCall) -> Booking | None:
-        """Leave the line. Returns a booking that nobody will use."""
-        if (line := waiter.line) is not None:
-            return line.give_up(waiter)
+        """Leave the queue. Returns a booking that nobody will use."""
+        if (queue := waiter.queue) is not None:
+            return queue.give_up(waiter)
         booking = waiter.booking
         waiter.booking = None
         return booking
 
     def _withdraw(self, booking: Booking | None) -> Operation[None]:
-        """Take a booking or a place back, with one request. If that fails, it is wasted."""
+        """Withdraw a booking or a claim with one request. If the request fails, the booking is wasted."""
         requests = self._requests
         token, self._place_token = self._place_token, b""
         if booking is not None and booking.answer.detail and now_ns() < booking.latest_ns:

@@ -38,7 +38,7 @@ from redbolt._lock.base import LockBase
 from redbolt._lock.transactions import AsyncTransactions
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import extend, reacquire
-from redbolt._operations.in_task import give, take
+from redbolt._operations.in_task import acquire_lease, release_lease
 from redbolt._operations.leases import acquired_since, undo
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.queries import find_holder, is_locked, is_owner
@@ -132,7 +132,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         lease = self._lock_steps.new_lease(self, caller)
         lease._number = number
         try:
-            return await take(self, engine, lease, options)
+            return await acquire_lease(self, engine, lease, options)
         except BaseException:
             undo(self, lease, engine)
             raise
@@ -168,7 +168,7 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     async def _release_in_task(self, task: object) -> None:
         caller, engine = awaiting(self, task)
-        await give(self, engine, lease_of_caller(self, caller))
+        await release_lease(self, engine, lease_of_caller(self, caller))
 
     def _run_operation(self, begin: Callable[..., Operation[T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation for the calling task."""
@@ -262,7 +262,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
 
         try:
-            acquiring = take(self, engine, lease) if is_original else _result(self.acquire())
+            acquiring = acquire_lease(self, engine, lease) if is_original else _result(self.acquire())
             if not await acquiring:
                 self._refused_by_mock(self.acquire)
                 await run_async(raise_timeout(self, engine), engine)
@@ -280,7 +280,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         running = caller_and_engine(self._lock_engine)
-        block = None if running is None else self._lock_steps.end_usual_block(self, running[0])
+        block = None if running is None else self._lock_steps.end_sole_block(self, running[0])
         if running is None or block is None:  # not the usual case of one block with a valid lease
             await self._exit_block(anchor_of_block(), error)
             return
@@ -288,13 +288,13 @@ class AsyncLock(LockBase, AsyncTransactions):
         engine = running[1]
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
-            await (give(self, engine, block.lease) if is_original else self._end_block(block))
+            await (release_lease(self, engine, block.lease) if is_original else self._end_block(block))
             block.watch = None
         except LockError as problem:
             block.watch = None
             self._report_release_error(problem, error)
 
-    def _end_cut_block(self, block: Block[Lease], count: int) -> None:
+    def _end_interrupted_block(self, block: Block[Lease], count: int) -> None:
         """Give up the lease of a task that has ended; see `redbolt._holders.statements`."""
         if block.lease is not None and self._has_cut_hold(block, 1):
             forget_block(self, block)
@@ -331,7 +331,7 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     async def _end_block(self, block: Block[Lease] | None) -> None:
         """End a block and release its lease; see `_end_calls`."""
-        give_lease = partial(give, self, loop_engine(self._lock_engine))
+        give_lease = partial(release_lease, self, loop_engine(self._lock_engine))
         await await_calls(self._end_calls(block, lambda: _result(self.release()), give_lease))
 
 

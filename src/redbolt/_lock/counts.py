@@ -16,7 +16,7 @@ from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
-from redbolt._waiting.table import RUN_NS, RUN_TURNS
+from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 
@@ -124,8 +124,8 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
     number = b"%d" % check_permits(count)
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
     if free == count:  # there were none, so others may wait. Nobody knows for how long these were held
-        *_, ended_ns = semaphore._lock_profile.table.runs.get(semaphore._server_key, (0,))
-        count_turns(semaphore, 1, max(ended_ns, now_ns() - RUN_NS // RUN_TURNS))
+        *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
+        count_turns(semaphore, 1, max(ended_ns, now_ns() - STREAK_NS // STREAK_TURNS))
     return free
 
 

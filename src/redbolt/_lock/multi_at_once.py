@@ -15,17 +15,17 @@ from typing import TypeAlias
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Settings, Votes
-from redbolt._engine.drivers import Attempt, Operation, Round, Sender
+from redbolt._engine.drivers import Attempt, Operation, Round, RoundFields, Sender
 from redbolt._holders.callers import Caller
 from redbolt._holders.reports import ReleaseReport, report_acquire
-from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
+from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._lock.base import LockBase
 from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
-from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
+from redbolt._operations.lock_steps import AttemptArguments
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.release import is_only_queued, release
 from redbolt._profile.profile import Profile
-from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
+from redbolt._redis.commands import MAX_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
@@ -82,7 +82,7 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
     first = pairs[0][0]
     profile = first._lock_profile
     server = first._lock_engine
-    if not 1 < len(pairs) <= MOST_AT_ONCE or not profile.is_plain or profile.options.fence:
+    if not 1 < len(pairs) <= MAX_AT_ONCE or not profile.is_plain or profile.options.fence:
         return None
     if len(server.nodes) > 1 or (_sharded and weakref.ref(server) in _sharded):
         return None
@@ -107,7 +107,7 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
     votes = spec.votes(sender, reads, len(read_back))
     token = first._lock_steps.new_token(first._token_label) if first._token_label else None
     settings = _settings_for(spec.lease_ms, spec.drift_ns, spec.node_timeout_ns)
-    return votes, key, token, settings, tuple(keys) + (key,) * (MOST_AT_ONCE - 1 - len(keys))
+    return votes, key, token, settings, tuple(keys) + (key,) * (MAX_AT_ONCE - 1 - len(keys))
 
 
 def _is_alike(profile: Profile, plain: Profile) -> bool:
@@ -189,7 +189,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
         yield Round(*arguments)
     except BaseException:
         if report is not None:
-            report.cut()
+            report.interrupted()
         raise
     finally:
         end_releases(pairs, votes)
@@ -198,7 +198,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
 
 def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
     """The caller's leases, if all are valid, have one token, and belong to no open block. Else none."""
-    if not 1 < len(locks) <= MOST_AT_ONCE:
+    if not 1 < len(locks) <= MAX_AT_ONCE:
         return ()
 
     pairs = []
@@ -216,7 +216,7 @@ def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
     return pairs
 
 
-def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundArguments | None:
+def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundFields | None:
     """Begin the release of all leases, and return the arguments of the round that deletes their keys. If one
     needs more than that, take it back for the others, and return None. `end_releases` has to follow.
     """
@@ -234,7 +234,7 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundArguments
 
     lock, lease = pairs[0]
     key = lease.key
-    arguments = (lease.value, *keys[1:]) + (key,) * (MOST_AT_ONCE - len(keys))
+    arguments = (lease.value, *keys[1:]) + (key,) * (MAX_AT_ONCE - len(keys))
     return votes, MULTI_RELEASE, key, arguments, 1, lock._lock_profile.spec.node_timeout_ns, -1
 
 
@@ -266,7 +266,7 @@ def go_on_releasing(
         yield from _release_again(pairs, engine)
         return True
 
-    is_lost = judge_release(Finding(votes.deleted > 0)) is Outcome.LOST
+    is_lost = judge_release(ReleaseEvidence(votes.deleted > 0)) is Outcome.LOST
     error = _lost_error(pairs) if is_lost else None
     if report is not None:
         report.ended(error)

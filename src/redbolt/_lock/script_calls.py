@@ -64,7 +64,7 @@ def ask(
     call: ScriptCall,
     first: Votes | None = None,
     *,
-    is_hasty: bool = False,
+    fails_fast: bool = False,
 ) -> Operation[str]:
     """Return the answer of a script.
 
@@ -73,7 +73,7 @@ def ask(
         name: what errors call the stock or the limiter.
         call: the script.
         first: the votes of a copy that was sent already, without the reader.
-        is_hasty: whether an outage is reported at once. A connection that was lost is still tried again.
+        fails_fast: whether an outage is reported at once. A connection that was lost is still tried again.
 
     Raises:
         NodesUnavailable, SetupError: the script was not executed, or that does not matter.
@@ -96,7 +96,7 @@ def ask(
                 raise unknown_outcome(spec, name, f"was made, but a failover can lose it: {copies.shortfall}")
             return answer
 
-        copies = copies or _Copies(engine, spec, name, changes, votes.started_ns, is_hasty)
+        copies = copies or _Copies(engine, spec, name, changes, votes.started_ns, fails_fast)
         if votes.verdict == GRANTED:
             copies.add_unread(votes, is_long)
             is_long = True
@@ -145,7 +145,7 @@ class _Copies:
     """
 
     def __init__(
-        self, engine: Sender, spec: LockSpec, name: bytes, changes: bool, started_ns: int, is_hasty: bool
+        self, engine: Sender, spec: LockSpec, name: bytes, changes: bool, started_ns: int, fails_fast: bool
     ) -> None:
         self.shortfall = ""
         self._engine = engine
@@ -153,7 +153,7 @@ class _Copies:
         self._name = name
         self._changes = changes
         self._started_ns = started_ns
-        self._is_hasty = is_hasty
+        self._fails_fast = fails_fast
 
         self._may_have_run = False
         self._count = 0
@@ -161,7 +161,7 @@ class _Copies:
         self._last_refusal = ""
         self._lacks_proof = False
         self._reader_error = ""
-        self._patience_ns = 0 if is_hasty else longest_ns(spec.node_timeout_ns)
+        self._patience_ns = 0 if fails_fast else longest_ns(spec.node_timeout_ns)
         self._pause_ns = _PAUSE_NS
 
     def add_unread(self, votes: Votes, had_reader: bool) -> None:
@@ -213,7 +213,7 @@ class _Copies:
         spent_ns = now - self._started_ns
         if is_in_doubt and spent_ns >= max(self._patience_ns, _RESOLVE_NS):
             raise unknown_outcome(self._spec, self._name, "may have been made", self._faults(votes))
-        may_be_passing = self._is_hasty and not votes.outcomes()[0][1].startswith("no answer")
+        may_be_passing = self._fails_fast and not votes.outcomes()[0][1].startswith("no answer")
         needs_second_copy = (self._changes or may_be_passing) and self._count < 2 and votes.maybe_written
         if not is_in_doubt and spent_ns >= self._patience_ns and not needs_second_copy:
             raise self._unavailable(votes)

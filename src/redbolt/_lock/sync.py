@@ -98,7 +98,7 @@ class SyncLock(LockBase, SyncTransactions):
 
         lease = self._lock_steps.new_lease(self)
         try:
-            return self._lock_steps.take(self, lease, options)
+            return self._lock_steps.acquire_lease(self, lease, options)
         except BaseException:
             undo(self, lease, self._lock_engine)
             raise
@@ -128,7 +128,7 @@ class SyncLock(LockBase, SyncTransactions):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. It is safe to call `release`
                 again; otherwise the key expires with its lease.
         """
-        self._lock_steps.give(self, lease_of_caller(self, self._lock_steps.calling_thread()))
+        self._lock_steps.release_lease(self, lease_of_caller(self, self._lock_steps.calling_thread()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
@@ -232,9 +232,9 @@ class SyncLock(LockBase, SyncTransactions):
 
     def _end_block(self, block: Block[Lease] | None) -> None:
         """End a block and release its lease; see `_end_calls`."""
-        make_calls(self._end_calls(block, self.release, partial(self._lock_steps.give, self)))
+        make_calls(self._end_calls(block, self.release, partial(self._lock_steps.release_lease, self)))
 
-    def _end_cut_block(self, block: Block[Lease], count: int) -> None:
+    def _end_interrupted_block(self, block: Block[Lease], count: int) -> None:
         """Do what an interrupt has kept ``__exit__`` from; see `redbolt._holders.statements`."""
         if (
             block.anchor is not None
@@ -247,7 +247,7 @@ class SyncLock(LockBase, SyncTransactions):
             if block.lease.release_unknown:  # its delete may not have been sent
                 undo(self, block.lease, block.lease._engine)
             else:
-                self._lock_steps.give(self, block.lease)
+                self._lock_steps.release_lease(self, block.lease)
 
 
 # A ``with`` block calls these methods only if a subclass or a mock has replaced them.

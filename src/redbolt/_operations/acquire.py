@@ -1,4 +1,6 @@
-"""Acquires a lock that is not simply free: waits for it, unless its holder would wait for itself."""
+"""Acquires a lock after the first attempt: re-enters it, or waits for it. Refuses a wait that would
+deadlock.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from typing import Final, NoReturn
 
 from redbolt._base import events
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._clients.sameness import addresses_of, other_spellings, spellings
+from redbolt._clients.sameness import addresses_of, aliases, aliases_of
 from redbolt._engine import Votes, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
@@ -19,7 +21,7 @@ from redbolt._operations import leases, unconfirmed
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
-from redbolt._operations.hot_turn import LEAST_WAIT, take_hot_turn
+from redbolt._operations.hot_turn import MIN_QUEUE_WAIT, take_hot_turn
 from redbolt._operations.late_grants import give_up, hold_if_valid
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.once import OnceLayout, acquire_run
@@ -30,7 +32,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import QueuePlace, Turn, WaitTerms
+from redbolt._waiting.wait_loop import QueuePlace, WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Piggyback, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
@@ -42,7 +44,7 @@ _SOON: Final = 0.5  # a holder may wait for its own lease if it ends within this
 
 
 class _Start(Enum):
-    """How the part of an acquire ends that comes before any waiting."""
+    """The outcome of the phase of an acquire that comes before any waiting."""
 
     ACQUIRED = auto()
     REFUSED = auto()
@@ -50,7 +52,7 @@ class _Start(Enum):
 
 
 def acquire(acquisition: Acquisition) -> Operation[bool]:
-    """Go on with an acquire: enter the lock again, or wait in the queue. A quorum also agrees on the fence.
+    """Continue an acquire: re-enter the lock, or wait in the queue. With a fence, have a quorum agree on it.
 
     Returns:
         True if the lock was acquired, and its lease is valid. False if another client still holds it.
@@ -72,7 +74,7 @@ def acquire(acquisition: Acquisition) -> Operation[bool]:
 
 
 def _take_general_path(acquisition: Acquisition, place: QueuePlace | None) -> Operation[bool]:
-    """The rest of a turn on a hot lock; see `redbolt._operations.hot_turn.GeneralPath`."""
+    """Continue an acquire that has left the fast path; see `redbolt._operations.hot_turn.GeneralPath`."""
     rest = _Acquire(acquisition, acquisition.options or acquisition.lock._acquire_options())
     return rest.run() if place is None else rest.resume(place)
 
@@ -87,7 +89,7 @@ class _Acquire:
 
     # `_start` sets these, each time that the caller needs a grant.
     _first: Votes | None  # the votes of the attempt before the waiting; None if none was sent
-    _write_lease: Lease | None  # that of a caller that writes, and wants to read as well
+    _write_lease: Lease | None  # set if the caller holds the write side, and asks for the read side
     _queue: Queue | None  # the waiters of this process; None if nobody has waited
     _spec: LockSpec
     _new_token: Callable[[], bytes] | None  # makes tokens with the caller's label, if it has one
@@ -103,7 +105,7 @@ class _Acquire:
 
         # Whether the caller waits long enough to join the queue on the server.
         retry, blocking, timeout, _ = options
-        self._may_join = blocking and retry.count is None and (timeout is None or timeout > LEAST_WAIT)
+        self._may_join = blocking and retry.count is None and (timeout is None or timeout > MIN_QUEUE_WAIT)
 
     def run(self) -> Operation[bool]:
         """Acquire the lock. If the lease expires before it is used, do so again while there is time."""
@@ -139,7 +141,7 @@ class _Acquire:
                 return False
 
     def resume(self, place: QueuePlace) -> Operation[bool]:
-        """As `run`, for a caller that is in the queue already."""
+        """Acquire the lock for a caller that has already joined the queues at this place."""
         self._first = None
         self._write_lease = None
         self._queue = self._lock._own_queue
@@ -150,13 +152,15 @@ class _Acquire:
     # ---- before the waiting ----
 
     def _start(self) -> Operation[_Start]:
-        """Do what needs no place in a queue: enter the lock again, or make one attempt."""
+        """Try what needs no place in a queue: re-enter the lock, or make one attempt."""
         lock = self._lock
         lease = self._lease
         options = self._options
         layout = lock._lock_layout
         self._first = first = lease._pop_votes() if lease._votes is not None else None  # saves a call
-        self._write_lease = write_lease = _other_side(lock, lease._caller, options) if layout.side else None
+        self._write_lease = write_lease = (
+            _own_write_lease(lock, lease._caller, options) if layout.side else None
+        )
         if (first is None or first.verdict == REFUSED) and unconfirmed.was_used:
             first = yield from self._after_own_releases(first)
         if first is not None and first.verdict == REFUSED and not options.blocking and write_lease is None:
@@ -193,8 +197,8 @@ class _Acquire:
         raise unavailable_error(self._engine, self._first, self._spec, "cannot acquire")
 
     def _after_own_releases(self, first: Votes | None) -> Operation[Votes | None]:
-        """Wait for the releases of this process that an attempt could overtake, and drop one that may
-        have.
+        """Wait for this process's unconfirmed releases of the key. Return the votes of the first attempt, or
+        None if that attempt may have overtaken one of them.
         """
         key = self._lease.key
         if unconfirmed.may_have_met(key, self._started_ns if first is None else first.started_ns):
@@ -207,12 +211,12 @@ class _Acquire:
         if not (yield from acquire_again(self._lock, self._engine, previous, self._options)):
             return False
         if not self._lease._is_of_block:
-            leases.guard(self._lock, previous)
+            leases.guard_renewal(self._lock, previous)
         return True
 
     def _yield_briefly(self) -> Operation[bool]:
-        """After many turns in a row, let other processes go before a caller that joins no queue. False if
-        the caller has to give up.
+        """After a streak of turns, let other processes go before a caller that joins no queue. Return False
+        if the caller has to give up.
         """
         queue = self._queue
         if queue is None or queue.waiters or not has_yielded(queue, self._started_ns):
@@ -262,7 +266,7 @@ class _Acquire:
         hold_if_valid(self._lock, lease, votes)
         piggyback.receive(votes.token, votes)
         if self._queue is not None:
-            self._queue.forget_rivals()
+            self._queue.clear_contention()
         return True
 
     # ---- the waiting ----
@@ -275,7 +279,7 @@ class _Acquire:
         retry, _, timeout, token = self._options
         if timeout is None and retry.count is None and place is None:
             reentry_name = lock._lock_profile.servers, lock._server_key, b""
-            if spellings or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
+            if aliases or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
                 _refuse_wait_for_itself(lock, caller)
 
         deadline_ns = None if timeout is None else self._started_ns + int(timeout * 1e9)
@@ -297,7 +301,7 @@ class _Acquire:
             if caller.may_wait is not None and not caller.may_wait(waiter):
                 return False
 
-            acquired = yield from Turn(self._engine, queue, waiter, terms).wait(first, place)
+            acquired = yield from WaitLoop(self._engine, queue, waiter, terms).wait(first, place)
             if acquired or not waiter.dismissed or self._was_run_by_holder():
                 return acquired
             first = None
@@ -322,7 +326,7 @@ class _Acquire:
             yield from agree(self._engine, lock._lock_spec, lease.fence or 0)
 
     def _has_time(self) -> bool:
-        """Whether the caller still waits. If it counts its tries, it has spent more than their pauses."""
+        """Whether the acquire may start again. A caller with a limited number of tries has used them up."""
         retry, blocking, timeout, _ = self._options
         if not blocking or retry.count is not None:
             return False
@@ -395,15 +399,15 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
             )
 
 
-def _other_side(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lease | None:
-    """The write lease of a caller that wants to read as well; else None.
+def _own_write_lease(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lease | None:
+    """Return the caller's write lease if it now asks for the read side of the same lock, or else None.
 
     Raises:
         LockError: the caller reads, and would wait for itself to write.
     """
     servers = lock._lock_profile.servers
     layout = lock._lock_layout
-    same_servers = set(map(addresses_of, (servers, *other_spellings(servers))))
+    same_servers = set(map(addresses_of, (servers, *aliases_of(servers))))
 
     held: dict[Name, Lease] = caller.reentrant.copy()
     for (where, key, side), other in held.items():

@@ -1,4 +1,4 @@
-"""The arguments of an acquire that goes on after its first attempt. A free lock needs no such object."""
+"""The arguments of an acquire that continues after its first attempt. A free lock needs no such object."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class Acquisition:
 
     Attributes:
         lock: the lock.
-        engine: sends the commands: an engine, or that of an event loop.
+        engine: the engine that sends the commands, for a thread or for an event loop.
         lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
-        options: the options of this acquire. None for those of the lock.
+        options: the options of this acquire. None for the lock's defaults.
         piggyback: what a transaction reads in the request that gives it the lock.
         started_ns: when the caller began to wait. 0 for the time of the first attempt.
-        spec: the arguments of the attempts. None for those of the lock.
+        spec: the arguments of the attempts. None for the lock's defaults.
     """
 
     lock: RedisLock

@@ -10,18 +10,18 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Operation, Round, Sender, run
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.unanswered_release import Finding, Outcome
+from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence
 from redbolt._operations.late_grants import is_late
 from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn, WaitTerms
+from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.node import Node, check_key
 from redbolt.retry import Retry
 
-__all__ = ["ByKey", "take", "take_in_thread"]
+__all__ = ["ByKey", "acquire_key", "acquire_key_in_thread"]
 
 T = TypeVar("T")
 
@@ -33,18 +33,18 @@ class ByKey(NamedTuple):
         spec: the quorum, the node timeout and the errors.
         drift_factor: the maximum clock drift, as a fraction of a lease.
         prefix: the beginning of each key.
-        odd_nodes: those whose client may change the names of keys.
+        renaming_nodes: the nodes whose client may change the names of keys.
     """
 
     spec: LockSpec
     drift_factor: float
     prefix: str | bytes
-    odd_nodes: tuple[Node, ...]
+    renaming_nodes: tuple[Node, ...]
 
     def spec_for(self, name: str | bytes, lease_ms: int = 0) -> LockSpec:
         """Check the name of a lock, and return the arguments of its commands."""
         key = key_bytes(self.prefix, name)
-        check_key(self.odd_nodes, name, key)
+        check_key(self.renaming_nodes, name, key)
         return self.spec._replace(key=key, lease_ms=lease_ms, drift_ns=drift_ns(lease_ms, self.drift_factor))
 
     def release(self, sender: Sender, name: str | bytes, given: str | bytes) -> Operation[bool]:
@@ -66,8 +66,8 @@ class ByKey(NamedTuple):
         if is_repeat:
             votes = yield from repeat_delete(sender, spec, call, -1, votes, started_ns)
 
-        finding = Finding(votes.deleted > 0, is_repeat=is_repeat, is_undisputed=is_undisputed)
-        outcome = yield from judge_delete(sender, spec, call, first, finding, started_ns)
+        evidence = ReleaseEvidence(votes.deleted > 0, is_repeat=is_repeat, is_undisputed=is_undisputed)
+        outcome = yield from judge_delete(sender, spec, call, first, evidence, started_ns)
         if outcome is Outcome.UNCONFIRMED:
             raise in_doubt(spec)
         return outcome is Outcome.RELEASED
@@ -95,11 +95,11 @@ class ByKey(NamedTuple):
         return False
 
 
-def take(
+def acquire_key(
     engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, limit: float | None, attempts: list[Votes]
 ) -> Operation[Votes | None]:
-    """Acquire a lock, and return the votes of the granted attempt, or None. Those of each attempt that may
-    have been granted are added to ``attempts``, and undone after an exception.
+    """Acquire a lock, and return the votes of the granted attempt, or None. The votes of each attempt that
+    may have been granted are added to ``attempts``; an exception undoes these attempts.
     """
     until_ns = None if limit is None else now_ns() + int(limit * 1e9)
     late_grants = 0
@@ -123,8 +123,8 @@ def _get_grant(
 ) -> Operation[Votes | None]:
     """Try until an attempt is granted, although its validity may have ended when the caller goes on.
 
-    ``attempts`` only ever gets votes. Its type is open because `Turn` gives a lease to waiters that accept a
-    hand-off, which this one does not.
+    ``attempts`` only ever gets votes. Its type is open because `WaitLoop` gives a lease to waiters that
+    accept a hand-off, which this one does not.
     """
     votes = sender.votes()
     attempts.append(votes)
@@ -132,19 +132,19 @@ def _get_grant(
         return votes
 
     terms = WaitTerms(retry, attempts.append, votes.started_ns, until_ns, waiting="polling")
-    turn = Turn(sender, Queue(engine), Waiter(spec, sender, accepts_handoff=False), terms)
+    turn = WaitLoop(sender, Queue(engine), Waiter(spec, sender, accepts_handoff=False), terms)
     return attempts[-1] if (yield from turn.wait(votes)) else None
 
 
-def take_in_thread(
+def acquire_key_in_thread(
     engine: Engine, spec: LockSpec, retry: Retry, limit: float | None, result: Callable[[Votes | None], T]
 ) -> T:
-    """Run `take`, and return the ``result`` of its votes. Unlike a task, a thread can be interrupted between
-    the two, which still undoes the acquisition. The caller should return the value at once.
+    """Run `acquire_key`, and return ``result(votes)``. An interrupt between the two steps still undoes the
+    acquisition, so the caller should return the value at once.
     """
     attempts: list[Votes] = []
     try:
-        return result(run(take(engine, engine, spec, retry, limit, attempts), engine))
+        return result(run(acquire_key(engine, engine, spec, retry, limit, attempts), engine))
     except BaseException:
         _undo(engine, spec, attempts)
         raise

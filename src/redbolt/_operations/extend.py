@@ -1,4 +1,4 @@
-"""The holder extends its lease. Nothing else writes the token meanwhile."""
+"""Extends the lease of a holder. Renewal is paused meanwhile, so that nothing else writes the token."""
 
 from __future__ import annotations
 

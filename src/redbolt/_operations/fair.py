@@ -1,11 +1,11 @@
-"""Waiting for a lock whose order is kept by the server.
+"""Waits for a fair lock, whose order the server keeps.
 
 Each waiter takes its own place there. Only the first few of a process or event loop are awake: they listen
 and try. The others sleep, and the first sleeper confirms all their places. So a grant costs the same however
 many wait.
 
 Places expire while a process stalls. A sleeper that has lost its place takes a new one, at the end of the
-queue on the server and of the line here, so that both keep the same order.
+queue on the server and of the queue here, so that both keep the same order.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import Turn, WaitTerms
+from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.retry import Retry
 
 __all__ = ["wait_in_server_queue"]
 
 _AWAKE: Final = 2  # the second one listens already when its turn comes
-_MOST_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a call
+_MAX_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a call
 _ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
 
 
 class _Slept(Enum):
-    """How the sleep of a waiter ends."""
+    """The outcome of a waiter's sleep."""
 
     NOT_AT_ALL = auto()
     FOR_A_WHILE = auto()
@@ -44,7 +44,7 @@ class _Slept(Enum):
 
 
 class _Tries:
-    """The tries of a sleeper, if they are counted: each pause counts as one."""
+    """Counts the tries of a sleeping waiter whose retry policy limits them. Each pause counts as one try."""
 
     def __init__(self, retry: Retry) -> None:
         self._retry = retry
@@ -59,19 +59,20 @@ class _Tries:
         return self._retry.count is not None and self.count >= self._retry.count
 
 
-class _Crowd:
+class _FairWaiters:
     """The threads of a process, or the tasks of a loop, that wait for one lock.
 
     Attributes:
         arriving: threads that are about to take a place. They do so one at a time, since they use different
             connections, and the order here has to be that on the server.
         sleeping: the sleepers, in that order.
-        tokens: those of the sleepers.
+        tokens: the tokens of the sleepers.
         awake: the waiters that listen and try.
-        most_awake: how many may. It grows if a fault has put a sleeper before them on the server.
+        most_awake: how many waiters may be awake. It grows if a fault has put a sleeper before them on the
+            server.
         kept_ns: when the places of the sleepers were last confirmed.
-        fault: the votes on that, if the server did not answer.
-        has_lost: whether a sleeper had no place then.
+        fault: the votes of that confirmation, if the server did not answer.
+        has_lost: whether a sleeper had lost its place by then.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -129,7 +130,7 @@ class _Crowd:
     def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Operation[list[str]]:
         """Confirm the places of all sleepers. Returns the words of the replies."""
         tokens = list(self.tokens)
-        at_once = min(_MOST_KEPT, MAX_KEY // (max(map(len, tokens)) + 1))
+        at_once = min(_MAX_KEPT, MAX_KEY // (max(map(len, tokens)) + 1))
         found: list[str] = []
         for start in range(0, len(tokens), at_once):
             if now_ns() >= until_ns:
@@ -150,7 +151,7 @@ class _Crowd:
         return votes.outcomes()[0][1].split() if votes.verdict == GRANTED else []
 
     def leave(self, waiter: Waiter, token: bytes) -> None:
-        """Remove a waiter, wherever it is. May be called again."""
+        """Remove a waiter from all queues and sets of the group. Idempotent."""
         self.awake.discard(waiter)
         self.tokens.discard(token)
         for queue in (self.arriving, self.sleeping):
@@ -158,17 +159,17 @@ class _Crowd:
             queue.wake_first()
 
 
-_crowds: weakref.WeakValueDictionary[tuple[weakref.ref[Sender], bytes], _Crowd] = (
+_groups: weakref.WeakValueDictionary[tuple[weakref.ref[Sender], bytes], _FairWaiters] = (
     weakref.WeakValueDictionary()
 )
-process.on_fork(_crowds.clear)
+process.on_fork(_groups.clear)
 
 
 def wait_in_server_queue(
     lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
 ) -> Operation[bool]:
-    """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
-    for itself, always with the same token, and has a channel of its own on which it is told of its turn.
+    """Wait for a fair lock, after a ``first`` attempt that was not granted. Each waiter makes its own
+    attempts, always with the same token, and has its own channel on which the server announces its turn.
     """
     token = terms.token or lock._lock_layout.new_token()
     spec = lock._lock_spec._replace(
@@ -181,7 +182,7 @@ def wait_in_server_queue(
     queue.last_votes = first  # they count if no time is left for another attempt
     member = Waiter(spec, engine, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
-    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._lock_engine))
+    group = _groups.get(name) or _groups.setdefault(name, _FairWaiters(lock._lock_engine))
 
     retry = terms.retry
     until_ns = NEVER if terms.deadline_ns is None else terms.deadline_ns
@@ -192,9 +193,9 @@ def wait_in_server_queue(
         # Take a place, and sleep until it is near the front.
         while True:
             if engine is lock._lock_engine:
-                yield from crowd.arrive(member, until_ns)
-            crowd.tokens.add(token)
-            crowd.sleeping.waiters.append(member)
+                yield from group.arrive(member, until_ns)
+            group.tokens.add(token)
+            group.sleeping.waiters.append(member)
             if now_ns() < until_ns:
                 may_have_place = True
                 votes = queue.last_votes = spec.votes(engine)
@@ -202,17 +203,17 @@ def wait_in_server_queue(
                     terms.granted(votes)
                     acquired = True
                     return True
-            crowd.arriving.leave(member)
+            group.arriving.leave(member)
 
-            slept = yield from crowd.sleep(engine, member, token, tries, until_ns)
+            slept = yield from group.sleep(engine, member, token, tries, until_ns)
             if slept is not _Slept.LOST_ITS_PLACE:
                 break
-            crowd.leave(member, token)
+            group.leave(member, token)
 
         # After a sleep the votes are out of date, and its pauses count as tries.
         if slept is _Slept.FOR_A_WHILE or tries.count > 1:
             votes = None
-            queue.last_votes = crowd.fault or queue.last_votes
+            queue.last_votes = group.fault or queue.last_votes
             if retry.count is not None:
                 retry = replace(retry, count=max(1, retry.count - tries.count + 1))
                 votes = queue.last_votes
@@ -220,18 +221,18 @@ def wait_in_server_queue(
             return False
 
         # Stay awake: listen and try.
-        crowd.awake.add(member)
-        crowd.tokens.discard(token)
-        crowd.sleeping.leave(member)
+        group.awake.add(member)
+        group.tokens.discard(token)
+        group.sleeping.leave(member)
         waiter = Waiter(spec, engine, accepts_handoff=False)
-        turn = Turn(engine, queue, waiter, terms._replace(retry=retry, token=token))
+        turn = WaitLoop(engine, queue, waiter, terms._replace(retry=retry, token=token))
         acquired = yield from turn.wait(votes)
         return acquired
     finally:
         try:
-            crowd.leave(member, token)
+            group.leave(member, token)
         except BaseException:  # an interrupt hits that, too
-            crowd.leave(member, token)
+            group.leave(member, token)
             raise
         finally:
             lock._wait_queue.method = queue.method

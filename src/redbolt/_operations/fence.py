@@ -73,11 +73,13 @@ def counting(key: bytes, forever: bool) -> bytes:
 
 
 def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
-    """The fencing number of a granted attempt, and whether a quorum has it. 0 if no server has counted."""
+    """Return the fencing number of a granted attempt, and whether a quorum has it. The number is 0 if no
+    server has incremented its counter.
+    """
     by_node = votes.replies()
     first = by_node[0]
-    is_usual = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
-    if is_usual and isinstance(number := first[2], int):  # see the row "Lock, fence" of the meter
+    uses_fast_path = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
+    if uses_fast_path and isinstance(number := first[2], int):  # see the row "Lock, fence" of the meter
         return number, True
 
     numbers = []
@@ -115,7 +117,7 @@ def count_again(
 
 
 def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
-    """Write a number back, so that a quorum has at least this one.
+    """Write a fencing number back to the nodes, so that the counters of a quorum are at least that high.
 
     Raises:
         NodesUnavailable, SetupError: no quorum has confirmed it.

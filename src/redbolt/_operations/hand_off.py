@@ -1,5 +1,4 @@
-"""A release while other threads or tasks of the process wait: the lock goes to the next waiter, not back to
-the servers.
+"""Hands a lock directly to the next waiting thread or task of the process, instead of releasing it.
 
 The servers confirm each holder: one compare-and-set exchanges the token for that of the waiter, with a lease
 of full length. If that succeeds, no other client can acquire the lock in between.
@@ -22,12 +21,12 @@ from redbolt.lease import Lease
 
 __all__ = ["HandOff", "HandOffResult", "hand_off"]
 
-_MOST_MISSED: Final = 4  # hand-offs in a row that a node may answer late, before the key is written there
+_MAX_MISSED: Final = 4  # hand-offs in a row that a node may answer late, before the key is written there
 _RENEWAL_WAIT_NS: Final = 5_000_000
 
 
 class HandOff(Enum):
-    """How a hand-off ends. Unless it is done, the holder still has to delete its token."""
+    """The outcome of a hand-off. Unless it is `DONE`, the holder still has to delete its token."""
 
     DONE = auto()
     """The waiter has the lock, and the old token is gone from a quorum."""
@@ -68,9 +67,9 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
     """
     successor: Lease | None = None
     votes: Votes | None = None
-    meant: list[Waiter] = []  # the waiter for as long as an interrupt must not leave it reserved
+    reserved: list[Waiter] = []  # the waiter for as long as an interrupt must not leave it reserved
     try:
-        waiter = queue.reserve(meant)
+        waiter = queue.reserve(reserved)
         if waiter is None:
             return _DECLINED
 
@@ -87,7 +86,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
         yield Attempt(votes, (spec.key, waiter.new_token(), exchange, (*spec.extra, lease.value)))
         if votes.verdict != GRANTED:
             queue.return_to_front(waiter)
-            meant.clear()
+            reserved.clear()
             is_refused = votes.verdict == REFUSED and not votes.yes
             return HandOffResult(HandOff.REFUSED if is_refused else HandOff.UNDONE, votes.yes)
 
@@ -96,15 +95,15 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
             piggyback.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
             yield from _restore(engine, queue, spec, holder_spec, votes, _Leases(lease, successor))
-        queue.give(waiter, successor)
+        queue.deliver(waiter, successor)
     except BaseException:
-        for waiter in meant:
+        for waiter in reserved:
             if successor is None and votes is not None and votes.verdict == GRANTED:
                 successor = _successor(votes, waiter, lease)
             if successor is None:
                 queue.return_to_front(waiter)
             else:  # the hand-off is done; the interrupt is raised again
-                queue.give(waiter, successor)
+                queue.deliver(waiter, successor)
                 if votes is not None and (missed := lease.maybe_written & ~votes.maybe_written):
                     holder_spec.undo(engine, lease.value, missed)  # `_restore` may not have got that far
         raise
@@ -112,7 +111,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
 
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
-    """End the lease of the holder, and return that of the waiter."""
+    """End the holder's lease, and return the waiter's new lease."""
     lease.end(handed_off=True)
     return Lease(waiter.spec.key, waiter.spec.lease_ms, votes)
 
@@ -158,7 +157,7 @@ def _sort_nodes(queue: Queue, votes: Votes) -> tuple[int, int, int]:
             lost |= node
         elif vote == OPEN and votes.maybe_written & node:
             missed_handoffs[index] += 1
-            if missed_handoffs[index] >= _MOST_MISSED:
+            if missed_handoffs[index] >= _MAX_MISSED:
                 missed_handoffs[index] = 0
                 late |= node
         else:  # it has failed, or nothing was sent because its connection was still being opened

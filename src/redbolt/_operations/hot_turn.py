@@ -1,8 +1,8 @@
 """The fast path for a lock that other processes wait for: join their queue, and claim the reservation.
 
-It is the beginning of `redbolt._waiting.turn.Turn`, for the rows "hot Lock" and "hot transaction" of the
-meter: a worker wakes with cold caches, so all code that it touches is slow. In any other case a `Turn` goes
-on, with the same waiter and the same ticket.
+The fast path is the beginning of `redbolt._waiting.wait_loop.WaitLoop`. The rows "hot Lock" and "hot
+transaction" of the meter need it: a worker wakes with cold caches, so all code that it touches is slow. In
+any other case a `WaitLoop` takes over, with the same waiter and the same ticket.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._clients.sameness import spellings
+from redbolt._clients.sameness import aliases
 from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
 from redbolt._engine.drivers import Attempt, Operation, Wait
-from redbolt._engine.listener import Listener, board_for
+from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.late_grants import hold_if_valid
 from redbolt._operations.leases import label_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.quorum import GRANTED
-from redbolt._waiting.queue import PATIENCE_NS, Method, Queue
+from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
 from redbolt._waiting.server_queue import (
     BEHIND,
     FIRST,
     RESERVED,
     Ticket,
-    TicketForm,
+    TicketTemplate,
     refused_engines,
     why_no_queue,
 )
-from redbolt._waiting.turn import LAST_JOIN_NS, QueuePlace, leave_queues
+from redbolt._waiting.wait_loop import LAST_JOIN_NS, QueuePlace, leave_queues
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import STALE_NS
 from redbolt.lease import Lease
 
-__all__ = ["LEAST_WAIT", "GeneralPath", "TicketCache", "take_hot_turn"]
+__all__ = ["MIN_QUEUE_WAIT", "GeneralPath", "TicketCache", "take_hot_turn"]
 
-LEAST_WAIT: Final = 0.01
-"""With fewer seconds, a caller tries before it looks for a queue on the server."""
+MIN_QUEUE_WAIT: Final = 0.01
+"""A caller whose timeout is at most this many seconds makes an attempt instead of joining the queue."""
 
 GeneralPath: TypeAlias = Callable[[Acquisition, QueuePlace | None], Operation[bool]]
 """Continues an acquire that leaves the fast path. The place is None after a grant that came too late."""
@@ -52,11 +52,11 @@ class TicketCache:
 
     Attributes:
         profile: the profile of the locks for which the cache was made.
-        form: the ticket's fixed arguments; None if these locks cannot use the fast path.
+        template: the ticket's fixed arguments; None if these locks cannot use the fast path.
         new_token: makes tokens with the label of the last caller.
     """
 
-    __slots__ = ("form", "new_token", "profile")
+    __slots__ = ("new_token", "profile", "template")
 
     def __init__(self, lock: RedisLock, queue: Queue) -> None:
         profile = self.profile = lock._lock_profile
@@ -65,12 +65,14 @@ class TicketCache:
             spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
         )
         can_use_fast_path = joins and not why_no_queue(queue.engine, spec.key)
-        self.form = TicketForm(queue, spec) if can_use_fast_path else None
+        self.template = TicketTemplate(queue, spec) if can_use_fast_path else None
         self.new_token = partial(lock._lock_steps.new_token, b"")
 
 
 def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operation[bool] | None:
-    """The rest of an acquire that has sent nothing yet. None if it cannot use the fast path."""
+    """Return the operation that acquires a hot lock on the fast path, or None if this acquire cannot use it.
+    The acquire must not have sent anything yet.
+    """
     lock = acquisition.lock
     lease = acquisition.lease
     queue = lock._lock_steps.queue_of(lease)
@@ -78,7 +80,7 @@ def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operat
     if queue is None or queue.waiters or queue.outage is not None or profile.has_options:
         return None
     now = now_ns()
-    if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + PATIENCE_NS:
+    if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + HAND_OFF_WAIT_NS:
         return None
     if lease.value or lease._caller.may_wait is not None or _may_be_held_here(lock, lease):
         return None
@@ -89,7 +91,7 @@ def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operat
         return None
     started_ns = acquisition.started_ns or now
     until_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9) - LAST_JOIN_NS
-    if timeout is not None and (timeout <= LEAST_WAIT or now >= until_ns):
+    if timeout is not None and (timeout <= MIN_QUEUE_WAIT or now >= until_ns):
         return None
 
     if refused_engines and why_no_queue(queue.engine, lease.key):
@@ -97,7 +99,7 @@ def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operat
     cache = queue.ticket_cache
     if cache is None or cache.profile is not profile:
         cache = queue.ticket_cache = TicketCache(lock, queue)
-    if cache.form is None:
+    if cache.template is None:
         return None
     acquisition.started_ns = started_ns
     return _wait_in_queues(acquisition, general_path, queue, cache, now, until_ns)
@@ -111,7 +113,7 @@ def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
     reentrant = lease._caller.reentrant
     if reentrant and (lock._lock_profile.servers, key, b"") in reentrant:
         return True
-    return bool(lease._table.leases_of(key)) if spellings else False
+    return bool(lease._table.leases_of(key)) if aliases else False
 
 
 def _wait_in_queues(
@@ -122,19 +124,17 @@ def _wait_in_queues(
     now: int,
     until_ns: int,
 ) -> Operation[bool]:
-    """Stay in the queue of the process and in that on the server until the caller has the lock or gives
-    up.
-    """
+    """Wait in the process's queue and in the server's queue until the caller has the lock or gives up."""
     lock = acquisition.lock
     engine = acquisition.engine
     lease = acquisition.lease
-    form = cache.form
-    assert form is not None
+    template = cache.template
+    assert template is not None
     label = lease._label or label_of(lock, lease._caller)
     new_token = cache.new_token
     if new_token.args[0] != label:
         new_token = cache.new_token = partial(lock._lock_steps.new_token, label)
-    waiter = Waiter(form.spec, engine, True, acquisition.piggyback, new_token if label else None)
+    waiter = Waiter(template.spec, engine, True, acquisition.piggyback, new_token if label else None)
     lock._keep_queue(queue)
     if waiter.engine_ref not in queue.loop_monitors.senders:
         queue.loop_monitors.note_sender(engine)
@@ -143,12 +143,12 @@ def _wait_in_queues(
     try:
         queue.waiters.append(waiter)
         if queue.note_if_first(waiter, now):
-            ticket = Ticket(engine, queue, form, waiter.new_token)
-            board = board_for(engine, "queue")
+            ticket = Ticket(engine, queue, template, waiter.new_token)
+            dispatcher = dispatcher_for(engine, "queue")
             try:
-                listener = board.listener_type(board, waiter.wake_event, ticket.value)
-            except BaseException:  # it may be on the board already
-                board.listeners.pop(ticket.value, None)
+                listener = dispatcher.listener_type(dispatcher, waiter.wake_event, ticket.value)
+            except BaseException:  # it may be on the dispatcher already
+                dispatcher.listeners.pop(ticket.value, None)
                 raise
             waiter.listener = weakref.ref(listener)
             if len(queue.loop_monitors.senders) > 1:
@@ -172,22 +172,23 @@ def _wait_in_queues(
 def _join_and_try(
     acquisition: Acquisition, queue: Queue, waiter: Waiter, ticket: Ticket, listener: Listener, until_ns: int
 ) -> Operation[Votes | None]:
-    """Join, wait for one message, and try once. Stop at anything else, and wait no longer than ``until_ns``.
+    """Join the server's queue, wait for one message, and make one attempt. Return early on any other event,
+    and at ``until_ns``.
 
     Returns:
         The votes of the request that has failed, if one has. After a grant, the lease has its value.
     """
     engine = acquisition.engine
     now = now_ns()
-    heard_ns = listener.board.heard_ns[ticket.node]
-    join = ticket.join(engine, listener.board.mailbox, heard_ns != 0, False, now)
+    replied_ns = listener.dispatcher.replied_ns[ticket.node]
+    join = ticket.join(engine, listener.dispatcher.mailbox, replied_ns != 0, False, now)
     yield join
-    if not ticket.hear_reply(queue, join.votes):
+    if not ticket.apply_reply(queue, join.votes):
         return join.votes
 
-    if ticket.state is BEHIND and heard_ns and now < heard_ns + STALE_NS:
+    if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
         yield Wait(listener, min(ticket.confirm_ns, until_ns))
-        _hear_message(queue, ticket, listener)
+        _read_message(queue, ticket, listener)
 
     if ticket.state is FIRST and ticket.try_ns < until_ns:
         yield Wait(waiter.wake_event, ticket.try_ns)
@@ -222,9 +223,9 @@ def _join_and_try(
     return votes
 
 
-def _hear_message(queue: Queue, ticket: Ticket, listener: Listener) -> None:
-    """Tell the ticket the next event of its listener, if that is a message."""
+def _read_message(queue: Queue, ticket: Ticket, listener: Listener) -> None:
+    """Apply the listener's next event to the ticket, if that event is a message from the queue's script."""
     events = listener.events
     if events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
         is_reserved = words[1] == b"reserved"  # that needs no clock
-        ticket.hear(queue, words[1], words[2], 0 if is_reserved else now_ns())
+        ticket.apply_advice(queue, words[1], words[2], 0 if is_reserved else now_ns())

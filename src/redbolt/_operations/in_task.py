@@ -1,4 +1,4 @@
-"""The two steps for a task; see `redbolt._operations.steps`."""
+"""`acquire_lease` and `release_lease` for asyncio tasks; see `redbolt._operations.steps`."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
-__all__ = ["give", "take", "try_first"]
+__all__ = ["acquire_lease", "release_lease", "try_first"]
 
 
 async def try_first(
     lock: RedisLock, engine: LoopEngine, lease: Lease, piggyback: Piggyback | None = None
 ) -> bool:
-    """Acquire a lock that is free. False if `redbolt._operations.acquire` has to go on."""
+    """Make the first attempt. Return False if `redbolt._operations.acquire` has to continue."""
     arguments = lock._lock_steps.first_attempt(lock, lease, engine, piggyback)
     if arguments is None:
         return False
@@ -36,7 +36,7 @@ async def try_first(
     return lock._lock_steps.after_attempt(lock, lease, piggyback)
 
 
-async def take(
+async def acquire_lease(
     lock: RedisLock,
     engine: LoopEngine,
     lease: Lease,
@@ -68,7 +68,7 @@ async def take(
     return acquired
 
 
-async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None:
+async def release_lease(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None:
     """Release a lease, and tell the observers."""
     votes = None
     report = ReleaseReport([(lock, lease)]) if events.observers else None
@@ -96,7 +96,7 @@ async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None
         if lease is not None:
             interrupt_release(lock, lease)
         if report is not None:
-            report.cut()
+            report.interrupted()
         raise
     if report is not None:
         report.ended()

@@ -1,5 +1,6 @@
-"""A grant whose validity has ended before its receiver could go on: its event loop was blocked, or its
-process was stopped. Somebody else may hold the lock by then, so the grant is given up.
+"""Discards a grant that has expired before its caller could use it.
+
+That happens if an event loop is blocked, or a process is stopped. Somebody else may hold the lock by then.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ def is_late(votes: Votes) -> bool:
 
 
 def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
-    """As `leases.hold`, but an expired grant is only noted in the lease, for `give_up`. It is not renewed or
-    reported as lost, and it does not displace a later holder in this process.
+    """Record a grant with `leases.hold`. An expired grant is only stored in the lease, for `give_up`: it is
+    not renewed or reported as lost, and it does not displace a later holder in this process.
     """
     if now_ns() < grant.valid_until_ns:
         lock._lock_steps.hold(lock, lease, grant)

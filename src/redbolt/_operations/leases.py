@@ -1,4 +1,4 @@
-"""What happens to a lease in this process, from the beginning of its acquire to its end. Nothing waits."""
+"""The life cycle of a lease in this process, from its acquire to its release. No function here blocks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Settings, Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Sender
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, RoundFields, Sender
 from redbolt._engine.settings import Grant
 from redbolt._holders import blocks, dropped
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
@@ -27,34 +27,58 @@ from redbolt._holders.callers import (
 )
 from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import OnLost, losses_of
-from redbolt._holders.reports import report_cut
+from redbolt._holders.reports import report_interrupt
 from redbolt._operations.fence import counting, number_of
 from redbolt._operations.lock_object import RedisLock
-from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
+from redbolt._operations.lock_steps import AttemptArguments
 from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.table import RUN_NS, RUN_TURNS
+from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt._waiting.waiter import Piggyback
 from redbolt.lease import Hold, Lease, RenewalGuard
 
 __all__ = [
-    "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "count_turns",
-    "end_lease", "end_release", "end_usual_block", "first_attempt", "forget", "guard", "guard_remaining",
-    "hold", "interrupt_release", "is_busy", "keep_for_retry", "label_of", "listen", "new_block", "new_lease",
-    "note_release", "queue_of", "record", "renew", "report_loss", "undo", "votes_of_release",
+    "acquired_since",
+    "after_attempt",
+    "after_release",
+    "begin_block",
+    "begin_release",
+    "count_turns",
+    "end_lease",
+    "end_release",
+    "end_sole_block",
+    "first_attempt",
+    "forget",
+    "guard_remaining",
+    "guard_renewal",
+    "hold",
+    "interrupt_release",
+    "is_busy",
+    "keep_for_retry",
+    "label_of",
+    "listen",
+    "new_block",
+    "new_lease",
+    "note_release",
+    "queue_of",
+    "record",
+    "renew",
+    "report_loss",
+    "undo",
+    "votes_of_release",
 ]  # fmt: skip
 
-_MOST_EXPIRED_HOLDERS = 64
+_MAX_EXPIRED_HOLDERS = 64
 
 
-# ---- taking ----
+# ---- acquiring ----
 
 
 def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool = False) -> Lease:
-    """The lease of an acquire that begins, by default for the calling thread. After any error or interrupt
-    from here on, `undo` has to follow.
+    """Create the lease for a new acquire, by default for the calling thread. After any later error or
+    interrupt, the caller must call `undo`.
     """
     caller = caller or calling_thread()
     lease = Lease(lock._server_key, 0, None, caller.owner, weakref.ref(lock))
@@ -63,14 +87,14 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
 
 
 def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
-    """The block of the ``with`` statement whose method calls this, and its `new_lease`."""
+    """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
     lease._label = label_of(lock, lease._caller, 3)  # here, since the fewest frames are in between
     return Block(anchor_of_block(3), lease._caller), lease
 
 
 def queue_of(lease: Lease) -> Queue | None:
-    """The waiters that the release of a lease serves; None if nobody has waited."""
+    """Return the queue of waiters that the release of a lease serves, or None if nobody has waited."""
     listed = lease._table.queues.get(lease._queue_key)
     return None if listed is None else listed()
 
@@ -78,8 +102,8 @@ def queue_of(lease: Lease) -> Queue | None:
 def first_attempt(
     lock: RedisLock, lease: Lease, sender: Sender, piggyback: Piggyback | None = None
 ) -> AttemptArguments | None:
-    """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
-    the lock already, or if others of this process go first.
+    """Return the arguments of the first attempt, with the reads of a transaction. Return None if the caller
+    may hold the lock already, or if other waiters of this process go first.
     """
     key = lease.key
     profile = lock._lock_profile
@@ -115,7 +139,7 @@ def label_of(lock: RedisLock, caller: Caller, depth: int = 2) -> bytes:
 
 
 def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:
-    """The votes of an attempt that sends further commands along."""
+    """Create the votes for an attempt that carries further commands, such as reads or a fence counter."""
     profile = lock._lock_profile
     layout = lock._lock_layout
     commands = b"" if piggyback is None else piggyback.commands
@@ -123,7 +147,7 @@ def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> V
     if layout.reads:
         return lock._lock_spec.votes(sender, commands, count)
 
-    if profile.options.fence:  # as the lock's own spec would, which is dear to make
+    if profile.options.fence:  # as the lock's own spec would, which is expensive to build
         commands = counting(related_key(layout.fence, lock._server_key), layout.has_fence) + commands
         count += FENCE_COMMANDS
     return profile.spec.votes(sender, commands, count)
@@ -139,12 +163,14 @@ def is_busy(lease: Lease) -> bool:
 
 
 def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
-    """Take the result of `first_attempt`. False if `redbolt._operations.acquire` has to go on."""
+    """Process the result of `first_attempt`. Return False if `redbolt._operations.acquire` has to
+    continue.
+    """
     votes = lease._votes
     assert votes is not None
     if votes.verdict != GRANTED:
         if lease._is_busy:
-            _end_wait_for(lease)
+            _end_busy(lease)
         return False
     if now_ns() >= votes.valid_until_ns:  # see `redbolt._operations.late_grants`
         return False
@@ -156,8 +182,8 @@ def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = N
     return lease.fence_agreed
 
 
-def _end_wait_for(lease: Lease) -> None:
-    """Let the waiters go on that have relied on a first attempt."""
+def _end_busy(lease: Lease) -> None:
+    """Wake the waiters that have held back while this lease's first attempt was under way."""
     lease._is_busy = False
     _unlist(lease)
     if (queue := queue_of(lease)) is not None:
@@ -165,8 +191,8 @@ def _end_wait_for(lease: Lease) -> None:
 
 
 def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
-    """Make a lease its caller's, with the options of the lock. ``grant`` are the votes of its attempt, or the
-    lease that a holder has handed off.
+    """Record a lease as held by its caller, and start its renewal. ``grant`` is the votes of the granted
+    attempt, or the lease that another holder has handed off.
     """
     terms = lock._lease_terms
     lease._note_grant(grant, terms.lease_ms)
@@ -183,7 +209,7 @@ def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
 
 
 def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns: int) -> None:
-    """The part of `hold` that only some types of locks and some options need."""
+    """Apply re-entry, the fence, replicas and ``on_lost`` to a lease that `hold` has just recorded."""
     layout = lock._lock_layout
     options = lock._lock_profile.options
     terms = lock._lease_terms
@@ -210,7 +236,7 @@ def renew(lease: Lease, settings: Settings, grant: Grant, until_ns: int) -> Rene
 
 
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
-    """Enter a lease where its caller finds it, and if it ``is_latest`` where other lock objects do."""
+    """Store a lease for its caller. If it ``is_latest``, also list it in the table for other lock objects."""
     caller = lease._caller
     layout = lock._lock_layout
     if not lock._is_per_caller:
@@ -220,11 +246,11 @@ def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
     if is_latest and not layout.is_shared:
         table = lease._table
         table.leases[lease.key] = weakref.ref(lease)
-        if len(table.leases) > table.room:
+        if len(table.leases) > table.sweep_threshold:
             table.sweep()
 
     if not lease._is_of_block:
-        guard(lock, lease)
+        guard_renewal(lock, lease)
         if layout.is_reentrant:
             caller.note_request(lease)
             drop_expired(caller)
@@ -245,7 +271,7 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
     if before.ended and not before.found_lost:
         return
 
-    if len(leases) > _MOST_EXPIRED_HOLDERS:
+    if len(leases) > _MAX_EXPIRED_HOLDERS:
         oldest = next(other for other in leases.copy() if other != ANYBODY)
         leases.pop(oldest, None)
     before._holder_key = before.owner
@@ -253,17 +279,17 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
 
 
 def _keep_permit(lock: RedisLock, before: Lease | None) -> None:
-    """One object may hold many permits: move the previous one to a key of its own."""
+    """Move a semaphore's previous lease to a key of its own, since one object may hold many permits."""
     leases = lock._own_leases
-    if len(leases) > _MOST_EXPIRED_HOLDERS and not (oldest := next(iter(leases.copy().values()))).held:
+    if len(leases) > _MAX_EXPIRED_HOLDERS and not (oldest := next(iter(leases.copy().values()))).held:
         remove_lease(lock, oldest)
     if before is not None and not before.inherited:
         before._holder_key = -process.number()
         leases[before._holder_key] = before
 
 
-def guard(lock: RedisLock, lease: Lease) -> None:
-    """Have the renewal of a lease end when its lock object or its caller is gone."""
+def guard_renewal(lock: RedisLock, lease: Lease) -> None:
+    """Arrange for the renewal of a lease to end when its lock object or its caller is garbage-collected."""
     callback = partial(orphan, weakref.ref(lease))
     of_lock = None
     of_caller = None
@@ -287,14 +313,16 @@ def is_lost(renewal: Any) -> bool:
 
 
 def guard_remaining(lock: RedisLock, caller: Caller) -> None:
-    """`guard` what a caller still has after the end of a block."""
+    """Call `guard_renewal` for a lease that its caller still holds after the end of a block."""
     lease = lease_of(lock, caller)
     if lease is not None and not lease.blocks:
-        guard(lock, lease)
+        guard_renewal(lock, lease)
 
 
 def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
-    """The callback of a `guard`. The lease stays in its lock: a release for an ended task may follow."""
+    """Stop renewing a lease whose lock object or caller is gone. The lease stays in its lock, because a
+    release on behalf of an ended task may follow.
+    """
     lease = known()
     if lease is None or lease.blocks or RenewalGuard.over:  # a block may go on in a generator
         return
@@ -305,7 +333,7 @@ def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
     lock = lease.lock
     if lock is not None and lease._is_of_block and lease.release_unknown:  # nobody can repeat that release
         remove_lease(lock, lease)
-    if lock is not None and len(lock._own_leases) > _MOST_EXPIRED_HOLDERS:
+    if lock is not None and len(lock._own_leases) > _MAX_EXPIRED_HOLDERS:
         _drop_expired_orphans(lock)
 
 
@@ -335,7 +363,9 @@ def call_listeners(lease: Lease, reason: str) -> None:
 
 
 def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
-    """The lease that the caller of this one has acquired by another call since it began, or else this one."""
+    """Return the lease that the same caller has acquired by another call since ``lease`` was created, or else
+    ``lease`` itself.
+    """
     current: Lease | None = lease_of(lock, lease._caller)
     if current is None or current is lease._previous or current.owner != lease.owner:
         return lease
@@ -343,9 +373,9 @@ def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
 
 
 def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = None) -> None:
-    """Give up what an acquire has obtained, after an error or an interrupt at any point."""
+    """Release whatever an acquire has obtained, after an error or an interrupt at any point."""
     try:
-        report_cut(lock, lease)
+        report_interrupt(lock, lease)
     finally:  # a signal handler may raise in an observer
         _undo(lock, lease, sender, spec or lock._lock_spec)
 
@@ -355,7 +385,7 @@ def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None
     lease._undo_reentry()
     lease.end()  # first, so that it is not renewed during the undo
     if lease._is_busy:
-        _end_wait_for(lease)
+        _end_busy(lease)
 
     if lease.value:
         spec.undo(sender, lease.value, lease.maybe_written)
@@ -369,16 +399,19 @@ def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None
 
 
 def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
-    """Begin a block with its lease, or with the caller's if another call has acquired that."""
+    """Open a block that owns ``lease``, or the caller's current lease if another call has acquired the
+    lock.
+    """
     if lease is not None and not lease.value:
         lease = lease_of(lock, block.caller)
     blocks.begin_block(lock, block, lease)
 
 
-def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
-    """End and return the only block of a lock, if it is the caller's and still has its valid lease. None,
-    and nothing is changed, if the block has to be found by its anchor, or has more to release or to report.
-    The caller is by default the calling thread.
+def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
+    """End and return the only open block of a lock, if it is the caller's and its lease is still valid.
+
+    Return None, and change nothing, if the block has to be found by its anchor, or has more to release or to
+    report. The caller is by default the calling thread.
     """
     found = lock._open_blocks[:2]  # a copy, since other threads begin and end blocks meanwhile
     caller = caller or calling_thread()
@@ -395,13 +428,14 @@ def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | No
     return block
 
 
-# ---- giving back ----
+# ---- releasing ----
 
 
-def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundArguments | None:
-    """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
-    nothing is changed, if there is more to do: for waiters, another engine, or see
-    `Lease.begin_release`.
+def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundFields | None:
+    """Detach a lease from its holder, and return the arguments of the round that deletes its token.
+
+    Return None, and change nothing, if the release needs the general path: there are waiters, the lease
+    belongs to another engine, or `Lease.begin_release` declines.
     """
     queue = queue_of(lease) if lease._table.queues else None
     if queue is not None and queue.waiters:
@@ -418,7 +452,9 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundArgumen
 
 
 def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
-    """The votes of a release, which also gives up the place in the queue on the server."""
+    """Create the votes for a release. If the process has a ticket, the release also leaves the server's
+    queue.
+    """
     ticket = None if queue is None else queue.ticket
     if ticket is None:
         return sender.votes()
@@ -427,7 +463,7 @@ def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
 
 
 def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -> bool:
-    """Take the result of that round. False if `redbolt._operations.release` has to go on."""
+    """Process the result of the delete. Return False if `redbolt._operations.release` has to continue."""
     if votes.verdict != GRANTED or not votes.deleted:
         return False
     note_release(lease)
@@ -445,21 +481,21 @@ def note_release(lease: Lease) -> None:
 
 
 def count_turns(lock: RedisLock | None, turns: int, began_ns: int) -> None:
-    """Add to the run of this process on a lock; the last of these turns began then. After a long run it
-    yields. Turns that overlap, as those of a semaphore may, are no run.
+    """Add turns to this process's streak on a lock; the last of them began at ``began_ns``. After a long
+    streak, the process yields to others. Overlapping turns, which a semaphore may have, are no streak.
     """
     if lock is None:
         return
     table = lock._lock_profile.table
     now = now_ns()
-    earlier_turns, earlier_ns, ended_ns = table.runs.pop(lock._server_key, (0, 0, 0))
+    earlier_turns, earlier_ns, ended_ns = table.streaks.pop(lock._server_key, (0, 0, 0))
     held_ns = turns * (now - began_ns)
     if began_ns >= ended_ns:
         turns += earlier_turns
         held_ns += earlier_ns
 
-    if turns < RUN_TURNS or held_ns < RUN_NS:
-        table.note_run(lock._server_key, (turns, held_ns, now))
+    if turns < STREAK_TURNS or held_ns < STREAK_NS:
+        table.note_streak(lock._server_key, (turns, held_ns, now))
     elif lock._lock_layout.has_queue:  # others are shared, or have an order of their own
         lock._wait_queue.yield_turn(held_ns // turns)
 
@@ -482,8 +518,8 @@ def end_lease(lease: Lease, handed_off: bool = False) -> None:
 
 
 def forget(lock: RedisLock, lease: Lease) -> None:
-    """Undo `record`. It precedes the release, because another thread may acquire the lock with this object as
-    soon as it is free.
+    """Remove a lease from where `record` has stored it. This precedes the release, because another thread may
+    acquire the lock through the same object as soon as it is free.
     """
     remove_lease(lock, lease)
     if lease._guards is not None:
@@ -513,6 +549,6 @@ def keep_for_retry(lock: RedisLock, lease: Lease) -> None:
     current = lease_of(lock, lease._caller)
     if current is None:
         store_lease(lock, lease._caller, lease)
-        guard(lock, lease)
+        guard_renewal(lock, lease)
     elif not lock._is_per_caller:  # another thread has acquired the lock with this object
         _keep_expired(lock, lease, current.owner)

@@ -1,4 +1,4 @@
-"""What the layers below the API classes know of a lock object."""
+"""The protocols through which the layers below the API classes use a lock object."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class RedisLock(Owned, Protocol):
     """A lock on Redis, for threads or for tasks.
 
     Attributes:
-        _lease_terms: those of the profile. The holds of a reentrant lock tell lock objects apart by them, so
-            a lock with ``on_lost`` has a copy.
-        _token_label: stands for the caller and its place in the tokens; empty for the real ones.
+        _lease_terms: the lease length and renewal of the profile. The holds of a reentrant lock tell lock
+            objects apart by this object, so a lock with ``on_lost`` has its own copy.
+        _token_label: a label that replaces the caller's name and line of code in tokens; empty for none.
     """
 
     _server_key: bytes

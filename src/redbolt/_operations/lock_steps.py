@@ -1,4 +1,4 @@
-"""What a lock calls to take a lease and to give it back: `redbolt._operations.steps`, or its native twin."""
+"""The protocol of the functions that acquire and release a lease, in Python and in the native engine."""
 
 from __future__ import annotations
 
@@ -8,27 +8,26 @@ if TYPE_CHECKING:
     from types import MethodType
 
     from redbolt._engine import Settings, Votes
-    from redbolt._engine.drivers import Sender
+    from redbolt._engine.drivers import RoundFields, Sender
     from redbolt._holders.blocks import Block
     from redbolt._holders.callers import Caller
     from redbolt._operations.lock_object import BlockingLock, RedisLock
     from redbolt._profile.options import AcquireOptions
-    from redbolt._redis.commands import Command
     from redbolt._waiting.queue import Queue
     from redbolt._waiting.waiter import Piggyback
     from redbolt.lease import Lease
 
-__all__ = ["AttemptArguments", "LockSteps", "RoundArguments"]
+__all__ = ["AttemptArguments", "LockSteps"]
 
 AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, Settings, tuple[bytes, ...]]"
 """The arguments of `redbolt._engine.Engine.attempt`."""
-RoundArguments: TypeAlias = "tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]"
-"""The arguments of `redbolt._engine.Engine.round`."""
 
 
 class LockSteps(Protocol):
-    """The Python functions of the same names say what each method does. mypy holds them to this protocol, and
-    `test_the_native_steps_fulfil_the_protocol` their twin.
+    """The functions of `redbolt._operations.steps`, which document each method.
+
+    mypy checks that module against this protocol, and `test_the_native_steps_fulfil_the_protocol` checks the
+    native version.
     """
 
     # ---- callers ----
@@ -39,13 +38,13 @@ class LockSteps(Protocol):
     def queue_of(self, lease: Lease, /) -> Queue | None: ...
     def is_held(self, lease: Lease, /) -> bool: ...
 
-    # ---- taking ----
+    # ---- acquiring ----
 
     def new_lease(
         self, lock: RedisLock, caller: Caller | None = None, is_of_block: bool = False, /
     ) -> Lease: ...
     def new_token(self, label: bytes, /) -> bytes: ...
-    def take(
+    def acquire_lease(
         self,
         lock: RedisLock,
         lease: Lease,
@@ -69,14 +68,14 @@ class LockSteps(Protocol):
     def exit_of_statement(self, manager: object, /) -> MethodType | None: ...
     def watch_block(self, bound: MethodType | None, lock: RedisLock, block: Block, /) -> None: ...
     def forget_block(self, lock: RedisLock, block: Block, /) -> None: ...
-    def end_usual_block(self, lock: RedisLock, caller: Caller | None = None, /) -> Block | None: ...
+    def end_sole_block(self, lock: RedisLock, caller: Caller | None = None, /) -> Block | None: ...
 
-    # ---- giving back ----
+    # ---- releasing ----
 
     def pack_arguments(self, words: list[bytes], /) -> bytes: ...
-    def give(self, lock: RedisLock, lease: Lease | None, /) -> None: ...
+    def release_lease(self, lock: RedisLock, lease: Lease | None, /) -> None: ...
     def delete(self, lock: RedisLock, lease: Lease, /) -> None: ...
-    def begin_release(self, lock: RedisLock, lease: Lease, sender: Sender, /) -> RoundArguments | None: ...
+    def begin_release(self, lock: RedisLock, lease: Lease, sender: Sender, /) -> RoundFields | None: ...
     def after_release(self, lock: RedisLock, lease: Lease, sender: Sender, votes: Votes, /) -> bool: ...
     def note_release(self, lease: Lease, /) -> None: ...
     def end_lease(self, lease: Lease, handed_off: bool = False, /) -> None: ...

@@ -1,4 +1,4 @@
-"""How the lock of a job that runs once in a period is stored."""
+"""The layout and the acquire of the lock for a job that runs once in each period."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ class Period(NamedTuple):
     due: int = 0
 
     def period_at(self, now_ms: int) -> Period:
-        """A plain period is a `Schedule` that is the same at all times."""
+        """Return this period, which is the same at all times. So a `Period` is also a `Schedule`."""
         return self
 
     def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
-        """It has no times that a call could miss."""
+        """Do nothing, since a plain period has no scheduled times that a call could miss."""
 
 
 class Schedule(Protocol):
-    """When a job runs."""
+    """The times at which a job runs."""
 
     def period_at(self, now_ms: int) -> Period:
         """The rules for a run that begins at this time of the servers, in milliseconds since 1970."""
@@ -125,7 +125,9 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operatio
 def acquire_run(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
 ) -> Operation[bool]:
-    """Acquire the lock for one run. It never waits for a holder, and up to a lease length for servers."""
+    """Acquire the lock for one run of a job. Never wait for a holder; wait up to one lease length for servers
+    that are unavailable.
+    """
     spec = lock._lock_spec
     is_chosen = layout.is_ready
     has_failed = False

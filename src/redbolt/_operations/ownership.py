@@ -1,4 +1,4 @@
-"""Who holds a lock in this process: the caller, or another thread or task."""
+"""Finds out which thread or task of this process holds a lock."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
 
 
 def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
-    """Without ``thread_local``: the caller's latest permit, or else the oldest one that no block owns."""
+    """Return the permit that a caller releases without ``thread_local``: its latest one, or else the oldest
+    one that no block owns.
+    """
     permits = sorted(lock._own_leases.copy().values(), key=lambda lease: lease.acquired_ns)
     own = [lease for lease in permits if lease.owner == caller.owner]
     return next(iter(own[-1:] or [lease for lease in permits if not lease.blocks]), None)

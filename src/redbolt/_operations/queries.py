@@ -119,7 +119,7 @@ def _tokens_and_ttls(votes: Votes) -> list[tuple[bytes, int]]:
 
 
 def _holder_of(lock: RedisLock, token: bytes, left: float | None) -> Holder:
-    """What a token tells about its holder."""
+    """Build a `Holder` from the label in a token."""
     label = read_label(token)
     if label is None:
         host, pid = lock._lock_layout.owner_of(token) or (None, None)

@@ -1,4 +1,4 @@
-"""The holder of a reentrant lock acquires it again, or releases it once.
+"""Adds a hold to the lease of a reentrant lock, or releases one.
 
 The server receives the total number of holds, not an increment or decrement. So it does not matter whether an
 earlier command was lost or executed twice.
@@ -30,7 +30,7 @@ __all__ = ["acquire_again", "force_unlock", "hold_count", "release_once", "renew
 
 
 def _keeping_extensions(spec: LockSpec, lease: Lease) -> LockSpec:
-    """The same settings, with a longer lease if a remaining hold has extended it beyond that."""
+    """Return ``spec``, with a longer lease if a remaining hold has extended the lease beyond its length."""
     extended_ns = max([hold.extended_ns for hold in lease.holds or ()], default=0)
     left_ms = (extended_ns - now_ns()) // 1_000_000
     if left_ms <= spec.lease_ms:
@@ -119,7 +119,7 @@ hold_count = property(_hold_count)
 
 
 def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: AcquireOptions) -> Operation[bool]:
-    """The holder acquires the lock again. False means that the lock was not held any more."""
+    """Add a hold for a caller that has the lock already. Return False if its lease turns out to be lost."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, acquire_again, options))
 
@@ -153,7 +153,9 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
 
 
 def _hold(lock: RedisLock, lease: Lease) -> Hold:
-    """A further hold of the lease, with the ``on_lost`` of its lock unless that is called anyway."""
+    """Create a further hold of the lease. It carries the lock's ``on_lost``, unless the lease already calls
+    that.
+    """
     hold = Hold.of(lock._lease_terms)
     on_lost = lock._on_lost
     if on_lost is None or lease.lock is lock:
@@ -204,8 +206,8 @@ def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[b
 
 
 def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]]:
-    """The settings that satisfy all open holds: the longest lease of them, renewed if one of them is renewed.
-    Also returns a function that has the agent renew the lease accordingly.
+    """Return the spec that satisfies all open holds, and a function that adjusts the renewal to it. The lease
+    is the longest that any hold asks for, and is renewed if any hold is.
     """
     holds = lease.holds or [Hold.of(lock._lease_terms)]
     longest = max([hold.terms for hold in holds], key=attrgetter("lease_ms"))
@@ -242,7 +244,7 @@ def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None
 
 
 def _lose(lock: RedisLock, engine: Sender, lease: Lease) -> None:
-    """Note that the caller has lost the lock."""
+    """Mark a lease as lost, forget it, and delete what is left of its token."""
     lease.lose()
     leases.forget(lock, lease)
     lock._lock_spec.undo(engine, lease.value, lease.maybe_written)

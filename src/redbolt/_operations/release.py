@@ -9,7 +9,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
-from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
+from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEvidence, judge_release
 from redbolt._operations import leases
 from redbolt._operations.hand_off import HandOff, HandOffResult, hand_off
 from redbolt._operations.lock_object import RedisLock
@@ -35,8 +35,8 @@ _PAUSE_NS: Final = 1_000_000
 
 
 def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
-    """The same delete as a script, if a node has closed the connection on a release. Proxies do that on a
-    native variant that they do not know.
+    """Return the delete as a script if a node has closed the connection on a release, or else None. Proxies
+    close the connection on a native delete command that they do not know.
     """
     command, arguments = call
     if command is RELEASE and _hung_up(votes):
@@ -72,13 +72,20 @@ def is_only_queued(engine: Sender, votes: Votes) -> bool:
 
 
 def judge_delete(
-    engine: Sender, spec: LockSpec, call: CommandCall, first: Votes, finding: Finding, started_ns: int
+    engine: Sender,
+    spec: LockSpec,
+    call: CommandCall,
+    first: Votes,
+    evidence: ReleaseEvidence,
+    started_ns: int,
 ) -> Operation[Outcome]:
-    """`judge_release`. Where it leaves a doubt, the nodes are asked whether somebody else has the key, and
-    then whether they are proxies, within the node timeout of the release that began at ``started_ns``.
-    ``first`` are the votes of the first request for ``call``.
+    """Decide the outcome of a release with `judge_release`, and ask the nodes if that leaves a doubt.
+
+    The nodes are asked whether somebody else has the key, and then whether they are proxies, all within the
+    node timeout of the release that began at ``started_ns``. ``first`` holds the votes of the first request
+    for ``call``.
     """
-    outcome = judge_release(finding)
+    outcome = judge_release(evidence)
     spent_ns = now_ns() - started_ns
     if outcome is not Outcome.UNCONFIRMED or spent_ns >= longest_ns(spec.node_timeout_ns):
         return outcome
@@ -92,7 +99,7 @@ def judge_delete(
     if votes.verdict == GRANTED and command is RELEASE:
         timeout_ns = shortened_ns(spec.node_timeout_ns, now_ns() - started_ns)
         is_undisputed = yield from hangs_up_again(engine, spec.key, arguments[0], first, timeout_ns)
-    return judge_release(finding._replace(is_undisputed=is_undisputed))
+    return judge_release(evidence._replace(is_undisputed=is_undisputed))
 
 
 def in_doubt(spec: LockSpec) -> ReleaseUnconfirmed:
@@ -110,7 +117,7 @@ def repeat_delete(
     votes: Votes,
     started_ns: int,
 ) -> Operation[Votes]:
-    """Continue after a delete that no quorum confirmed.
+    """Repeat a delete that no quorum has confirmed.
 
     Only nodes whose reply another thread will read are asked again at once: that reply arrives in a moment.
     So are proxies, see `after_hang_up`. All other nodes have had their full time.
@@ -220,7 +227,7 @@ class _Release:
     """
 
     __slots__ = (
-        "_call", "_engine", "_finding", "_has_sent_delete", "_is_repeat", "_lease", "_lock",
+        "_call", "_engine", "_evidence", "_has_sent_delete", "_is_repeat", "_lease", "_lock",
         "_node_timeout_ns", "_queue", "began_ns", "known_loss", "may_hand_off",
     )  # fmt: skip
 
@@ -249,7 +256,7 @@ class _Release:
         self.known_loss = "" if begun else lease.found_lost
 
         is_retry = lease.release_unknown and not begun and not is_repeat  # of a call that has failed
-        self._finding = Finding(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
+        self._evidence = ReleaseEvidence(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
         self._call = lock._lock_layout.release(lease)
 
     def note_failed_hand_off(self, result: HandOffResult) -> None:
@@ -258,7 +265,7 @@ class _Release:
             return
 
         was_there = result.exchanged > 0  # as for a delete, one node that has had the token is enough
-        self._finding = Finding(was_there, is_repeat=result.outcome is HandOff.UNDONE)
+        self._evidence = ReleaseEvidence(was_there, is_repeat=result.outcome is HandOff.UNDONE)
         self._node_timeout_ns = shortened_ns(self._node_timeout_ns, now_ns() - self.began_ns)
 
     def delete(self) -> Operation[Votes]:
@@ -292,26 +299,26 @@ class _Release:
         lock = self._lock
         engine = self._engine
         lease = self._lease
-        finding = self._finding
+        evidence = self._evidence
         first = votes
         began_ns = self.began_ns or votes.started_ns
 
         if votes.verdict != GRANTED:
             leases.note_release(lease)
-            is_undisputed = not finding.is_repeat and is_only_queued(engine, votes)
-            finding = finding._replace(is_repeat=True, is_undisputed=is_undisputed)
+            is_undisputed = not evidence.is_repeat and is_only_queued(engine, votes)
+            evidence = evidence._replace(is_repeat=True, is_undisputed=is_undisputed)
             votes = yield from repeat_delete(
                 engine, lock._lock_spec, self._call, lease.maybe_written, votes, began_ns
             )
 
         is_overdue = votes.started_ns >= lease.valid_until_ns
-        was_there = votes.deleted > 0 or (finding.was_there and not is_overdue)
-        finding = finding._replace(was_there=was_there, is_overdue=is_overdue)
+        was_there = votes.deleted > 0 or (evidence.was_there and not is_overdue)
+        evidence = evidence._replace(was_there=was_there, is_overdue=is_overdue)
         if self._is_repeat or self.known_loss:
             # After a stall a free key proves nothing: another holder may have come and gone.
-            outcome = judge_release(finding)
+            outcome = judge_release(evidence)
         else:
-            outcome = yield from judge_delete(engine, lock._lock_spec, self._call, first, finding, began_ns)
+            outcome = yield from judge_delete(engine, lock._lock_spec, self._call, first, evidence, began_ns)
         if outcome is Outcome.UNCONFIRMED:
             raise in_doubt(lock._lock_spec)
 
@@ -319,7 +326,7 @@ class _Release:
         return outcome
 
     def interrupt(self) -> None:
-        """After an exception: see that the token is deleted, and let the holder repeat the release."""
+        """Clean up after an exception: have the token deleted, and let the holder repeat the release."""
         lease = self._lease
         if not self._has_sent_delete and not lease.ended:  # the engine has no delete that it could repeat
             lease.abandon()

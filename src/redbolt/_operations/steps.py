@@ -1,10 +1,10 @@
-"""The two steps of every acquisition: `take` a lease, and `give` it back.
+"""`acquire_lease` and `release_lease`, which begin and end every lease of a thread.
 
-The first attempt and the delete are sent inline. Whatever follows a refusal or a fault is in the generators
-`acquire` and `release`, which go on with the same lease and the same votes. `redbolt._operations.in_task` has
-the same for tasks.
+The first attempt and the delete are sent inline. After a refusal or a fault, the generators `acquire` and
+`release` continue with the same lease and the same votes. `redbolt._operations.in_task` has the versions for
+tasks.
 
-A lock calls these functions through its ``_lock_steps``: this module, or on the native engine its twin,
+A lock calls these functions through its ``_lock_steps``, which is this module or its native version,
 ``_core/steps.pxi``. Both fulfil `redbolt._operations.lock_steps.LockSteps` and work on the same objects, so a
 function of one may follow a function of the other.
 """
@@ -29,7 +29,7 @@ from redbolt._operations.leases import (
     begin_block,
     begin_release,
     end_lease,
-    end_usual_block,
+    end_sole_block,
     first_attempt,
     forget,
     hold,
@@ -49,29 +49,53 @@ from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = [
-    "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
-    "delete", "end_lease", "end_usual_block", "enter", "exit_of_statement", "first_attempt", "forget",
-    "forget_block", "give", "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "new_token",
-    "note_release", "pack_arguments", "queue_of", "take", "try_first", "watch_block",
+    "acquire_lease",
+    "after_attempt",
+    "after_release",
+    "begin_block",
+    "begin_release",
+    "calling_thread",
+    "check_process",
+    "delete",
+    "end_lease",
+    "end_sole_block",
+    "enter",
+    "exit_of_statement",
+    "first_attempt",
+    "forget",
+    "forget_block",
+    "hold",
+    "is_held",
+    "lease_of",
+    "leave",
+    "new_block",
+    "new_lease",
+    "new_token",
+    "note_release",
+    "pack_arguments",
+    "queue_of",
+    "release_lease",
+    "try_first",
+    "watch_block",
 ]  # fmt: skip
 
 
 def is_held(lease: Lease) -> bool:
-    """As `Lease.held`; the twin answers without a Python call."""
+    """Return `Lease.held`. The native version of this function needs no Python call."""
     return lease.held
 
 
 def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> bool:
-    """Acquire a lock and begin its `new_block`. It calls the lock's ``acquire`` if that is not the
-    ``original`` method.
+    """Acquire a lock for a ``with`` statement, and open its block. If the lock's ``acquire`` is not the
+    ``original`` method, call that instead.
     """
     bound = exit_of_statement(lock)
     if getattr(lock.acquire, "__func__", None) is not original:
         acquired = lock.acquire()
     elif events.observers:
-        acquired = take(lock, lease)
+        acquired = acquire_lease(lock, lease)
     else:
-        acquired = try_first(lock, lease) or go_on_taking(lock, lease, None, None)
+        acquired = try_first(lock, lease) or continue_acquire(lock, lease, None, None)
     if not acquired:
         return False
     begin_block(lock, block, lease)
@@ -80,17 +104,17 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
 
 
 def leave(lock: BlockingLock, original: object) -> bool:
-    """End a ``with`` block and release its lease. False, and nothing is changed, if the lock has to do that:
-    its ``release`` is not the ``original`` method, or see `end_usual_block`.
+    """End a ``with`` block and release its lease. Return False, and change nothing, if the lock's ``release``
+    is not the ``original`` method, or if `end_sole_block` declines.
     """
     if getattr(lock.release, "__func__", None) is not original:
         return False
-    block = end_usual_block(lock)
+    block = end_sole_block(lock)
     if block is None:
         return False
     try:
         if events.observers or block.lease is None:
-            give(lock, block.lease)
+            release_lease(lock, block.lease)
         else:
             delete(lock, block.lease)
     except LockError:
@@ -100,7 +124,7 @@ def leave(lock: BlockingLock, original: object) -> bool:
     return True
 
 
-def take(
+def acquire_lease(
     lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, piggyback: Piggyback | None = None
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
@@ -109,7 +133,7 @@ def take(
         has_own_token = options is not None and options.token is not None
         acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, piggyback)
         if not acquired:
-            acquired = go_on_taking(lock, lease, options, piggyback)
+            acquired = continue_acquire(lock, lease, options, piggyback)
     except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -120,7 +144,7 @@ def take(
 
 
 def try_first(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
-    """Acquire a lock that is free. False if `acquire` has to go on."""
+    """Make the first attempt. Return False if `acquire` has to continue."""
     arguments = first_attempt(lock, lease, lock._lock_engine, piggyback)
     if arguments is None:
         return False
@@ -129,20 +153,20 @@ def try_first(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None)
     return after_attempt(lock, lease, piggyback)
 
 
-def go_on_taking(
+def continue_acquire(
     lock: RedisLock, lease: Lease, options: AcquireOptions | None, piggyback: Piggyback | None
 ) -> bool:
-    """The rest of `take`."""
+    """Run the general `acquire`, after a first attempt that has failed or was not made."""
     engine = lock._lock_engine
     return run(acquire(Acquisition(lock, engine, lease, options, piggyback)), engine)
 
 
-def give(lock: RedisLock, lease: Lease | None) -> None:
+def release_lease(lock: RedisLock, lease: Lease | None) -> None:
     """Release a lease, and tell the observers."""
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:
         if lease is None:
-            go_on_giving(lock, None, None)
+            continue_release(lock, None, None)
         else:
             lock._lock_steps.delete(lock, lease)
     except LockError as error:
@@ -151,31 +175,31 @@ def give(lock: RedisLock, lease: Lease | None) -> None:
         raise
     except BaseException:
         if report is not None:
-            report.cut()
+            report.interrupted()
         raise
     if report is not None:
         report.ended()
 
 
 def delete(lock: RedisLock, lease: Lease) -> None:
-    """Release a lease."""
+    """Release a lease by deleting its token, without telling the observers."""
     engine = lock._lock_engine
     try:
         if not lock._lock_profile.options.confirm_release and send_release(lock, engine, lease):
             return
         arguments = lock._lock_steps.begin_release(lock, lease, engine)
         if arguments is None:
-            go_on_giving(lock, lease, None)
+            continue_release(lock, lease, None)
             return
         votes, command, key, words, quorum, node_timeout_ns, written = arguments  # as in `try_first`
         engine.round(votes, command, key, words, quorum, node_timeout_ns, written)
         if not lock._lock_steps.after_release(lock, lease, engine, votes):
-            go_on_giving(lock, lease, votes)
+            continue_release(lock, lease, votes)
     except BaseException:
         interrupt_release(lock, lease)
         raise
 
 
-def go_on_giving(lock: RedisLock, lease: Lease | None, votes: Votes | None) -> None:
-    """The rest of `give`."""
+def continue_release(lock: RedisLock, lease: Lease | None, votes: Votes | None) -> None:
+    """Run the general `release`, after a delete that has failed or was not sent."""
     run(release(lock, lock._lock_engine, lease, votes), lock._lock_engine)

@@ -30,7 +30,7 @@ from redbolt.lease import Lease
 __all__ = ["may_have_met", "send_release", "wait_for_releases", "was_used"]
 
 _log = logging.getLogger("redbolt")
-MOST_PENDING: Final = 1024
+MAX_PENDING: Final = 1024
 _PAUSE_S: Final = 0.05  # between two looks at the replies
 _POLL_NS: Final = 200_000  # the same for a caller that waits
 _MINORITY_NS: Final = 50_000_000  # for so long an acquire waits for all of several nodes
@@ -38,8 +38,8 @@ _MINORITY_NS: Final = 50_000_000  # for so long an acquire waits for all of seve
 
 @dataclass(slots=True, eq=False)
 class _Pending:
-    """A release that was sent at ``sent_ns``. ``absent`` has a bit for each node that did not have the
-    token.
+    """An unconfirmed release that was sent at ``sent_ns``. ``absent`` has a bit for each node that did not
+    have the token.
     """
 
     lock: RedisLock
@@ -63,12 +63,12 @@ class _Pending:
 
     @property
     def limit_ns(self) -> int:
-        """When its nodes should have answered."""
+        """The time by which the nodes should have answered the release."""
         return self.sent_ns + longest_ns(self.lock._lock_profile.options.node_timeout_ns)
 
 
 class _State:
-    """What a process has. A forked child begins with a new one."""
+    """The unconfirmed releases of this process. A forked child starts with a new instance."""
 
     def __init__(self) -> None:
         self.pending: deque[_Pending] = deque()
@@ -87,17 +87,17 @@ was_used = False
 
 
 def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
-    """Release a valid lease for which nobody in this process waits. False, and nothing is changed, if the
-    caller has to wait for the reply.
+    """Send the release of a valid lease for which nobody in this process waits. Return False, and change
+    nothing, if the caller has to wait for the reply.
     """
     global was_used
     was_used = True
     state = _state
     steps = lock._lock_steps
-    if len(state.pending) >= MOST_PENDING:
+    if len(state.pending) >= MAX_PENDING:
         _settle(state, oldest_only=True)
     queue = steps.queue_of(lease)
-    if len(state.pending) >= MOST_PENDING or (queue is not None and queue.ticket) or not steps.is_held(lease):
+    if len(state.pending) >= MAX_PENDING or (queue is not None and queue.ticket) or not steps.is_held(lease):
         return False
     release = steps.begin_release(lock, lease, engine)
     if release is None:
@@ -224,7 +224,7 @@ def _report_loss(one: _Pending) -> None:
 
 
 def _forget_all() -> None:
-    """The engines are closed, or belong to the parent of this process."""
+    """Drop all pending releases, because the engines are closed or belong to the parent of this process."""
     global _state
     _state = _State()
 

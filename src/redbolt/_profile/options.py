@@ -45,7 +45,7 @@ _DEFAULT_LEASE: Final = 30.0
 _NODE_LIMIT: Final = DefaultTimeout(1.0)
 _LONGEST_MS: Final = 1000  # the upper bound of an adaptive timeout
 _LONGEST_DIALED_MS: Final = 3000  # TLS, redis-py's handshake and finding a primary take more round trips
-_MOST_REPLICAS: Final = 1000
+_MAX_REPLICAS: Final = 1000
 _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
 _OF_LOCKS: Final = frozenset((
@@ -151,8 +151,8 @@ class ReplicaOptions(NamedTuple):
         count, fsync = given["replicas"], check_bool(given["replica_fsync"], "replica_fsync")
         if isinstance(count, bool) or not isinstance(count, int):
             raise TypeError(f"replicas must be an int, not {type(count).__name__}")
-        if not 0 <= count <= _MOST_REPLICAS:
-            raise ValueError(f"replicas must be from 0 to {_MOST_REPLICAS}, not {count}")
+        if not 0 <= count <= _MAX_REPLICAS:
+            raise ValueError(f"replicas must be from 0 to {_MAX_REPLICAS}, not {count}")
         limit = given["replica_timeout"]
         if limit is None:
             limit = _FSYNC_LIMIT if fsync else _REPLICA_LIMIT

@@ -12,7 +12,7 @@ from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
-from redbolt._clients.sameness import rank_of, servers_of, spellings
+from redbolt._clients.sameness import aliases, rank_of, servers_of
 from redbolt._engine import Engine, chosen, is_of_slot, on_close, on_idle
 from redbolt._engine.drivers import LockSpec
 from redbolt._profile.layout import Layout, StringLayout, settings_for
@@ -106,7 +106,7 @@ class Profile:
     @property
     def rank(self) -> str:
         """Sorts and identifies the servers in a `MultiLock`; see `rank_of`."""
-        return rank_of(self.servers) if self.servers in spellings else self._rank
+        return rank_of(self.servers) if self.servers in aliases else self._rank
 
     def engine_for(self, key: bytes) -> Engine:
         """The engine of a lock. In a cluster it is that of the key's slot."""

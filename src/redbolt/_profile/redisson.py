@@ -86,7 +86,7 @@ class _OwnerNames:
         self.receipt_key = b"redisson_unlock_latch:%b:" + process.client_id(nodes)[-12:] + b"%020x"
 
 
-_MOST_NAMES: Final = 64
+_MAX_NAMES: Final = 64
 _names: dict[int, _OwnerNames] = {}  # by the id of the nodes, which are slow to hash
 on_close(_names.clear)
 on_idle(lambda is_surplus: _names.clear())  # nodes keep their credential providers alive
@@ -95,7 +95,7 @@ on_idle(lambda is_surplus: _names.clear())  # nodes keep their credential provid
 def _names_on(nodes: tuple[Node, ...]) -> _OwnerNames:
     names = _names.get(id(nodes))  # the entry keeps the nodes alive, and so their id
     if names is None or names.generation != process.generation:
-        if len(_names) >= _MOST_NAMES:
+        if len(_names) >= _MAX_NAMES:
             _names.clear()
         names = _names[id(nodes)] = _OwnerNames(nodes)
     return names

@@ -85,7 +85,7 @@ __all__ = [
     "DEAD",
     "HANDSHAKE",
     "IDLE_NS",
-    "MOST_BACKLOG",
+    "MAX_BACKLOG",
     "NO_SIGNAL",
     "READY",
     "RESOLVING",
@@ -93,10 +93,10 @@ __all__ = [
     "Connection",
 ]  # fmt: skip
 
-MOST_BACKLOG: Final = 262_144  # bytes of unanswered commands
+MAX_BACKLOG: Final = 262_144  # bytes of unanswered commands
 IDLE_NS: Final = 2_000_000_000
 """A connection that was idle for longer must answer a PING before a request uses it; see `handshake.ask`."""
-_LEAST_SILENCE_NS = 1_000_000_000
+_MIN_SILENCE_NS = 1_000_000_000
 _DIAL_NS = 25_000_000_000  # the limit for a dial, which has its own timeouts
 _ASKING = b"*1\r\n$6\r\nASKING\r\n"
 _READ = 16_384
@@ -114,8 +114,8 @@ PendingReply: TypeAlias = tuple[Request, int, int]
 class Connection(Opening):
     """A connection to one node."""
 
-    most_backlog = MOST_BACKLOG  # beyond this, no command is added
-    full_backlog = MOST_BACKLOG  # beyond this, no request is sent
+    most_backlog = MAX_BACKLOG  # beyond this, no command is added
+    full_backlog = MAX_BACKLOG  # beyond this, no request is sent
 
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Opening.__init__(self, conn_set, node, now, node_timeout_ns)
@@ -424,27 +424,25 @@ class Connection(Opening):
         Afterwards the state may be DEAD or BROKEN.
         """
         self.busy = True
-        data = self.read(_LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ)
-        self.take(data, current)
-        self.busy = False
-
-    def read(self, size: int = _READ) -> bytes:
-        """The first half of `receive`: return what has arrived. If that is nothing, it may have ended."""
+        size = _LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ
         try:
             data = self.sock.recv(size)  # type: ignore[union-attr]
         except (BlockingIOError, InterruptedError):
-            return b""
+            pass
         except OSError as error:
             self.end(reason(error))
-            return b""
+        else:
+            self._process(data, current)
+        self.busy = False
+
+    def _process(self, data: bytes, current: Request | None) -> None:
+        """Process the bytes that `receive` has read."""
         if not data:
             self.end("the server closed the connection")
-        return data
-
-    def take(self, data: bytes, current: Request | None) -> None:
-        """The second half of `receive`: process what was read."""
-        if not data or not self._take_replies(data, current):
             return
+        if not self._take_replies(data, current):
+            return
+
         unanswered = self.unanswered
         if not unanswered:
             self.backlog = 0  # another thread may have added to it at the same time
@@ -723,7 +721,7 @@ class Connection(Opening):
             return self.opened_ns + _DIAL_NS
         # Another server may take the place of a silent one. Its address is asked for when this ends.
         times = 2 if self.node.config.discovery is None else 1
-        return self.oldest_ns() + max(_LEAST_SILENCE_NS, times * (self.due_ns() - self.oldest_ns()))
+        return self.oldest_ns() + max(_MIN_SILENCE_NS, times * (self.due_ns() - self.oldest_ns()))
 
     def overdue_text(self) -> str:
         """Return why this connection makes its node unresponsive."""

@@ -29,9 +29,9 @@ from redbolt.node import Node
 
 __all__ = ["Dial", "Dialing"]
 
-_MOST_AT_ONCE = 4  # threads per node
+_MAX_AT_ONCE = 4  # threads per node
 _LONGEST = 10.0  # limit in seconds for a client's own timeouts
-_MOST_TEXT = 200
+_MAX_TEXT = 200
 _OPEN = {"OSError", "RedisError", "ValkeyError"}  # errors whose text may be shown
 _ELSEWHERE = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}  # errors not about HELLO
 
@@ -101,7 +101,7 @@ class Dialing:
         """Open a connection as soon as fewer than four others are being opened."""
         dial, workers = Dial(address), self.workers
         self._queue.append(dial)
-        if len(workers) < _MOST_AT_ONCE:
+        if len(workers) < _MAX_AT_ONCE:
             me = object()
             try:
                 workers[me] = None
@@ -196,8 +196,8 @@ class Dialing:
             return f"{name} was raised by {self._dialer.name} while connecting"
         text = " ".join(self._node.scrubbed(str(error)).split())
         if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE):
-            return f"[SSL: SETTINGS] {text[:_MOST_TEXT]}"
-        return f"{name}: {text[:_MOST_TEXT]}"
+            return f"[SSL: SETTINGS] {text[:_MAX_TEXT]}"
+        return f"{name}: {text[:_MAX_TEXT]}"
 
 
 class _Unfit(Exception):

@@ -519,7 +519,7 @@ class Engine:
                 ready = conn_set.poll.poll(timeout)
                 if request.waiting:  # the process may have stood still, as when one greenlet blocks all
                     conn_set.allow_for_delay(now_ns() - now - timeout * _MS)
-                self._take_events(conn_set, request, ready)
+                self._handle_events(conn_set, request, ready)
                 now = now_ns()
             found = verdict(request.yes, request.no, request.open, request.asked, quorum)
 
@@ -530,7 +530,7 @@ class Engine:
         votes.ended_ns = now
         votes.verdict = found
 
-    def _take_events(self, conn_set: ConnectionSet, request: Request, ready: list[tuple[int, int]]) -> None:
+    def _handle_events(self, conn_set: ConnectionSet, request: Request, ready: list[tuple[int, int]]) -> None:
         """Process the result of a poll."""
         for fd, events in ready:
             conn = conn_set.by_fd.get(fd)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ask", "conclude", "greet", "take_reply"]
 
-_LEAST_QUESTION_NS: Final = 10_000_000
-_MOST_QUESTION_NS: Final = 250_000_000
+_MIN_QUESTION_NS: Final = 10_000_000
+_MAX_QUESTION_NS: Final = 250_000_000
 _PING_DATA: Final = pack_command((b"PING",))
 
 
@@ -64,7 +64,7 @@ def ask(conn: Connection, now: int, node_timeout_ns: int) -> None:
     """
     conn.state = HANDSHAKE
     conn.degraded = True
-    conn.answer_by_ns = now + min(max(node_timeout_ns // 4, _LEAST_QUESTION_NS), _MOST_QUESTION_NS)
+    conn.answer_by_ns = now + min(max(node_timeout_ns // 4, _MIN_QUESTION_NS), _MAX_QUESTION_NS)
     with conn.lock:
         conn.put(_PING, 0, _PING_DATA)
         conn.flush()

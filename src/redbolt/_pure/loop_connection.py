@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["LoopConnection"]
 
-_MOST_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
+_MAX_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
 _REQUEST_WEIGHT = 1024  # what each request adds to that, since the node needs time for short ones, too
 _REPLY_WEIGHT = 8192  # what the replies to its companions add: they may be long
 
@@ -26,8 +26,8 @@ class LoopConnection(Connection):
     together are followed by one such command for each number of replicas and time limit.
     """
 
-    most_backlog = _MOST_OF_ALL
-    full_backlog = _MOST_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
+    most_backlog = _MAX_OF_ALL
+    full_backlog = _MAX_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
 
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)

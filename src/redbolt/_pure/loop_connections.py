@@ -49,7 +49,7 @@ _POLLIN: Final = select.POLLIN
 _POLLOUT: Final = select.POLLOUT
 _STALE_NS = 2_000_000  # a key tracker that was not read for longer may have lost a connection
 _UNREAD_NS = 1_000_000_000  # if its timers are later than this, nobody has read it
-_MOST_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
+_MAX_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
 _NO_TRACKER = "the connections of the loop are not a key tracker"
 _ONLY_TRACKS = "the connections of the loop are a key tracker, which sends no commands"
 
@@ -366,7 +366,7 @@ class LoopConnections:
             now = now_ns()
             if self._flush_by_ns <= now:
                 self._send(conn_set)
-            self.catch_up(_MOST_CATCH_UPS)  # the loop may have been busy: replies that arrived in time count
+            self.catch_up(_MAX_CATCH_UPS)  # the loop may have been busy: replies that arrived in time count
             self._restart_limits(conn_set)
             for request in self.requests():
                 if request.due_ns <= now:

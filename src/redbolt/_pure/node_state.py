@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 __all__ = ["NodeState"]
 
-_MOST_UNDOS = 1024
+_MAX_UNDOS = 1024
 _APART_NS = 100_000_000  # least time between two connects to an unreachable node
 _REPEAT_NS = 100_000_000  # shortest pause of a failed delete
 _REPLACED_NS = 10_000_000_000  # a connection to the wrong server is replaced within this time
 _FIRST_BACK_OFF_NS = 50_000_000
 _LAST_BACK_OFF_NS = 400_000_000
 _HUNG_UP_NS = 1_000_000_000  # no key tracker connects for so long after a hang-up; doubles with each
-_MOST_HANG_UPS = 5
+_MAX_HANG_UPS = 5
 _REMEMBERED_NS = 300_000_000_000  # missing features are tested again after this time
 
 
@@ -35,7 +35,7 @@ def _after_pause(now: int, bound_ns: int) -> int:
     return now + _APART_NS + int(random.uniform(0, bound_ns))
 
 
-_MOST_MISSES = 2048
+_MAX_MISSES = 2048
 
 
 class NodeState:
@@ -73,9 +73,7 @@ class NodeState:
         self.forget()
         self.pending_undos: dict[PendingUndo, int] = {}
         self.unsent_undos: set[PendingUndo] = set()  # new ones that no connection has got yet
-        self.misses: deque[tuple[int, int, int, int]] = deque(
-            maxlen=_MOST_MISSES
-        )  # see `Engine.missed_undos`
+        self.misses: deque[tuple[int, int, int, int]] = deque(maxlen=_MAX_MISSES)  # see `Engine.missed_undos`
         """Deletes to send on the next connection, each with the time until which it is needed."""
         self.failed_undos: dict[PendingUndo, tuple[int, int]] = {}
         """Deletes that were answered with an error and are not done yet, each with the time until which it is
@@ -101,7 +99,7 @@ class NodeState:
         """The node has closed a key tracker's connection in the handshake. A proxy does that every time, and
         a fault of the network does not. Connections that end together count once.
         """
-        if not self._track_again_ns and self.hang_ups < _MOST_HANG_UPS:
+        if not self._track_again_ns and self.hang_ups < _MAX_HANG_UPS:
             self._track_again_ns = now + (_HUNG_UP_NS << self.hang_ups)
             self.hang_ups += 1
 
@@ -227,7 +225,7 @@ class NodeState:
 
     def note_new_undo(self, undo: PendingUndo) -> None:
         """An undo is to be sent that repeats no other."""
-        if len(self.unsent_undos) >= _MOST_MISSES:
+        if len(self.unsent_undos) >= _MAX_MISSES:
             self.unsent_undos.clear()
         self.unsent_undos.add(undo)
 
@@ -239,7 +237,7 @@ class NodeState:
         """Add a pending undo."""
         pending_undos = self.pending_undos
         pending_undos[pending_undo] = max(expires_ns, pending_undos.get(pending_undo, 0))
-        while len(pending_undos) > _MOST_UNDOS:
+        while len(pending_undos) > _MAX_UNDOS:
             pending_undos.pop(next(iter(pending_undos)), None)
 
     def repeat_later(self, undo: PendingUndo, expires_ns: int, now: int) -> None:
@@ -248,7 +246,7 @@ class NodeState:
         """
         failed = self.failed_undos
         repeat_ns = ((now + len(failed) * 2_000_000) // _REPEAT_NS + 2) * _REPEAT_NS
-        if undo in failed or len(failed) < _MOST_UNDOS:
+        if undo in failed or len(failed) < _MAX_UNDOS:
             failed[undo] = max(expires_ns, failed.get(undo, (0, 0))[0]), repeat_ns
             self._run_by(repeat_ns)
 

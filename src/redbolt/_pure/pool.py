@@ -40,8 +40,8 @@ __all__ = ["Pool"]
 
 _RETIRE_NS = 1_000_000_000
 _LONGEST_RETIRE_NS = 30_000_000_000
-_MOST_RETIRED = 32
-_MOST_QUEUED = 1024
+_MAX_RETIRED = 32
+_MAX_QUEUED = 1024
 _PATIENCE = 50  # times 0.2 ms
 _FAREWELL_NS = 100_000_000  # how long the exit of the process waits until the last deletes are sent
 _QUEUED = (FAULT, 0, "queued behind an unanswered write")
@@ -185,7 +185,7 @@ class Pool:
         """Queue a command on a connection set that another thread may use. Nothing waits for the reply."""
         with self.lock:
             conn = conn_set.conns[index]
-            if len(conn_set.outbox) < _MOST_QUEUED and (conn is None or conn.backlog <= conn.most_backlog):
+            if len(conn_set.outbox) < _MAX_QUEUED and (conn is None or conn.backlog <= conn.most_backlog):
                 conn_set.outbox.append((index, request.unwaited(now_ns())))
         self.wake()
 
@@ -429,7 +429,7 @@ class Pool:
             self.retired.append(conn)
         if not conn.out or not conn.sane:
             self.shut(conn)
-        while len(self.retired) > _MOST_RETIRED:
+        while len(self.retired) > _MAX_RETIRED:
             self.close_for_good(self.retired[0])
         self.wake()
 

@@ -20,7 +20,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT
-from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, MOST_BACKLOG, READY, Connection
+from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, MAX_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.renewal import DROPPED, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
@@ -35,10 +35,10 @@ __all__ = ["RenewalScheduler"]
 
 _MS: Final = 1_000_000
 _SURPLUS_NS = 30_000_000_000  # connections that are unused for longer are closed
-_MOST_SLACK_NS = 500_000_000
+_MAX_SLACK_NS = 500_000_000
 _BATCH = 128  # leases that are processed together
-_CROWDED = MOST_BACKLOG // 2  # unanswered bytes above which a node gets no renewals that can wait
-_MOST_READS = 8
+_CROWDED = MAX_BACKLOG // 2  # unanswered bytes above which a node gets no renewals that can wait
+_MAX_READS = 8
 _LIMIT_NS = 1_000_000_000
 _CHECK_AGAIN_NS = 1_000_000_000  # a poll does not notice that the machine was suspended
 
@@ -295,7 +295,7 @@ class RenewalScheduler:
             if next_ns < when_ns:
                 when_ns = next_ns
                 if not renewal.failures:
-                    slack_ns = min(_MOST_SLACK_NS, renewal.lease_ms * _MS // 20)
+                    slack_ns = min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
         renewal.slack_ns = slack_ns
         renewal.entry = number = self._number()
         if when_ns < NEVER:
@@ -386,7 +386,7 @@ class RenewalScheduler:
         if conn_set is None or not renewal.gains(now):
             self._schedule(renewal)
             return
-        late_ns = renewal.due_ns() + min(_MOST_SLACK_NS, renewal.lease_ms * _MS // 20)
+        late_ns = renewal.due_ns() + min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
         if now < late_ns and not renewal.failures and self._is_crowded(conn_set):
             self._crowded = True
             self._schedule(renewal)
@@ -427,7 +427,7 @@ class RenewalScheduler:
             request.count_vote(node.index, _QUEUED)
         elif self._pool.has_late_undo(conn, request):
             request.count_vote(node.index, LATE_UNDO)
-        elif conn.backlog + len(data) > MOST_BACKLOG and conn.unanswered:
+        elif conn.backlog + len(data) > MAX_BACKLOG and conn.unanswered:
             request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
         else:
             request.sent = True
@@ -567,7 +567,7 @@ class RenewalScheduler:
         restoring = RestoreRequest(renewal, restore, now, ttl_ms)
         variant = conn.node.variants[restore.index]
         data = restore.packers[variant](restoring.arguments)
-        if conn.backlog + len(data) > MOST_BACKLOG or self._is_written_elsewhere(index, renewal.token):
+        if conn.backlog + len(data) > MAX_BACKLOG or self._is_written_elsewhere(index, renewal.token):
             return
         renewal.maybe_written |= 1 << index
         self._hold(conn, restoring, variant, data, now)
@@ -602,7 +602,7 @@ class RenewalScheduler:
         """Read replies, and continue to open connections."""
         conn_set = self.conn_set
         assert conn_set is not None
-        for _ in range(_MOST_READS):
+        for _ in range(_MAX_READS):
             happened = conn_set.poll.poll(0)
             now = now_ns()
             for fd, events in happened:

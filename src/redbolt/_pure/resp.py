@@ -43,11 +43,11 @@ or the channel that has a message; empty if it may be any; None if it is about s
 Answer: TypeAlias = tuple[int, int, str]
 """The answer of one node: the vote, how many keys were deleted, a text (a type, or the cause of a fault)."""
 
-_MOST_TEXT = 200  # characters of a server's text that are kept
-_MOST_ELEMENTS = 65_536
-_MOST_PARTS = 3  # parts of a push that are examined
-_MOST_VALUES = 8_192  # in one reply, at all levels: reading them delays other work
-_MOST_LISTS = 256  # lists among them: a server may report thousands of keys, but in one list
+_MAX_TEXT = 200  # characters of a server's text that are kept
+_MAX_ELEMENTS = 65_536
+_MAX_PARTS = 3  # parts of a push that are examined
+_MAX_VALUES = 8_192  # in one reply, at all levels: reading them delays other work
+_MAX_LISTS = 256  # lists among them: a server may report thousands of keys, but in one list
 
 
 # ---- packing ----
@@ -240,11 +240,11 @@ class Reader:
             self._passed += size
             self._values += 1
             self._lists += more > 0
-            if self._values > _MOST_VALUES or self._lists > _MOST_LISTS:
+            if self._values > _MAX_VALUES or self._lists > _MAX_LISTS:
                 raise _Garbage("the reply is too long for any lock")
             if kind == INTEGER and isinstance(value, int):
                 self._last = value
-            if self._kind == PUSH and len(self._parts) < _MOST_PARTS:
+            if self._kind == PUSH and len(self._parts) < _MAX_PARTS:
                 self._parts.append(_part(kind, value, more))
         elif more:
             self._missing, self._passed, self._kind, self._values, self._lists = more, size, kind, 0, 0
@@ -307,7 +307,7 @@ def _line(key_id: int, line: bytes) -> tuple[int, bytes | int | None, int, int]:
         if number < 0:
             raise _Garbage("Bulk string length out of range")
         return (BULK if key_id == 0x24 else OTHER), None, number, 0
-    if not 0 <= number <= _MOST_ELEMENTS:
+    if not 0 <= number <= _MAX_ELEMENTS:
         raise _Garbage("Multi-bulk length out of range")
     kind = PUSH if key_id == 0x3E else _ATTRIBUTE if key_id == 0x7C else OTHER
     return kind, None, -1, number * 2 if key_id in b"%|" else number
@@ -388,5 +388,5 @@ def decode(decoder: Decoder, reply: Reply, token: bytes | None) -> Answer | None
 
 def text_of(value: bytes) -> str:
     """Return the beginning of a server's text in one line, for messages."""
-    text = value[: 4 * _MOST_TEXT].decode("utf-8", "replace")[:_MOST_TEXT]
+    text = value[: 4 * _MAX_TEXT].decode("utf-8", "replace")[:_MAX_TEXT]
     return "".join([" " if char < " " else char for char in text])

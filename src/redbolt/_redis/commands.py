@@ -38,7 +38,7 @@ __all__ = [
     "IS_OWNER",
     "LATCH_COUNT",
     "LATCH_WAIT",
-    "MOST_AT_ONCE",
+    "MAX_AT_ONCE",
     "MULTI_ACQUIRE",
     "MULTI_RELEASE",
     "NATIVE_DELETE",
@@ -83,12 +83,12 @@ __all__ = [
     "STOCK_CARRIER",
     "STOCK_CHANGE",
     "STOCK_CONFIRM",
-    "STOCK_CONFIRM_AS_USUAL",
+    "STOCK_CONFIRM_FAST_PATH",
     "STOCK_REFUND",
     "STOCK_RESET_LIMITS",
     "STOCK_SETTLE",
     "STOCK_TAKE",
-    "STOCK_TAKE_AS_USUAL",
+    "STOCK_TAKE_FAST_PATH",
     "TTL",
     "TYPE",
     "UNDO_HAND_OFF",
@@ -100,7 +100,7 @@ __all__ = [
     "Part",
 ]
 
-MOST_AT_ONCE: Final = 6
+MAX_AT_ONCE: Final = 6
 """How many plain keys one command can lock."""
 
 _COMMANDS: list[Command] = []
@@ -263,13 +263,13 @@ FAIR_KEEP = _command("fair keep", Decoder.TEXT, script("fair_keep", 1, 2))
 
 # ---- several plain keys at once ----
 
-_OTHERS = tuple(range(2, 1 + MOST_AT_ONCE))
+_OTHERS = tuple(range(2, 1 + MAX_AT_ONCE))
 
 # Arguments: 1 token, then the other keys.
 MULTI_RELEASE = _delete("multi release", script("multi_release", 1, keys=_OTHERS))
 # Arguments: 1 token, then the other keys, then the TTL in ms. Unused places name a key again.
 MULTI_ACQUIRE = _attempt(
-    "multi acquire", script("multi_acquire", 1, 1 + MOST_AT_ONCE, keys=_OTHERS), undo=MULTI_RELEASE
+    "multi acquire", script("multi_acquire", 1, 1 + MAX_AT_ONCE, keys=_OTHERS), undo=MULTI_RELEASE
 )
 
 # ---- a plain number of permits: the layout of Redisson's RSemaphore ----
@@ -344,8 +344,8 @@ STOCK_RESET_LIMITS = _stock("reset_limits")
 STOCK_SETTLE = _stock("settle")
 STOCK_AVAILABLE = _stock("read_counts")
 # These write no receipt, so no engine may send a second copy as another variant.
-STOCK_CONFIRM_AS_USUAL = _command("stock confirm as usual", Decoder.TEXT, STOCK_CONFIRM.variants[:1])
-STOCK_TAKE_AS_USUAL = _command("stock take as usual", Decoder.TEXT, STOCK_TAKE.variants[:1])
+STOCK_CONFIRM_FAST_PATH = _command("stock confirm, fast path", Decoder.TEXT, STOCK_CONFIRM.variants[:1])
+STOCK_TAKE_FAST_PATH = _command("stock take, fast path", Decoder.TEXT, STOCK_TAKE.variants[:1])
 STOCK_CARRIER = _command("stock carrier", Decoder.TEXT, script("stock/carrier"))
 # Arguments as for a stock, but 1 is not used.
 RATE_BOOK = _command("rate book", Decoder.TEXT, script_of_any("rate"))

@@ -2,7 +2,7 @@
 
 A timeout is passed to an engine as one integer. A fixed one is a whole number of milliseconds, in
 nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
-grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native twin.
+grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native version.
 
 That limit applies only to nodes that the lock can do without: those that are still silent when a quorum has
 answered, and those of a request that leaves out an available majority. For all others, see `patient_ns`.
@@ -15,7 +15,7 @@ from typing import Final
 __all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "patient_ns", "shortened_ns", "smoothed_ns"]
 
 _MS: Final = 1_000_000
-_MOST_HEADROOM_MS: Final = 3000
+_MAX_HEADROOM_MS: Final = 3000
 _PATIENCE_NS: Final = 1000 * _MS  # outlasts a retransmission, or a pause of the process
 _ROUNDS_CONNECTED: Final = 5  # a command may be sent in several variants
 _ROUNDS_CONNECTING: Final = 12  # before that: the check of an idle connection, TCP, TLS and the login
@@ -23,13 +23,13 @@ _ROUNDS_CONNECTING: Final = 12  # before that: the check of an idle connection, 
 
 def adaptive_ns(least_ms: int, most_ms: int) -> int:
     """A timeout between these bounds. It is fixed at ``least_ms`` if they leave no room."""
-    return least_ms * _MS + min(max(0, most_ms - least_ms), _MOST_HEADROOM_MS)
+    return least_ms * _MS + min(max(0, most_ms - least_ms), _MAX_HEADROOM_MS)
 
 
 def longest_ns(timeout_ns: int) -> int:
     """The upper bound of a timeout."""
     least_ms, headroom_ms = divmod(timeout_ns, _MS)
-    return (least_ms + headroom_ms) * _MS if least_ms and headroom_ms <= _MOST_HEADROOM_MS else timeout_ns
+    return (least_ms + headroom_ms) * _MS if least_ms and headroom_ms <= _MAX_HEADROOM_MS else timeout_ns
 
 
 def shortened_ns(timeout_ns: int, spent_ns: int) -> int:

@@ -11,7 +11,7 @@ from redbolt._base import process
 from redbolt._base.background import in_foreground
 from redbolt._base.clock import now_ns
 from redbolt._holders import dropped
-from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
+from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEvidence, judge_release
 from redbolt._sessions.workers import Pauses, Wake, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
@@ -127,7 +127,7 @@ class SessionGrant:
         """The record of the job with this name, and the servers' time of this run in milliseconds."""
         raise NotImplementedError
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
         """Store the record of a job, and end it. Raises `Unavailable` if the servers do not answer."""
         raise NotImplementedError
 

@@ -277,7 +277,7 @@ class SessionLock(SessionBase):
             raise
         block.watch = None
 
-    def _end_cut_block(self, block: Block[Claim], count: int) -> None:
+    def _end_interrupted_block(self, block: Block[Claim], count: int) -> None:
         """Give up the hold of a block whose exit was cut short; see `redbolt._holders.statements`."""
         forget_block(self, block)
         if block.lease is not None:

@@ -204,12 +204,12 @@ class TaskLock(SessionLock, _WithBlocks):
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
-        """Acquire the lock, as its twin for threads does. A cancelled call does not leave it held."""
+        """Acquire the lock, as the method for threads does. A cancelled call does not leave it held."""
         return for_caller(self._acquire_calls(blocking, blocking_timeout))
 
     @coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock, as its twin for threads does."""
+        """Release the lock, as the method for threads does."""
         return for_caller(self._release_calls())
 
     async def locked(self) -> bool:

@@ -22,14 +22,14 @@ __all__ = ["Link"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
-_LEAST_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
+_MIN_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
 _CONNECT_NS: Final = 10_000 * _MS  # for a login to one server
 _IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
 _GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
 _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
 _ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
-_MOST_THREADS: Final = 4  # that connect, and that end statements
-_MOST_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
+_MAX_THREADS: Final = 4  # that connect, and that end statements
+_MAX_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
 
 
 class Session(Connection, Protocol):
@@ -80,7 +80,7 @@ class _Errand(Generic[T]):
     def start(self, call: Callable[[], T]) -> bool:
         """Replace the current call, unless too many are hanging. Returns whether it has."""
         self._under_way = [future for future in self._under_way if not future.done()]
-        if len(self._under_way) >= _MOST_THREADS:
+        if len(self._under_way) >= _MAX_THREADS:
             return False
 
         future: Future[T] = Future()
@@ -165,7 +165,7 @@ class Link:
             until_ns = max(until_ns, self.replied_ns + patience_ns)
             if now >= until_ns and self._failed_ns > until_ns - patience_ns:
                 raise NoEffect("no reply in time")  # others have tried in the meantime
-            until_ns = max(until_ns, now + _LEAST_NS)
+            until_ns = max(until_ns, now + _MIN_NS)
 
             try:
                 session, self._idle = self._idle or self._connection(until_ns), None
@@ -250,7 +250,7 @@ class Link:
                     session.stop(session_id, until_ns)
             else:
                 self._left_behind.remove(session_id)
-        if len(self._left_behind) >= _MOST_STUCK:
+        if len(self._left_behind) >= _MAX_STUCK:
             raise NoEffect("the server does not end earlier statements")
 
         self._table.inspect(session, until_ns)

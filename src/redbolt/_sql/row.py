@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
-from redbolt._holders.unanswered_release import Finding
+from redbolt._holders.unanswered_release import ReleaseEvidence
 from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, SessionGrant, Unavailable
 from redbolt._sessions.workers import Pauses, Workers, patient_from
 from redbolt._sql.database import Database
@@ -265,26 +265,26 @@ class RowGrant(SessionGrant):
         with suppress(LockLost, ReleaseUnconfirmed):
             self.release()
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
         row = self.row
         began_ns = now_ns()
         is_in_doubt = False
 
-        def remove(until_ns: int) -> Finding:
+        def remove(until_ns: int) -> ReleaseEvidence:
             nonlocal is_in_doubt
             try:
                 was_there = self.remove(until_ns)
                 if was_there or not is_in_doubt:
-                    return Finding(was_there)
+                    return ReleaseEvidence(was_there)
                 # A release leaves the fence in the row, and each later holder raises it.
                 is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
-                return Finding(False, is_repeat=True, is_undisputed=is_undisputed)
+                return ReleaseEvidence(False, is_repeat=True, is_undisputed=is_undisputed)
             except Conflict:
                 is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
                 if not is_pinned and now_ns() < began_ns + _BUSY_NS:
                     raise
                 self.abandon()  # the successor has to wait for that transaction anyway
-                return Finding(True)
+                return ReleaseEvidence(True)
             except Unavailable as error:
                 is_in_doubt |= not isinstance(error, NoEffect)
                 raise

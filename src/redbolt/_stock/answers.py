@@ -13,7 +13,7 @@ from redbolt.errors import quoted
 
 __all__ = ["Locked", "counts_in", "details_of", "error_for"]
 
-_MOST_LISTED: Final = 5
+_MAX_LISTED: Final = 5
 
 _ENDINGS: Final = {
     "expired": ("expired", "has expired, and its goods are for sale again: reserve them under a new id"),
@@ -38,7 +38,7 @@ _ENDINGS: Final = {
 
 
 class Locked(Exception):
-    """Nothing was changed, since a call has to wait for the locks with the names in ``args``."""
+    """Raised when a call has changed nothing, because it has to wait for the locks named in ``args``."""
 
 
 def counts_in(details: str, request: Request) -> dict[Any, int]:
@@ -47,7 +47,7 @@ def counts_in(details: str, request: Request) -> dict[Any, int]:
 
 
 def details_of(answer: str, profile: StockProfile, request: Request, order: bytes = b"") -> str:
-    """What follows DONE. Any other answer raises its error."""
+    """Return the text after DONE in an answer. Raise the matching error for any other answer."""
     word, _, details = answer.partition(" ")
     if word != "DONE":
         raise error_for(answer, profile, request, order)
@@ -104,11 +104,13 @@ def error_for(
 def _too_little(
     word: str, rests: dict[Any, int], profile: StockProfile, order: bytes, customer: bytes
 ) -> Exception:
-    """The error for what a call would leave of the counts, of a customer's limit, or of a sale."""
+    """Build the error for a call that would exceed the counts, a customer's limit, or the sale that it
+    refunds.
+    """
     errors, name = profile.spec.errors, profile.name
     short = {article: -rest for article, rest in rests.items() if rest < 0}
-    listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), _MOST_LISTED)]
-    goods = ", ".join(listed) + (", ..." if len(short) > _MOST_LISTED else "")
+    listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), _MAX_LISTED)]
+    goods = ", ".join(listed) + (", ..." if len(short) > _MAX_LISTED else "")
 
     if word == "UNSOLD":
         message = f"the refund exceeds what is left of order {quoted(order)} by {goods}. Nothing was changed"

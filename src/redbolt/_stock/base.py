@@ -23,7 +23,7 @@ _OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
 
 
 class StockBase(ScriptBase):
-    """What does not depend on how a stock waits."""
+    """The part of a stock that is the same for threads and tasks."""
 
     @constructor_of("Stock")
     @lists_options(LockBase)
@@ -50,7 +50,7 @@ class StockBase(ScriptBase):
             self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
 
     def __getstate__(self) -> _State:
-        """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
+        """Return the attributes that 0.1.0 has, so that either version can load the other's pickles."""
         profile = self._stock_profile
         prefix, keep_ms, log, lock = profile.settings
         keys = profile.holds, profile.states, profile.bought, log or profile.holds
@@ -66,13 +66,17 @@ class StockBase(ScriptBase):
 
     @cached_property
     def _stock_profile(self) -> StockProfile:
-        """Of a stock that comes from a pickle; the constructor sets it for the others."""
+        """The profile of a stock that was loaded from a pickle. The constructor sets this attribute for all
+        others.
+        """
         prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
         settings = StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
         return StockProfile(self._lock, settings)
 
     def _article_locks(self, names: tuple[bytes, ...]) -> list[Any]:
-        """The locks of some articles. The scripts know their tokens by the label, and pass them."""
+        """Create the locks of some articles. The scripts recognise their tokens by the label, and are not
+        blocked by them.
+        """
         own = self._lock
         options = {name: own._lock_profile.given[name] for name in ("node_timeout", "engine")}
         locks = [self._lock_type(own._lock_profile.nodes[0], name, **options) for name in names]

@@ -15,13 +15,14 @@ from redbolt._redis.commands import (
     STOCK_CANCEL,
     STOCK_CHANGE,
     STOCK_CONFIRM,
-    STOCK_CONFIRM_AS_USUAL,
+    STOCK_CONFIRM_FAST_PATH,
     STOCK_REFUND,
     STOCK_RESET_LIMITS,
     Command,
 )
 from redbolt._stock.answers import counts_in, details_of
-from redbolt._stock.names import MOST_QUANTITY, Name, checked_name
+from redbolt._stock.exactly_once import send_change
+from redbolt._stock.names import MAX_QUANTITY, Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
     NO_CART,
@@ -33,7 +34,6 @@ from redbolt._stock.requests import (
     request_without_cart,
     with_articles,
 )
-from redbolt._stock.senders import send_change
 from redbolt.errors import quoted
 
 __all__ = [
@@ -73,19 +73,19 @@ def set_counts(
 def adjust(
     engine: Sender, profile: StockProfile, differences: Mapping[Any, int], id: Name | None
 ) -> Operation[dict[Any, int]]:
-    request = pack_request(profile, checked_cart(differences, least=-MOST_QUANTITY), {"adjusts": True})
+    request = pack_request(profile, checked_cart(differences, least=-MAX_QUANTITY), {"adjusts": True})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
     return counts_in(details, request)
 
 
 def confirm(engine: Sender, profile: StockProfile, id: Name) -> Operation[None]:
     order = checked_name(id, "id")
-    request = request_without_cart(profile, is_usual=False)
-    usual = None
-    if profile.is_usual and not profile.settings.log and now_ns() < profile.inspect_ns:
-        usual = STOCK_CONFIRM_AS_USUAL, request_without_cart(profile, is_usual=True)
+    request = request_without_cart(profile, uses_fast_path=False)
+    fast_path = None
+    if profile.uses_fast_path and not profile.settings.log and now_ns() < profile.inspect_ns:
+        fast_path = STOCK_CONFIRM_FAST_PATH, request_without_cart(profile, uses_fast_path=True)
 
-    answer = yield from send_change(engine, profile, STOCK_CONFIRM, request, order, usual=usual)
+    answer = yield from send_change(engine, profile, STOCK_CONFIRM, request, order, fast_path=fast_path)
     details_of(answer, profile, request, order)
 
 
@@ -163,7 +163,9 @@ def _make(
 def _change_order(
     engine: Sender, profile: StockProfile, command: Command, id: Name, cart: Cart, options: Options
 ) -> Operation[tuple[str, Request]]:
-    """Make a call that needs the keys of what an order holds. The script names the articles that it lacks."""
+    """Send a change that needs the keys of an order's articles. If the script reports articles whose keys are
+    missing, send it again with them.
+    """
     order = checked_name(id, "id")
     request = pack_request(profile, cart, options)
     answer = yield from send_change(engine, profile, command, request, order, is_long=True)

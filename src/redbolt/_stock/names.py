@@ -7,18 +7,18 @@ from uuid import UUID
 
 from redbolt._base.arguments import _encoded, whole
 
-__all__ = ["LONGEST_NAME", "MOST_QUANTITY", "Article", "Name", "checked_name", "checked_quantity"]
+__all__ = ["LONGEST_NAME", "MAX_QUANTITY", "Article", "Name", "checked_name", "checked_quantity"]
 
 Name: TypeAlias = str | int | bytes | UUID
 """An article, the id of an order, or a customer. ``7`` and ``"7"`` are the same."""
 Article = TypeVar("Article", bound=Name)
 
 LONGEST_NAME: Final = 4096
-MOST_QUANTITY: Final = 10**15  # numbers in Lua are exact up to 2**53
+MAX_QUANTITY: Final = 10**15  # numbers in Lua are exact up to 2**53
 
 
 def checked_name(value: object, what: str) -> bytes:
-    """A `Name` in UTF-8."""
+    """Check a `Name`, and return it in UTF-8."""
     if type(value) is str and 0 < len(value) <= LONGEST_NAME and value.isascii():
         return value.encode()
 
@@ -40,8 +40,8 @@ def checked_name(value: object, what: str) -> bytes:
 
 def checked_quantity(value: object, what: str, least: int = 1) -> int:
     number = whole(value, what)
-    if not least <= number <= MOST_QUANTITY:
-        given = f", not {number}" if -MOST_QUANTITY <= number < least else ""
+    if not least <= number <= MAX_QUANTITY:
+        given = f", not {number}" if -MAX_QUANTITY <= number < least else ""
         lowest = "-10**15" if least < 0 else least
         raise ValueError(f"{what} must be from {lowest} to 10**15{given}")
     return number

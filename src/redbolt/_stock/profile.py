@@ -1,4 +1,4 @@
-"""What equal stocks share: their keys and settings, checked once."""
+"""The profile that equal stocks share: their keys and settings, checked once."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from redbolt.errors import quoted
 __all__ = ["ARTICLE", "StockProfile", "StockSettings", "new_profile"]
 
 ARTICLE: Final = b"{article}"
-"""What stands for the article in the name of its lock."""
+"""The placeholder for the article in the name of its lock."""
 
 _TAG: Final = re.compile(rb"[^{]*(\{[^}]+\})")
-_MOST_PROFILES: Final = 4096
+_MAX_PROFILES: Final = 4096
 _INSPECT_NS: Final = 1_000_000_000
 
 Arguments: TypeAlias = tuple[str | bytes, Seconds, str | bytes | None, str | bytes | None]
@@ -46,14 +46,14 @@ class StockProfile:
         settings: its own arguments.
 
     Attributes:
-        name: what errors call the stock.
-        receipts, records: how the keys of a sender's receipt and of an id's record begin.
+        name: the name of the stock in errors.
+        receipts, records: the key prefixes of the producers' receipts and of the orders' records.
         states, holds, bought: further keys; see ``stock/include/call.lua``.
         absent: in a cluster, a key that never exists.
-        inspect_ns: a sale that begins later on the general way also checks the rights, and looks for
+        inspect_ns: a sale that begins later on the general path also checks the rights, and looks for
             abandoned articles.
-        is_usual: whether a call may take the short way through ``take.lua`` or ``confirm.lua``. A call that
-            finds an inspection due clears it.
+        uses_fast_path: whether a call may take the fast path through ``take.lua`` or ``confirm.lua``. A call
+            that finds an inspection due clears it.
         abandoned: articles whose expired goods this process puts back before its next sale, or None.
     """
 
@@ -71,20 +71,22 @@ class StockProfile:
         self.absent = [own + b":absent"] if is_of_slot(lock._lock_engine) else []
 
         self.inspect_ns = 0
-        self.is_usual = False
+        self.uses_fast_path = False
         self.abandoned: list[str] | None = None
 
     def note_abandoned(self) -> None:
-        """An inspection has found abandoned articles. Each sale settles some, until none are left."""
+        """Record that an inspection has found abandoned articles. Each sale then settles some, until none are
+        left.
+        """
         self.abandoned = self.abandoned or []
         self.inspect_ns = 0
-        self.is_usual = False
+        self.uses_fast_path = False
 
-    def note_all_clear(self) -> None:
-        """An inspection has found nothing to do."""
+    def note_nothing_abandoned(self) -> None:
+        """Record that an inspection has found nothing to do, and allow the fast path until the next one."""
         self.inspect_ns = now_ns() + _INSPECT_NS
-        # The record of a usual call is its receipt, so it must last as long as one.
-        self.is_usual = self.settings.keep_ms >= RECEIPT_MS
+        # The record of a fast-path call is its receipt, so it must last as long as one.
+        self.uses_fast_path = self.settings.keep_ms >= RECEIPT_MS
 
 
 def new_profile(own: LockBase, common: str | bytes, arguments: Arguments) -> StockProfile:
@@ -107,7 +109,7 @@ def new_profile(own: LockBase, common: str | bytes, arguments: Arguments) -> Sto
 
     profile = StockProfile(own, settings)
     known = own._lock_profile.stocks
-    if len(known) >= _MOST_PROFILES:
+    if len(known) >= _MAX_PROFILES:
         known.clear()
     if isinstance(keep, Hashable) and not redirects:  # the server of a test may be of another kind
         known[arguments] = profile

@@ -1,4 +1,4 @@
-"""The calls of a stock that only read, as steps. Each request has a page, so none blocks the server long."""
+"""The steps of a stock's read-only calls. Each request reads one page, so none blocks the server for long."""
 
 from __future__ import annotations
 
@@ -14,15 +14,23 @@ from redbolt._redis.command import source_of
 from redbolt._redis.commands import STOCK_AVAILABLE, STOCK_CARRIER
 from redbolt._redis.packing import pack_with_arguments
 from redbolt._stock.answers import details_of
+from redbolt._stock.exactly_once import sequence_numbers
 from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
-from redbolt._stock.requests import MOST_ARTICLES, NUMBER_AND_ID, Cart, Line, Options, Request, pack_request
+from redbolt._stock.requests import (
+    MAX_ARTICLES,
+    NUMBER_AND_ID,
+    Cart,
+    CartLine,
+    Options,
+    Request,
+    pack_request,
+)
 from redbolt._stock.results import Count, Order, OrderState
-from redbolt._stock.senders import numbers
 
 __all__ = ["available", "counts", "order", "reservations"]
 
-_MOST_RECORDS: Final = 100
+_MAX_RECORDS: Final = 100
 _PAGE_BYTES: Final = 220_000
 _LINE_BYTES: Final = 30  # of a line in a request, besides its key and its name
 _END_DIGITS: Final = 14
@@ -52,7 +60,7 @@ def counts(engine: Sender, profile: StockProfile, articles: Iterable[Any]) -> Op
     lines = [_line(article, "an article") for article in articles]
 
     found = {}
-    for page in _pages(lines, profile.settings.prefix, MOST_ARTICLES):
+    for page in _pages(lines, profile.settings.prefix, MAX_ARTICLES):
         details = yield from _read(
             engine, profile, "counts", _request(profile, page, {"with_reserved": True})
         )
@@ -70,14 +78,14 @@ def order(engine: Sender, profile: StockProfile, id: Name) -> Operation[Order | 
 def reservations(engine: Sender, profile: StockProfile, article: Name) -> Operation[list[Order]]:
     line = _line(article, "an article")
     ends = yield from _holders(engine, profile, line)
-    ids = [Line(id, id, 0) for id in sorted(ends, key=ends.__getitem__)]
+    ids = [CartLine(id, id, 0) for id in sorted(ends, key=ends.__getitem__)]
     found = yield from _orders(engine, profile, ids)
 
     name = line.name.decode()
     return [one for one in found if one.state == "reserved" and name in one.cart]
 
 
-def _holders(engine: Sender, profile: StockProfile, line: Line) -> Operation[dict[bytes, int]]:
+def _holders(engine: Sender, profile: StockProfile, line: CartLine) -> Operation[dict[bytes, int]]:
     """The ids of the open holds of an article, and when each ends."""
     ends = {}
     power = 0
@@ -98,10 +106,10 @@ def _holders(engine: Sender, profile: StockProfile, line: Line) -> Operation[dic
             return ends
 
 
-def _orders(engine: Sender, profile: StockProfile, ids: Sequence[Line]) -> Operation[list[Order]]:
+def _orders(engine: Sender, profile: StockProfile, ids: Sequence[CartLine]) -> Operation[list[Order]]:
     """The orders of those ids that are known."""
     found = []
-    for page in _pages(ids, profile.records, _MOST_RECORDS):
+    for page in _pages(ids, profile.records, _MAX_RECORDS):
         while page:
             request = _request(profile, page, {}, profile.records)
             records = json.loads((yield from _read(engine, profile, "records", request)))
@@ -113,7 +121,9 @@ def _orders(engine: Sender, profile: StockProfile, ids: Sequence[Line]) -> Opera
 
 
 def _parse_record(id: str, record: str) -> Order | None:
-    """None for the record of a delivery, a recount or a refund, and of an id that was only cancelled."""
+    """Parse the record of an order. Return None for the record of a delivery, a recount or a refund, and of
+    an id that was only cancelled.
+    """
     head, cart, customer = record.split("\n", 2)
     word, ends_ms, _ = head.split(" ", 2)
     state = _STATES.get(word)
@@ -128,12 +138,12 @@ def _parse_record(id: str, record: str) -> Order | None:
 # ---- requests ----
 
 
-def _line(name: object, what: str) -> Line:
-    return Line(name, checked_name(name, what), 0)
+def _line(name: object, what: str) -> CartLine:
+    return CartLine(name, checked_name(name, what), 0)
 
 
-def _pages(lines: Iterable[Line], key_prefix: bytes, most: int) -> Iterator[list[Line]]:
-    page: list[Line] = []
+def _pages(lines: Iterable[CartLine], key_prefix: bytes, most: int) -> Iterator[list[CartLine]]:
+    page: list[CartLine] = []
     size = 0
     for line in lines:
         line_size = len(key_prefix) + 2 * len(line.name) + _LINE_BYTES
@@ -148,14 +158,14 @@ def _pages(lines: Iterable[Line], key_prefix: bytes, most: int) -> Iterator[list
 
 
 def _request(
-    profile: StockProfile, lines: Sequence[Line], options: Options, key_prefix: bytes | None = None
+    profile: StockProfile, lines: Sequence[CartLine], options: Options, key_prefix: bytes | None = None
 ) -> Request:
     prefix = profile.settings.prefix if key_prefix is None else key_prefix
     return pack_request(profile, Cart(tuple(lines), b""), options, line_prefix=prefix)
 
 
 def _packed(request: Request) -> bytes:
-    return NUMBER_AND_ID % (request.head, next(numbers), 0, b"", request.tail)
+    return NUMBER_AND_ID % (request.head, next(sequence_numbers), 0, b"", request.tail)
 
 
 def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Operation[str]:

@@ -16,26 +16,26 @@ from redbolt.errors import quoted
 
 __all__ = [
     "CUSTOMER",
-    "MOST_ARTICLES",
-    "MOST_IN_VOTE",
+    "MAX_ARTICLES",
+    "MAX_IN_VOTE",
     "NO_CART",
     "NUMBER_AND_ID",
     "Cart",
-    "Line",
+    "CartLine",
     "Options",
     "Request",
     "Terms",
     "checked_cart",
+    "fast_path_request",
     "pack_request",
     "request_without_cart",
     "sale_request",
-    "usual_request",
     "with_articles",
 ]
 
-MOST_ARTICLES: Final = 1000
-MOST_IN_VOTE: Final = 10
-"""So many counts fit into the text of a vote."""
+MAX_ARTICLES: Final = 1000
+MAX_IN_VOTE: Final = 10
+"""The number of counts that fit into the text of a vote."""
 NUMBER_AND_ID: Final = b"%b$15\r\n%d\r\n$%d\r\n%b\r\n%b"
 """Joins the head of a `Request`, the number of a call, the length of its id, the id, and the tail."""
 CUSTOMER: Final = b"%b$%d\r\n%b\r\n"
@@ -46,7 +46,7 @@ Terms: TypeAlias = tuple[Seconds | None, int | None, bool]
 """The ``ttl`` and the ``limit`` of a sale as they were given, and whether it has a customer."""
 
 
-class Line(NamedTuple):
+class CartLine(NamedTuple):
     """An article as it was given, its name in UTF-8, and its quantity."""
 
     article: Any
@@ -57,7 +57,7 @@ class Line(NamedTuple):
 class Cart(NamedTuple):
     """A checked cart. Equal carts have their lines in the same order, and the same JSON."""
 
-    lines: tuple[Line, ...]
+    lines: tuple[CartLine, ...]
     json: bytes
 
 
@@ -65,7 +65,7 @@ NO_CART: Final = Cart((), b"")
 
 
 class Request(NamedTuple):
-    """What a script gets, except the receipt, the record, the number of the call and the id."""
+    """The packed arguments of a script, except the receipt, the record, the sequence number and the id."""
 
     articles: tuple[Any, ...]  # as they were given, in the order of the script
     locks: tuple[bytes, ...]
@@ -78,10 +78,10 @@ def checked_cart(cart: Mapping[Any, int], least: int = 1) -> Cart:
     """Check a cart whose quantities must be ``least`` or more."""
     if not isinstance(cart, Mapping):
         raise TypeError(f"cart must be a dict such as {{'chair': 2}}, not {type(cart).__name__}")
-    if not 0 < len(cart) <= MOST_ARTICLES:
-        raise ValueError(f"a cart must have from 1 to {MOST_ARTICLES} articles, not {len(cart)}")
+    if not 0 < len(cart) <= MAX_ARTICLES:
+        raise ValueError(f"a cart must have from 1 to {MAX_ARTICLES} articles, not {len(cart)}")
 
-    by_name: dict[bytes, Line] = {}
+    by_name: dict[bytes, CartLine] = {}
     for article, quantity in cart.items():
         line = _checked_line(article, quantity, least)
         if line.name in by_name:
@@ -93,18 +93,20 @@ def checked_cart(cart: Mapping[Any, int], least: int = 1) -> Cart:
     return Cart(lines, b"{%b}" % ",".join(entries).encode())
 
 
-def _checked_line(article: object, quantity: object, least: int) -> Line:
+def _checked_line(article: object, quantity: object, least: int) -> CartLine:
     try:
         name = checked_name(article, "an article")
     except (TypeError, ValueError) as error:
         raise type(error)(f"{error}: {article!r:.60}") from None
-    return Line(article, name, checked_quantity(quantity, f"the quantity of {article!r:.200}", least))
+    return CartLine(article, name, checked_quantity(quantity, f"the quantity of {article!r:.200}", least))
 
 
 def with_articles(cart: Cart, articles: Iterable[str]) -> Cart:
     """A cart with a line of quantity 0 for each further article, whose key a script needs."""
     names = {line.name for line in cart.lines}
-    further = [Line(article, article.encode(), 0) for article in articles if article.encode() not in names]
+    further = [
+        CartLine(article, article.encode(), 0) for article in articles if article.encode() not in names
+    ]
     return Cart((*cart.lines, *further), cart.json)
 
 
@@ -122,7 +124,7 @@ def pack_request(
 
     Args:
         profile, cart: the stock, and the lines.
-        options: those of the script; None for a usual call that has none.
+        options: the options of the script; None for a fast-path call that has none.
         ttl_ms: how long a reservation lasts.
         has_customer: whether the caller appends a customer to the tail, by `CUSTOMER`.
         line_prefix: for a script that only reads, how the key of each line begins.
@@ -168,8 +170,8 @@ _encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).enc
 
 
 @lru_cache(maxsize=1024)
-def request_without_cart(profile: StockProfile, is_usual: bool) -> Request:
-    return pack_request(profile, NO_CART, None if is_usual else {})
+def request_without_cart(profile: StockProfile, uses_fast_path: bool) -> Request:
+    return pack_request(profile, NO_CART, None if uses_fast_path else {})
 
 
 def sale_request(
@@ -187,19 +189,21 @@ def sale_request(
             raise ValueError("limit needs customer=, since the limit applies to each customer")
         options = {**options, "limit": checked_quantity(limit, "limit")}
 
-    is_plain = "is_usual" in options and not (has_customer or profile.settings.log or profile.settings.lock)
+    is_plain = "uses_fast_path" in options and not (
+        has_customer or profile.settings.log or profile.settings.lock
+    )
     return pack_request(
         profile, checked, None if is_plain else options, ttl_ms=ttl_ms, has_customer=has_customer
     )
 
 
-def _usual_request(profile: StockProfile, *words: Any) -> Request:
-    """As `sale_request`, for a usual sale. ``words`` are the articles, their quantities, and the terms."""
+def _fast_path_request(profile: StockProfile, *words: Any) -> Request:
+    """Build the request of a fast-path sale. ``words`` are the articles, their quantities, and the terms."""
     *goods, ttl, limit, has_customer = words
     size = len(goods) // 2
     cart = dict(zip(goods[:size], goods[size:], strict=True))
-    return sale_request(profile, cart, (ttl, limit, has_customer), {"is_usual": True})
+    return sale_request(profile, cart, (ttl, limit, has_customer), {"uses_fast_path": True})
 
 
-usual_request: Final[Callable[..., Request]] = lru_cache(maxsize=1024, typed=True)(_usual_request)
-"""Raises TypeError for a word that has no hash."""
+fast_path_request: Final[Callable[..., Request]] = lru_cache(maxsize=1024, typed=True)(_fast_path_request)
+"""`_fast_path_request` with a cache. Raises TypeError for an unhashable argument."""

@@ -1,4 +1,4 @@
-"""What the reading calls of a stock return."""
+"""The results of a stock's read-only calls."""
 
 from __future__ import annotations
 

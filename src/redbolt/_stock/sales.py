@@ -1,41 +1,37 @@
-"""`take` and `reserve`, as steps."""
+"""The steps of a stock's `take` and `reserve`."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias
+from collections.abc import Mapping
+from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Round, Sender
-from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL, Command
+from redbolt._engine.drivers import Operation, Sender, round_from
+from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_FAST_PATH
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
+from redbolt._stock.exactly_once import FirstAttempt, idle_producer_ids, send_change, sequence_numbers
 from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
     CUSTOMER,
-    MOST_IN_VOTE,
+    MAX_IN_VOTE,
     NO_CART,
     NUMBER_AND_ID,
+    fast_path_request,
     pack_request,
     sale_request,
-    usual_request,
     with_articles,
 )
-from redbolt._stock.senders import FirstCopy, idle_senders, numbers, send_change
 from redbolt.errors import LockError
 
 __all__ = ["reserve", "sell"]
 
 _ABANDONED: Final = " abandoned"
-_RoundFields: TypeAlias = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
-_new_round: Final[Callable[[type[Round], _RoundFields], Round]] = tuple.__new__
-"""``Round(...)`` would be a further Python call."""
 
 
 def sell(
@@ -49,36 +45,36 @@ def sell(
 ) -> Operation[dict[Any, int]]:
     """Take a cart, or with ``ttl`` reserve it. Returns what is left of its articles.
 
-    The first copy of a usual sale is sent here, for the rows "take" of the meter. Whatever is unusual goes on
-    in `_sell`, with the same sender and number.
+    The fast path sends the first attempt here, for the rows "take" of the meter. In any other case `_sell`
+    continues, with the same producer ID and sequence number.
     """
     order = b"" if id is None else checked_name(id, "id")
     buyer = b"" if customer is None else checked_name(customer, "customer")
     request = None
-    if profile.is_usual and type(cart) is dict and len(cart) <= MOST_IN_VOTE:
+    if profile.uses_fast_path and type(cart) is dict and len(cart) <= MAX_IN_VOTE:
         try:
             if len(cart) == 1:  # without the cost of the stars
                 [(article, quantity)] = cart.items()
-                request = usual_request(profile, article, quantity, ttl, limit, customer is not None)
+                request = fast_path_request(profile, article, quantity, ttl, limit, customer is not None)
             else:
-                request = usual_request(profile, *cart, *cart.values(), ttl, limit, customer is not None)
+                request = fast_path_request(profile, *cart, *cart.values(), ttl, limit, customer is not None)
         except TypeError:
             pass  # `_sell` names the argument, also one that has no hash
     if request is None:
         return (yield from _sell(engine, profile, cart, order, buyer, limit, ttl))
 
     process.check_process()
-    idle = idle_senders[process.generation]
+    idle = idle_producer_ids[process.generation]
     try:
-        sender = idle.pop()
+        producer_id = idle.pop()
     except IndexError:
-        sender = fresh_token()
+        producer_id = fresh_token()
     try:
         articles = request.articles
         tail = request.tail
         if buyer:
             tail = CUSTOMER % (tail, len(buyer), buyer)
-        number = next(numbers)
+        number = next(sequence_numbers)
         arguments = (
             profile.records + order,
             request.key_count,
@@ -86,17 +82,17 @@ def sell(
         )
         spec = profile.spec
         votes = spec.confirmed(engine) if spec.confirmation else engine.votes()
-        receipt = profile.receipts + sender
-        yield _new_round(Round, (votes, STOCK_TAKE_AS_USUAL, receipt, arguments, 1, spec.node_timeout_ns, -1))
+        receipt = profile.receipts + producer_id
+        yield round_from((votes, STOCK_TAKE_FAST_PATH, receipt, arguments, 1, spec.node_timeout_ns, -1))
 
         if votes.ended_ns >= profile.inspect_ns:
-            profile.is_usual = False
+            profile.uses_fast_path = False
         answer = votes.outcomes()[0][1]
         if votes.verdict != GRANTED or answer == "LONG":
-            first = FirstCopy(sender, number, votes)
+            first = FirstAttempt(producer_id, number, votes)
             return (yield from _sell(engine, profile, cart, order, buyer, limit, ttl, first))
     finally:
-        idle.append(sender)
+        idle.append(producer_id)
 
     details = answer.removeprefix("DONE ")
     if details == answer:
@@ -115,7 +111,9 @@ def reserve(
     limit: int | None,
     ttl: Seconds,
 ) -> Operation[dict[Any, int]]:
-    """As `sell`, for which a missing id or time would mean another call."""
+    """Reserve a cart. Checks that the id and the TTL are given, since `sell` would otherwise make a plain
+    sale.
+    """
     if id is None:
         checked_name(id, "id")
     if ttl is None:
@@ -131,8 +129,11 @@ def _sell(
     buyer: bytes,
     limit: int | None,
     ttl: Seconds | None,
-    first: FirstCopy | None = None,
+    first: FirstAttempt | None = None,
 ) -> Operation[dict[Any, int]]:
+    """Sell a cart on the general path. ``first`` is the attempt that the fast path has already sent, if
+    any.
+    """
     inspects = now_ns() >= profile.inspect_ns
     request = sale_request(profile, cart, (ttl, limit, bool(buyer)), {"inspects": True} if inspects else {})
     if buyer:
@@ -147,7 +148,7 @@ def _sell(
         answer = answer.removesuffix(_ABANDONED)
         profile.note_abandoned()
     elif inspects and not is_settling:
-        profile.note_all_clear()
+        profile.note_nothing_abandoned()
 
     word, _, details = answer.partition(" ")
     if word != "DONE":

@@ -14,7 +14,7 @@ from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._holders.tasks import awaiting
 from redbolt._operations.acquire import raise_timeout
-from redbolt._operations.in_task import take, try_first
+from redbolt._operations.in_task import acquire_lease, try_first
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import QueueEntry, TransactionCall
 from redbolt._transaction.keys import Field, Key, Member
@@ -65,7 +65,7 @@ class AsyncTransaction(BlockTransaction[Text_co]):
             if call.acquire_all is not None:
                 await call.acquire_all()
                 locks.take_over()
-            elif not await take(locks.lock, engine, locks.lease, call.options, piggyback):
+            elif not await acquire_lease(locks.lock, engine, locks.lease, call.options, piggyback):
                 await run_async(raise_timeout(locks.lock, engine), engine)
             if not self._begin_at_once(piggyback):
                 await run_async(self._begin(engine, piggyback), engine)

@@ -39,8 +39,8 @@ _key_form = attrgetter("_lock_profile.key_form")
 
 _Reads: TypeAlias = tuple[dict[Item, None], dict[object, Item], bytes]
 """`TransactionCall.items`, `TransactionCall.strings` and `TransactionCall.commands`."""
-_MOST_KNOWN: Final = 128
-_MOST_KNOWN_BYTES: Final = 8_000  # of the commands of one entry
+_MAX_KNOWN: Final = 128
+_MAX_KNOWN_BYTES: Final = 8_000  # of the commands of one entry
 _known_reads: dict[tuple[KeyForm, int | None, tuple[object, ...]], _Reads] = {}
 """What recent calls on one lock have read, by the client's form of keys, the cluster slot and the keys. Keys
 that are named again are not checked and packed again (the rows "transaction" and "update" of the meter).
@@ -102,8 +102,10 @@ class TransactionCall:
 
         self._keys: DataKeys | None = None
         # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
-        is_usual = several is None and _STRINGS.issuperset(map(type, keys))
-        self.items, self.strings, self.commands = self._recall(lock, keys) if is_usual else self._check(keys)
+        uses_fast_path = several is None and _STRINGS.issuperset(map(type, keys))
+        self.items, self.strings, self.commands = (
+            self._recall(lock, keys) if uses_fast_path else self._check(keys)
+        )
 
         self.decode = decode is not None and check_bool(decode, "decode")
         for lock in locks:
@@ -140,8 +142,8 @@ class TransactionCall:
             return reads
 
         reads = _, _, commands = self._check(keys)
-        if len(commands) <= _MOST_KNOWN_BYTES:
-            if len(_known_reads) >= _MOST_KNOWN:
+        if len(commands) <= _MAX_KNOWN_BYTES:
+            if len(_known_reads) >= _MAX_KNOWN:
                 _known_reads.clear()
             _known_reads[known_as] = reads
         return reads

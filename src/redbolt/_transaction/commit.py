@@ -15,7 +15,7 @@ from typing import Final
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Sender, Sleep, round_from
 from redbolt._engine.outcomes import causes
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
@@ -36,7 +36,6 @@ _RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
 _UNRECORDED: Final = "UNRECORDED "
-_new_step: Final = tuple.__new__  # a third of the cost of `Round(...)` (the row "transaction" of the meter)
 
 
 class CommitState(Enum):
@@ -161,7 +160,7 @@ class Commit:
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
-            yield _new_step(Round, (votes, script.command, self._key, script.arguments, 1, timeout_ns, -1))
+            yield round_from((votes, script.command, self._key, script.arguments, 1, timeout_ns, -1))
             age_ns = votes.ended_ns - self._sent_ns
             state = proven_state(self.copies, votes, age_ns)
             if self.state is not IN_DOUBT:  # another caller was faster

@@ -75,7 +75,7 @@ class Heir:
     def settle(self) -> None:
         """Give the waiter its lease if it has one, and else its place back. May be called again."""
         if self.lease is not None:
-            self._queue.give(self._reserved[0], self.lease)
+            self._queue.deliver(self._reserved[0], self.lease)
         else:
             self.token = b""
             self._queue.return_to_front(*self._reserved)

@@ -19,7 +19,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.callers import Caller, store_lease
-from redbolt._holders.reports import report_cut
+from redbolt._holders.reports import report_interrupt
 from redbolt._operations.leases import (
     acquired_since,
     report_loss,
@@ -310,7 +310,7 @@ class HeldLocks:
                     spec.key, heir.token, -1, COMMANDS[spec.hand_off.undo], (*spec.extra, lease.value)
                 )
             self._finish(engine, lock, lease)
-            report_cut(lock, lease, is_lost)
+            report_interrupt(lock, lease, is_lost)
 
     def _finish(self, engine: Sender, lock: RedisLock, lease: Lease) -> None:
         """End a lease, and let the next waiter of the process go on."""

@@ -61,7 +61,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
             if call.acquire_all is not None:
                 call.acquire_all()
                 locks.take_over()
-            elif not locks.lock._lock_steps.take(locks.lock, locks.lease, call.options, piggyback):
+            elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, piggyback):
                 run(raise_timeout(locks.lock, engine), engine)
             if not self._begin_at_once(piggyback):
                 run(self._begin(engine, piggyback), engine)

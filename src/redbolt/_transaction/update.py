@@ -125,7 +125,7 @@ class Update:
             raise
         except BaseException:
             if ending is not None:
-                ending.cut()
+                ending.interrupted()
             raise
 
         if ending is not None:

@@ -1,5 +1,5 @@
-"""How long the nodes of a lock have been unable to grant or refuse it, shared by all waiters of this process;
-and when to log it.
+"""Tracks, for all waiters of this process, how long the nodes of a lock have been unavailable, and when to
+log that.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Outage:
             return tells
 
     def is_forgotten(self, now: int) -> bool:
-        """Whether it is so old that it can be deleted."""
+        """Whether the outage is so old that its record can be deleted."""
         return now > max(self._faulty_ns, self._warned_ns) + _REMINDER_NS
 
 
@@ -79,7 +79,7 @@ def outage_of(nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
 
 
 def one_line(text: str) -> str:
-    """Text from outside, made safe for the log: one line without terminal control characters."""
+    """Make text from a server safe for the log: one line, without terminal control characters."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 

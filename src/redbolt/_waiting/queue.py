@@ -18,10 +18,10 @@ from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._engine import Engine, Votes, on_close, on_idle
 from redbolt._engine.contract import common_order
 from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage, outage_of
 from redbolt._waiting.stalled_loops import LoopMonitors
 from redbolt._waiting.waiter import Waiter
+from redbolt._waiting.waiter_list import new_waiter_list
 from redbolt.lease import Lease
 from redbolt.node import Node
 
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from redbolt._waiting.server_queue import Ticket
     from redbolt._waiting.table import Table
 
-__all__ = ["PATIENCE_NS", "Method", "Queue", "SharedQueue", "Waiting"]
+__all__ = ["HAND_OFF_WAIT_NS", "Method", "Queue", "SharedQueue", "Waiting"]
 
 HOT_NS: Final = 1_000_000_000
 """After other processes have waited for a lock, an acquire joins their queue for this long."""
-PATIENCE_NS: Final = 20_000_000
+HAND_OFF_WAIT_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _SWEEP_NS: Final = 50_000_000
 _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
@@ -72,12 +72,12 @@ class Queue:
     Attributes:
         engine: the engine for the lock's nodes.
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
-        table_key: its key and its engine, under which the table lists it.
+        table_key: the lock's key and the engine, under which the table lists this queue.
         ticket_cache: the fixed parts of the tickets on the fast path; see `redbolt._operations.hot_turn`.
-        waiters: in order of arrival. The first one asks the servers.
+        waiters: the waiters, in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
-        arrival: when a waiter that has given up arrived there; the next ticket inherits its place.
-        hot_until_ns: see `is_hot`; 0 if it is not.
+        arrival: the arrival time of a ticket that was given up; the next ticket inherits its place.
+        hot_until_ns: until when the lock counts as hot, or 0; see `is_hot`.
         yields_until_ns: until when this process leaves the lock to others; see `yield_turn`.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
         last_batch: how many waiting updates the last holder has committed with its own.
@@ -91,7 +91,7 @@ class Queue:
         last_votes: the votes of the first waiter's last request.
         outage: the outage of the servers, if no quorum answered the first waiter's last attempt.
         missed_handoffs: by node, how many hand-offs in a row it answered too late.
-        mention_ns: when the first waiter may ask again what the key holds.
+        key_check_ns: when the first waiter may check the type of the key again.
         method: how the first waiter waits, or would wait.
         tries: how many attempts the waiters have made.
     """
@@ -111,12 +111,12 @@ class Queue:
 
     def reset(self) -> None:
         """Reset all state, as in a forked child: the waiters belong to another process."""
-        self.waiters: deque[Waiter] = new_line()
+        self.waiters: deque[Waiter] = new_waiter_list()
         self.ticket: Ticket | None = None
         self.arrival = b""
         self.hot_until_ns = 0
         self.yields_until_ns = 0
-        self.mention_ns = 0
+        self.key_check_ns = 0
         self.handoffs = 0
         self.last_batch = 0
         self.releases = 0
@@ -136,13 +136,13 @@ class Queue:
         self._order = self._order or common_order(self.engine.nodes)
         return self._order
 
-    def note_rivals(self, now: int, are_ahead: bool = False) -> None:
+    def note_contention(self, now: int, are_ahead: bool = False) -> None:
         """Note that other processes wait in the queue on the server, and whether the first waiter is behind
         them.
         """
         self.hot_until_ns = now + HOT_NS
         if self not in _hot:
-            if len(_hot) >= _MOST_HOT:
+            if len(_hot) >= _MAX_HOT:
                 _hot.clear()
             _hot.add(self)
 
@@ -151,18 +151,19 @@ class Queue:
             self.last_votes = None
 
     def yield_turn(self, turn_ns: int) -> None:
-        """This process has held the lock for many turns of this length. Leave it free for half of one, then
-        look for a queue on the server: a waiter that is farther away never wins a race against a loop.
+        """Yield to other processes after a streak of turns of this length: leave the lock free for half a
+        turn, and then join the server's queue. A waiter that is farther away would never win a race against
+        this process.
         """
         self.yields_until_ns = now_ns() + min(turn_ns // 2, _LONGEST_YIELD_NS)
-        self.note_rivals(self.yields_until_ns)
+        self.note_contention(self.yields_until_ns)
 
     def shorten_yield(self, until_ns: int) -> None:
         """End the yield earlier than planned."""
         self.yields_until_ns = until_ns
         self.wake_first()
 
-    def forget_rivals(self) -> None:
+    def clear_contention(self) -> None:
         """Note that the lock is not contended any more."""
         self.hot_until_ns = 0
         _hot.discard(self)
@@ -170,7 +171,7 @@ class Queue:
     def is_hot(self, now: int) -> bool:
         """Whether other processes have just waited for the lock, so an attempt would jump their queue."""
         if self.hot_until_ns and now >= self.hot_until_ns:
-            self.forget_rivals()
+            self.clear_contention()
         return self.hot_until_ns != 0
 
     @property
@@ -204,7 +205,9 @@ class Queue:
             return False
 
     def note_if_first(self, waiter: Waiter, now: int) -> bool:
-        """Whether the waiter is the first one. If so, it knows that from now on, and checks for no stall."""
+        """Whether the waiter is the first one. If so, record it as `known_first`; it then stops being the
+        `stall_checker`.
+        """
         is_first = waiter in self.waiters if len(self.waiters) == 1 else self.is_first(waiter)
         if is_first and self.known_first is not waiter:
             waiter.first_since_ns = now
@@ -223,11 +226,13 @@ class Queue:
         self.arrival = b""
         return arrival
 
-    def claim_mention(self, now: int, next_ns: int) -> bool:
-        """Whether the first waiter may ask what the key holds. If so, none may before ``next_ns``."""
-        if now < self.mention_ns:
+    def claim_key_check(self, now: int, next_ns: int) -> bool:
+        """Whether the first waiter may now check the type of the key. If so, no waiter may do so again before
+        ``next_ns``.
+        """
+        if now < self.key_check_ns:
             return False
-        self.mention_ns = next_ns
+        self.key_check_ns = next_ns
         return True
 
     def note_outage(self, nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
@@ -242,12 +247,12 @@ class Queue:
         return outage is not None and outage.end(now)
 
     def for_attempt(self, spec: LockSpec) -> LockSpec:
-        """What the first waiter sends in its next attempt."""
+        """Return the spec for the first waiter's next attempt."""
         return spec
 
     def wake_overdue(self, outage: Outage, now: int) -> None:
-        """Wake those behind the first for whom an outage has lasted too long. Many faults that are reported
-        together cost one pass.
+        """Wake the waiters behind the first one for whom an outage has lasted too long. Faults that are
+        reported together cost only one pass over the queue.
         """
         if now >= self._swept_ns + _SWEEP_NS:
             for waiter in list(self.waiters)[1:]:
@@ -256,13 +261,15 @@ class Queue:
             self._swept_ns = now_ns()
 
     def check_for_stall(self, waiter: Waiter, now: int) -> int:
-        """One waiter behind the first checks that the queue advances. Returns the time of its next check."""
+        """Let one waiter behind the first check that the queue advances. Return the time of its next
+        check.
+        """
         if self.stall_checker is None:
             self.stall_checker = waiter
         if self.stall_checker is not waiter:
             return NEVER
 
-        stalled_ns = self.handed_off_ns + PATIENCE_NS
+        stalled_ns = self.handed_off_ns + HAND_OFF_WAIT_NS
         if now < stalled_ns:
             return stalled_ns
         self.stall_checker = None
@@ -296,7 +303,9 @@ class Queue:
             self.wake_first()
 
     def undo_handed(self, waiter: Waiter, sender: Sender | None = None) -> None:
-        """Release what was handed to a waiter that has left or stalled; by default with its own engine."""
+        """Release the lease that was handed to a waiter that has left or stalled, by default through the
+        waiter's engine.
+        """
         for lease in list(waiter.handed):  # cleared last, so that an interrupted call can be repeated
             lease.end()
             waiter.spec.undo(sender or waiter.engine or self.engine, lease.value, lease.maybe_written)
@@ -330,11 +339,11 @@ class Queue:
         except IndexError:
             pass
 
-    def reserve(self, meant: list[Waiter]) -> Waiter | None:
+    def reserve(self, reserved: list[Waiter]) -> Waiter | None:
         """Remove the first waiter from the queue, to hand it the lock. None if it does not accept that, or if
         there is no waiter.
 
-        The waiter is stored in ``meant`` before it is removed: after an interrupt the caller has to return
+        The waiter is stored in ``reserved`` before it is removed: after an interrupt the caller has to return
         it.
         """
         while True:
@@ -346,10 +355,10 @@ class Queue:
                 return None
 
             self.handed_off_ns = now_ns()
-            meant[:] = [waiter]
+            reserved[:] = [waiter]
             if self.take_out(waiter):
                 return waiter
-            meant.clear()  # the waiter is about to leave
+            reserved.clear()  # the waiter is about to leave
 
     def front(self, most: int | None) -> list[Waiter]:
         """The first waiters; with None, all of them."""
@@ -366,7 +375,7 @@ class Queue:
         return claimed
 
     def return_to_front(self, *waiters: Waiter) -> None:
-        """These waiters cannot be served: make them the first again. May be called again."""
+        """Put waiters that could not be served back at the front of the queue. Idempotent."""
         self.handed_off_ns = _LONG_AGO
         front = set(self.front(len(waiters)))
 
@@ -380,7 +389,7 @@ class Queue:
                 self._remove(waiter)
         self.wake_first()
 
-    def give(self, waiter: Waiter, lease: Lease) -> None:
+    def deliver(self, waiter: Waiter, lease: Lease) -> None:
         """Hand a reserved waiter its lease. May be called again, if it was interrupted."""
         self.handoffs += 1
         self.handed_off_ns = now_ns()
@@ -391,7 +400,7 @@ class Queue:
             self.stall_checker = None
 
         if not waiter.handed and not waiter.accepted:
-            self.loop_monitors.note_heir(waiter)
+            self.loop_monitors.note_successor(waiter)
             waiter.handed.append(lease)
 
         if waiter.gone and not waiter.accepted:
@@ -409,14 +418,12 @@ class Queue:
 
 
 class SharedQueue(Queue):
-    """The queue of a lock that several may hold at once. So no lease stands for the lock, and none is
-    handed off.
-    """
+    """The queue of a lock that several callers may hold at once. Such a lock is never handed off."""
 
     is_shared = True
 
 
-_MOST_HOT: Final = 64
+_MAX_HOT: Final = 64
 _hot: set[Queue] = set()  # so that what they know outlives the lock object of a request
 _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
 

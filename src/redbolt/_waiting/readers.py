@@ -18,7 +18,7 @@ _LEAD_MS = b"1200"  # longer than the pause between two tries of a writer
 
 
 class WriterQueue(Queue):
-    """Each try of a waiting writer makes later readers wait."""
+    """The queue of writers. Each attempt of a waiting writer makes later readers wait."""
 
     registers = True
 
@@ -27,7 +27,7 @@ class WriterQueue(Queue):
 
 
 class ReaderQueue(SharedQueue):
-    """A group consists of the readers that are waiting when its first reader enters."""
+    """The queue of readers. A group consists of the readers that are waiting when its first reader enters."""
 
     registers = True
 

@@ -29,8 +29,17 @@ from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Piggyback
 
 __all__ = [
-    "BEHIND", "BEHIND_MS", "FIRST", "RESERVED", "Ticket", "TicketForm", "TicketState", "keys_of_queue",
-    "refuse_queue", "refused_engines", "why_no_queue",
+    "BEHIND",
+    "BEHIND_MS",
+    "FIRST",
+    "RESERVED",
+    "Ticket",
+    "TicketState",
+    "TicketTemplate",
+    "keys_of_queue",
+    "refuse_queue",
+    "refused_engines",
+    "why_no_queue",
 ]  # fmt: skip
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
@@ -48,7 +57,7 @@ refused_engines: Final[dict[object, object]] = _refusals.data  # type: ignore[at
 
 @lru_cache(maxsize=64)
 def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
-    """The keys of the tickets and of their places."""
+    """Return the two keys of a lock's queue: the sorted set of tickets, and the hash of their places."""
     tickets = related_key("redbolt_queue", key)
     if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
         tickets += b":tickets"
@@ -57,16 +66,10 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
 
 @lru_cache(maxsize=64)
 def _place(mailbox: bytes, terms: bytes, life_ms: int) -> tuple[bytes, bytes]:
-    """A place as it is sent, and its life. The script fills in the deadline. Formatting costs more than the
-    cache (the row "hot Lock" of the meter).
+    """Format a place and its lifetime as arguments of the script, which fills in the deadline. The cache is
+    for the row "hot Lock" of the meter.
     """
     return b"%b %%d %b" % (mailbox, terms), b"%d" % life_ms
-
-
-@lru_cache(maxsize=8)
-def _pause_ns(pause_us: bytes) -> int:
-    """The pause in an advice of the script. Most waiters behind others get the same one."""
-    return int(pause_us) * 1000 if pause_us.isdigit() else 0
 
 
 def why_no_queue(engine: Engine, key: bytes) -> str:
@@ -85,7 +88,7 @@ def refuse_queue(engine: Engine, index: int, reason: str) -> None:
 
 
 class TicketState(Enum):
-    """What the script has last told a ticket. The values are its words."""
+    """The script's latest advice for a ticket. The values are the words in its replies and messages."""
 
     BEHIND = b"behind"  # others are ahead: wait for a message
     AGAIN = b"again"  # join again; the ticket is BEHIND meanwhile
@@ -103,13 +106,13 @@ FIRST: Final = TicketState.FIRST
 RESERVED: Final = TicketState.RESERVED
 
 
-class TicketForm:
-    """What all tickets for a lock have in common.
+class TicketTemplate:
+    """The arguments that all tickets for one lock have in common.
 
     Attributes:
         spec, key: the lock and its key.
-        keys: those of its queue.
-        has_label: whether a ticket tells whose it is.
+        keys: the keys of the lock's queue.
+        has_label: whether a ticket names its caller.
         terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared.
         joining, exchanging: the settings of a join, and of the exchange of a reservation.
         leaving: the packed command that gives up a place, without its last argument, the ticket.
@@ -140,27 +143,30 @@ class TicketForm:
 
 
 class Ticket(Piggyback):
-    """The place of a process in the queue on the server, from its first waiter's wait to its release. As a
-    `Piggyback` it is the command that gives up the place, and the votes of the release that has sent it.
+    """The entry of a process in the server's queue, from its first waiter's join to its release. As a
+    `Piggyback`, it also holds the command that leaves the queue, and the votes of the release that has sent
+    that command.
 
     Attributes:
-        value: its name in the queue, and the value of the key while that is reserved for it.
+        value: the ticket's name in the queue, and the value of the key during its reservation.
         node: the index of the node that has the queue.
         arrival: its time of arrival by that node's clock; empty until it has joined.
-        state: what the script has last told it.
-        was_behind: whether it was behind others until then.
-        try_ns: when the script has told it to try, as the first.
-        confirm_ns: when it joins, or confirms its place.
-        is_listed: whether it may be in the queue, and has to `quit`.
+        state: the script's latest advice.
+        was_behind: whether the ticket was behind others before that advice.
+        try_ns: the time at which the first ticket should make its attempt.
+        confirm_ns: when the ticket next joins the queue, or confirms its place.
+        is_listed: whether the ticket may be in the queue, and has to `quit`.
     """
 
     count = 1
 
-    def __init__(self, engine: Sender, queue: Queue, form: TicketForm, labeled: Callable[[], bytes]) -> None:
-        """``labeled`` returns a token with the label of the waiter."""
-        self._form = form
+    def __init__(
+        self, engine: Sender, queue: Queue, template: TicketTemplate, labeled: Callable[[], bytes]
+    ) -> None:
+        """Create a ticket. ``labeled`` returns a token with the label of the waiter."""
+        self._template = template
         self._generation = process.generation
-        value = self.value = labeled() if form.has_label else new_token(b":::")
+        value = self.value = labeled() if template.has_label else new_token(b":::")
         self.state = BEHIND
         self.was_behind = True
         self.confirm_ns = 0
@@ -175,54 +181,56 @@ class Ticket(Piggyback):
             self.node = next((index for index in queue.order if not away >> index & 1), 0)
 
         # The release is prepared now: while the lock is held, all other processes wait for such work.
-        self.commands = b"%b$%d\r\n%b\r\n" % (form.leaving, len(value), value)
+        self.commands = b"%b$%d\r\n%b\r\n" % (template.leaving, len(value), value)
 
     def join(self, engine: Sender, mailbox: bytes, is_known: bool, is_refused: bool, now: int) -> Attempt:
-        """The request that joins the queue, or confirms the place.
+        """Build the request that joins the queue, or confirms the ticket's place.
 
         Args:
-            engine: sends it.
+            engine: sends the request.
             mailbox: where the waiter is woken.
             is_known: whether the user is known to have the rights for the queue.
             is_refused: whether the lock is known to be taken. If not, a free lock needs no place.
             now: the clock.
         """
-        form = self._form
+        template = self._template
         pause_ms, life_ms = BEHIND_MS if self.state is BEHIND else _FIRST_MS
         spread_ms = crc32(self.value[:16]) % (pause_ms // 5)  # or waiters that came together would stay so
         self.confirm_ns = now + (pause_ms + spread_ms) * 1_000_000
         self.is_listed = True
 
         arrival = self.arrival or (b"" if is_refused else b"?")
-        place, life = _place(mailbox, form.terms, life_ms)
-        tickets, places = form.keys
+        place, life = _place(mailbox, template.terms, life_ms)
+        tickets, places = template.keys
         extra = tickets, places, arrival if is_known else b"!" + arrival, place, life
-        arguments = form.key, self.value, form.joining, extra
+        arguments = template.key, self.value, template.joining, extra
         return Attempt(engine.votes(), arguments, 1 << self.node)
 
-    def hear_reply(self, queue: Queue, votes: Votes) -> bool:
-        """Take the reply to a `join`. False if it is not a state."""
+    def apply_reply(self, queue: Queue, votes: Votes) -> bool:
+        """Apply the reply to a `join`. Return False if the reply is not an advice."""
         words = votes.outcomes()[self.node][1].encode().split()
         if votes.verdict != GRANTED or len(words) != 3:
             return False
-        self.hear(queue, words[0], words[1], votes.ended_ns, words[2])
+        self.apply_advice(queue, words[0], words[1], votes.ended_ns, words[2])
         return True
 
     def exchange(self, token: bytes) -> Arguments:
-        """The arguments of the attempt that exchanges its reservation for a full lease."""
+        """Return the arguments of the attempt that exchanges the ticket's reservation for a full lease."""
         self.state = BEHIND  # as `rejoin`, in case the reservation has expired
         self.confirm_ns = 0
-        return self._form.key, token, self._form.exchanging, (self.value,)
+        return self._template.key, token, self._template.exchanging, (self.value,)
 
     def note_failed_join(self, may_be_listed: bool) -> None:
-        """The script has not answered a `join` with a state."""
+        """Record that the script has not answered a `join` with an advice."""
         self.is_listed = may_be_listed
 
-    def hear(self, queue: Queue, word: bytes, pause_us: bytes, now: int, arrival: bytes = b"") -> TicketState:
-        """Take what the script says: in a message, or in its reply to `join`, which tells the arrival.
+    def apply_advice(
+        self, queue: Queue, word: bytes, pause_us: bytes, now: int, arrival: bytes = b""
+    ) -> TicketState:
+        """Apply an advice of the script. It comes in a message, or with ``arrival`` in the reply to a `join`.
 
         Returns:
-            The meaning of the word.
+            The new state of the ticket.
         """
         state = _STATES.get(word) or TicketState.UNKNOWN
         self.arrival = arrival or self.arrival
@@ -231,11 +239,11 @@ class Ticket(Piggyback):
         if state is RESERVED:
             return state
 
-        pause_ns = _pause_ns(pause_us)
+        pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
         if state is BEHIND:
             longest_ns = BEHIND_MS[0] * 1_000_000
             self.confirm_ns = now + (pause_ns if pause_ns < longest_ns else longest_ns)
-            queue.note_rivals(now, True)
+            queue.note_contention(now, True)
         elif state is FIRST:
             self.try_ns = now + pause_ns
         elif state is TicketState.AGAIN:
@@ -254,16 +262,20 @@ class Ticket(Piggyback):
         self.confirm_ns = 0
 
     def postpone_try(self) -> None:
-        """Its try cannot be sent yet: it stays first, but does not count on a reservation."""
+        """Keep the ticket first, but stop relying on its reservation, because its attempt cannot be sent
+        yet.
+        """
         self.state = TicketState.FIRST
 
     def note_refusal(self) -> None:
-        """Its try as the first was not granted: the next one waits for a change of the key."""
+        """Record that the attempt of the first ticket was refused. Its next attempt waits for a change of the
+        key.
+        """
         self.state = TicketState.WATCH
 
     def hold(self, engine: Sender, queue: Queue) -> None:
-        """The waiter has the lock, and its release gives up the place. If several may hold it, the next one
-        is served at once, too.
+        """Record that the waiter has the lock, so that its release leaves the queue. For a shared lock, leave
+        the queue at once, which serves the next ticket.
         """
         before = queue.ticket
         queue.ticket = self
@@ -271,7 +283,7 @@ class Ticket(Piggyback):
 
         if queue.is_shared:
             self._send(engine, QUEUE_LEAVE)
-            queue.note_rivals(now_ns())
+            queue.note_contention(now_ns())
         elif before is not None:
             before.leave(queue)
 
@@ -282,7 +294,7 @@ class Ticket(Piggyback):
             self.is_listed = False
 
     def leave(self, queue: Queue) -> None:
-        """Give up the place after the release, unless that has done so."""
+        """Leave the server's queue after the release, unless the release itself has done so."""
         if queue.ticket is self:
             queue.ticket = None
 
@@ -290,9 +302,9 @@ class Ticket(Piggyback):
         replies = () if votes is None else votes.replies()[self.node]
         others_wait = replies[-1] if replies else None  # a quorum may have been faster
         if others_wait != 0:
-            queue.note_rivals(now_ns() if votes is None else votes.ended_ns)
+            queue.note_contention(now_ns() if votes is None else votes.ended_ns)
         if others_wait not in (0, 1):
             self._send(queue.engine, QUEUE_LEAVE)
 
     def _send(self, engine: Sender, command: Command) -> None:
-        engine.undo(self._form.key, self.value, 1 << self.node, command, self._form.keys)
+        engine.undo(self._template.key, self.value, 1 << self.node, command, self._template.keys)

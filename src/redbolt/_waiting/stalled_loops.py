@@ -51,20 +51,22 @@ class LoopMonitors:
     def __init__(self) -> None:
         self.senders: set[weakref.ref[Sender]] = set()
         self.by_sender: dict[weakref.ref[Sender], _Monitor] = {}
-        self._heir: weakref.ref[Waiter] | None = None
+        self._successor: weakref.ref[Waiter] | None = None
 
     def note_sender(self, sender: Sender) -> None:
-        """A waiter with this sender is about to join the queue."""
+        """Record the sender of a waiter that is about to join the queue."""
         if (known := weakref.ref(sender)) not in self.senders:
             self.senders.difference_update([each for each in self.senders.copy() if each() is None])
             self.senders.add(known)
 
-    def note_heir(self, waiter: Waiter) -> None:
-        """A lease is being handed to this waiter."""
-        self._heir = weakref.ref(waiter)
+    def note_successor(self, waiter: Waiter) -> None:
+        """Record the waiter to which a lease is being handed."""
+        self._successor = weakref.ref(waiter)
 
     def check(self, queue: Queue, waiter: Waiter, sender: Sender, now: int) -> int:
-        """Check the loop at the front, if that is up to this waiter. Returns the time of its next check."""
+        """If this waiter is its sender's monitor, check that the loop at the front of the queue still runs.
+        Return the time of the waiter's next check.
+        """
         if len(self.senders) < 2:
             return NEVER
         monitor = self.by_sender.setdefault(weakref.ref(sender), _Monitor(waiter))
@@ -88,7 +90,9 @@ class LoopMonitors:
         return now + _INTERVAL_NS
 
     def leave(self, queue: Queue, waiter: Waiter, sender: Sender) -> None:
-        """A waiter has left the queue. If it was a monitor, the last one with its sender takes over."""
+        """Forget a waiter that has left the queue. If it was a monitor, the last waiter with the same sender
+        takes over.
+        """
         monitor = self.by_sender.get(weakref.ref(sender))
         if monitor is None or monitor.waiter is not waiter:
             return
@@ -100,9 +104,9 @@ class LoopMonitors:
 
     def _front(self, queue: Queue) -> Waiter | None:
         """The waiter on which the others depend."""
-        heir = None if self._heir is None else self._heir()
-        if heir is not None and heir.handed and not heir.accepted and not heir.dismissed:
-            return heir
+        successor = None if self._successor is None else self._successor()
+        if successor is not None and successor.handed and not successor.accepted and not successor.dismissed:
+            return successor
         return next(iter(queue.front(1)), None)
 
     def _pass_over(self, queue: Queue, stalled: Sender, sender: Sender) -> None:
@@ -111,9 +115,14 @@ class LoopMonitors:
             if waiter.engine is stalled and queue.take_out(waiter):
                 waiter.dismiss()
 
-        heir = None if self._heir is None else self._heir()
-        self._heir = None
-        if heir is not None and heir.engine is stalled and heir.handed and heir.claim_lease():
-            heir.dismiss()
-            queue.undo_handed(heir, sender)
+        successor = None if self._successor is None else self._successor()
+        self._successor = None
+        if (
+            successor is not None
+            and successor.engine is stalled
+            and successor.handed
+            and successor.claim_lease()
+        ):
+            successor.dismiss()
+            queue.undo_handed(successor, sender)
         queue.wake_first()

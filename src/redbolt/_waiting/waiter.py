@@ -22,11 +22,11 @@ _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachabl
 
 
 class Piggyback:
-    """What a waiting transaction reads in the request that gives it the lock.
+    """The reads of a waiting transaction, which are sent in the request that gives it the lock.
 
     Attributes:
         commands, count: the packed commands, and how many they are.
-        token, votes: those of the request that has written the token. Its last replies are the data.
+        token, votes: the token that a request has written, and its votes. Its last replies are the data.
         run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
     """
 
@@ -48,24 +48,23 @@ class Waiter:
     """A thread or task that waits for the lock.
 
     Attributes:
-        spec: the lock that it waits for.
-        engine: the engine that acquires and releases it; None if its event loop is gone.
-        engine_ref: the weak reference to it.
-        generation: the process generation in which it waits.
-        wake_event: where it waits.
+        spec: the lock that the waiter waits for.
+        engine_ref: a weak reference to the engine that acquires and releases the lock.
+        generation: the process generation in which the waiter waits.
+        wake_event: the event on which it sleeps.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
-        piggyback: what it reads with the lock, if it is a transaction.
+        piggyback: the reads of its transaction, if it has one.
         new_token: returns a token for one attempt or hand-off.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
         gone: whether it has left the queue; a lease handed to it after that is undone.
-        listener: where it waits for the servers at the moment.
-        reserved_ns: when it has noticed that it is `reserved`.
-        first_since_ns: when it has noticed that it is the first waiter.
-        endless_ns: when its acquire began, if only an outage of the servers ends it.
+        listener: the listener on which it currently waits for the servers.
+        reserved_ns: when it noticed that it is `reserved`.
+        first_since_ns: when it noticed that it is the first waiter.
+        endless_ns: when its acquire began, if that has neither a deadline nor a number of tries.
 
-    It refers weakly to objects of an event loop, which may end while it waits.
+    A waiter refers weakly to the objects of an event loop, which may end while it waits.
     """
 
     def __init__(
@@ -96,12 +95,12 @@ class Waiter:
 
     @property
     def engine(self) -> Sender | None:
-        """See the class."""
+        """The waiter's engine, or None if its event loop is gone."""
         return self.engine_ref()
 
     def gives_up_ns(self, since_ns: int) -> int:
-        """When it gives up on servers that have been unavailable since ``since_ns``: after one lease length
-        during which it has waited, plus the time to reconnect to a server that returned within it.
+        """Return when the waiter gives up on servers that have been unavailable since ``since_ns``. That is
+        after one lease length of waiting, plus the time to reconnect to a server that has returned within it.
         """
         if self.endless_ns is None:
             return NEVER
@@ -109,8 +108,8 @@ class Waiter:
         return max(since_ns, self.endless_ns) + lease_ns + min(_RECONNECT_NS, lease_ns // 4)
 
     def claim(self) -> bool:
-        """Win the right to decide about this waiter: for a holder that hands off the lock, or for the waiter
-        when it leaves.
+        """Atomically claim this waiter, and return whether that succeeded. A holder claims it for a hand-off;
+        the waiter claims itself when it leaves.
         """
         try:
             return self._open.pop()
@@ -118,14 +117,16 @@ class Waiter:
             return False
 
     def claim_lease(self) -> bool:
-        """Win the lease that was handed to it: for the waiter, or for another one that finds it stalled."""
+        """Atomically claim the lease that was handed to this waiter. The waiter does so to accept it, and a
+        monitor to release it.
+        """
         try:
             return self._lease_open.pop()
         except IndexError:
             return False
 
     def stay(self) -> None:
-        """The waiter is in a forked child: a lease that was being handed to it belongs to the parent."""
+        """Reset the waiter in a forked child. A lease that was being handed to it belongs to the parent."""
         self.generation = process.generation
         self.handed.clear()
         self.accepted = self.gone = self.dismissed = False
@@ -133,29 +134,29 @@ class Waiter:
         self._lease_open = [True]
 
     def reopen(self) -> None:
-        """Return the right that `claim` took."""
+        """Undo `claim`."""
         self.reserved_ns = 0
         if not self._open:
             self._open.append(True)
 
     @property
     def reserved(self) -> bool:
-        """Whether a holder is about to hand it the lock."""
+        """Whether a holder is about to hand the lock to this waiter."""
         return not self._open
 
     def note_holder(self, engine: Sender) -> None:
-        """A holder with this engine has reserved it. If that is in another event loop, which may stop for
-        good, the waiter has to know: it then limits its waiting.
+        """Wake the waiter if the holder that has reserved it uses another engine. That holder's event loop
+        may stop for good, so the waiter has to limit its wait.
         """
         if engine is not self.engine_ref():
             self.wake()
 
     def dismiss(self) -> None:
-        """Have it leave the queue without the lock."""
+        """Make the waiter leave the queue without the lock."""
         self.dismissed = True
         self.wake()
 
     def wake(self) -> None:
-        """Wake it, so that it checks the state of the queue and the lock."""
+        """Wake the waiter, so that it checks the state of the queue and the lock."""
         listener = None if self.listener is None else self.listener()
         (listener or self.wake_event).wake()

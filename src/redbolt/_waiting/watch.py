@@ -1,4 +1,4 @@
-"""When the key of a lock may be free on each node, by what the nodes report to the first waiter.
+"""Estimates when the key of a lock may be free on each node, from what the nodes report to the first waiter.
 
 A node is asked for the TTL of the key, which makes it report the next change. The key may be free after a
 change, when its TTL is over, and when the node cannot report. Nodes are asked again every second, which also
@@ -15,7 +15,7 @@ from typing import Final
 from redbolt._base.clock import NEVER
 from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Sender, Wait
-from redbolt._engine.listener import Listener, board_for
+from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._waiting.queue import Method, Queue, Waiting
 from redbolt._waiting.server_queue import Ticket, TicketState, refuse_queue, why_no_queue
 from redbolt._waiting.waiter import Waiter
@@ -42,30 +42,32 @@ def growing_pause_ns(failures: int, round_ns: int = 0) -> int:
 
 
 @dataclass(slots=True)
-class _Node:
-    """What is known of the key on one node."""
+class _NodeState:
+    """The state of the key on one node, as far as the node has reported it."""
 
     ask_ns: int = 0  # when it is asked next
     free_ns: int = NEVER  # when the key ends, or the node is overdue
     changed_ns: int = 0  # when it has last reported a change
     has_changed: bool = False  # since the last attempt
     is_tracked: bool = False  # whether it reports the next change
-    is_blind: bool = False  # whether it does not know the method
+    lacks_method: bool = False  # whether it does not know the method
     losses: int = 0  # of its connection, in a row
 
 
 class Watch:
-    """What one waiter hears from the nodes.
+    """Watches the key of a lock on all nodes, for one waiter.
 
     Attributes:
-        method: the way of waiting that it uses now.
+        method: the current method of waiting.
         listener: receives the events; None before the first wait, and while it polls.
     """
 
     def __init__(
         self, engine: Sender, queue: Queue, waiter: Waiter, waiting: str | None, joins: bool
     ) -> None:
-        """``waiting`` is the only way that may be used, or None. ``joins``: whether it may join a queue."""
+        """Create a watch. ``waiting`` is the only method that may be used, or None for any. ``joins`` says
+        whether the waiter may join the server's queue.
+        """
         self._engine = engine
         self._queue = queue
         self._waiter = waiter
@@ -77,14 +79,14 @@ class Watch:
         self._joins = joins
 
         self.listener: Listener | None = None
-        self._nodes: Sequence[_Node] = ()  # empty until it tracks the key
+        self._nodes: Sequence[_NodeState] = ()  # empty until it tracks the key
         self._has_missed = False  # whether the key may have changed while it did not track it
-        self._was_in_vain = False  # whether the last attempt was refused after a change
+        self._was_refused_after_change = False  # whether the last attempt was refused after a change
         self._best_again_ns = NEVER  # when the methods that were dropped are tried again
         self._use(self._forced or self._best[0])
 
     def _use(self, method: Method, reason: str = "") -> None:
-        """Wait in this way from now on."""
+        """Switch to this method of waiting, or to tracking if the server's queue cannot be used."""
         queue = self._queue
         spec = self._spec
         if method is Method.QUEUE and not (self._joins and spec.has_queue):
@@ -103,9 +105,9 @@ class Watch:
         Raises:
             SetupError: it is not the one that was asked for.
         """
-        usual = "it was asked for" if self._forced else "the best that there is"
+        default_reason = "it was asked for" if self._forced else "the best that there is"
         method = Method.TRACKING if self.method is Method.QUEUE else self.method  # until others are ahead
-        self._queue.method = Waiting(method, self._reason or usual)
+        self._queue.method = Waiting(method, self._reason or default_reason)
 
         if self._forced and self._reason:
             key = self._spec.key
@@ -115,7 +117,7 @@ class Watch:
             )
 
     def drop(self, index: int, reason: str = "") -> None:
-        """Go on with the next best method, since a node does not have this one."""
+        """Fall back to the next best method of waiting, because a node does not support the current one."""
         self.close()
         if self.method is Method.QUEUE and reason:
             refuse_queue(self._queue.engine, index, reason)
@@ -131,14 +133,16 @@ class Watch:
         self._best_again_ns = when_ns
 
     def open(self, ticket: Ticket | None) -> Listener:
-        """The listener. Its board changes with the server of a cluster's slot, and after a fork."""
-        board = board_for(self._engine, self.method)
+        """Return the listener. It is replaced if its dispatcher has changed, as after a fork or a move of a
+        cluster's slot.
+        """
+        dispatcher = dispatcher_for(self._engine, self.method)
         listener = self.listener
         name = b"" if ticket is None else ticket.value
-        if listener is None or listener.board is not board or listener.ticket != name:
+        if listener is None or listener.dispatcher is not dispatcher or listener.ticket != name:
             if listener is not None:
                 self.close()
-            listener = self.listener = board.listener_type(board, self._waiter.wake_event, name)
+            listener = self.listener = dispatcher.listener_type(dispatcher, self._waiter.wake_event, name)
             self._waiter.listener = weakref.ref(listener)
         return listener
 
@@ -158,15 +162,17 @@ class Watch:
         if not self._nodes:
             return NEVER
 
-        times = sorted([0 if node.has_changed else node.free_ns for node in self._nodes if not node.is_blind])
-        blind = len(self._nodes) - len(times)  # the key may be free on those at any time
-        return times[max(self._spec.quorum - blind, 1) - 1]
+        times = sorted(
+            [0 if node.has_changed else node.free_ns for node in self._nodes if not node.lacks_method]
+        )
+        unsupported = len(self._nodes) - len(times)  # the key may be free on those at any time
+        return times[max(self._spec.quorum - unsupported, 1) - 1]
 
     def refused(self, now: int) -> None:
-        """An attempt has failed: ask the nodes again that seemed to be free."""
-        self._was_in_vain = self._has_missed = False
+        """Record a failed attempt, so that the nodes that seemed to be free are asked again."""
+        self._was_refused_after_change = self._has_missed = False
         for node in self._nodes:
-            self._was_in_vain |= node.has_changed
+            self._was_refused_after_change |= node.has_changed
             node.has_changed = False
             if not node.is_tracked or node.free_ns <= now:
                 node.ask_ns = 0
@@ -179,20 +185,20 @@ class Watch:
                 self._use(self._best[0])
 
     def listen(self, ticket: Ticket | None, now: int, until_ns: int) -> Wait:
-        """Ask the nodes that are due, and return the step that waits for their events; see `take`. One who is
-        behind others in the queue on the server only needs its mailbox.
+        """Query the nodes that are due, and return the step that waits for their events; see `handle_event`.
+        A ticket that is behind others only needs its mailbox.
         """
         is_behind = ticket is not None and ticket.state is TicketState.BEHIND
         spec = self._spec
         listener = self.listener
-        if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + STALE_NS:
+        if ticket and listener and is_behind and now < listener.dispatcher.replied_ns[ticket.node] + STALE_NS:
             return Wait(listener, until_ns)
 
         listener = self.open(ticket)
-        self._nodes = self._nodes or [_Node() for _ in self._engine.nodes]
+        self._nodes = self._nodes or [_NodeState() for _ in self._engine.nodes]
         due = 0
         for index, node in enumerate(self._nodes):
-            if node.is_blind or (ticket is not None and is_behind and index != ticket.node):
+            if node.lacks_method or (ticket is not None and is_behind and index != ticket.node):
                 continue
             if now >= node.ask_ns:
                 due |= 1 << index
@@ -207,8 +213,8 @@ class Watch:
             listener.track(spec.key, due, spec.node_timeout_ns, channel)
         return Wait(listener, until_ns)
 
-    def take(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
-        """Take an event of the listener."""
+    def handle_event(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
+        """Update the state of a node from one event of the listener."""
         if not self._nodes:  # it has relied on the mailbox; `listen` checks that again
             return
 
@@ -227,36 +233,42 @@ class Watch:
             node.losses += 1
             node.ask_ns = node.free_ns = now + growing_pause_ns(node.losses)
         else:
-            self._note_blind(ticket, index, value == HUNG_UP, now)
+            self._note_unsupported(ticket, index, value == HUNG_UP, now)
 
-    def _note_change(self, node: _Node, now: int) -> None:
-        """The key has changed. If that looks like a renewal, ask for the TTL instead of trying."""
-        key_tells = not self._spec.retry_ns  # whether the lock is free
-        if self._was_in_vain and key_tells and now > node.changed_ns + _RENEWAL_NS:
+    def _note_change(self, node: _NodeState, now: int) -> None:
+        """Record a change of the key. If the change looks like a renewal, query the TTL instead of making an
+        attempt.
+        """
+        key_shows_state = not self._spec.retry_ns  # whether the lock is free
+        if self._was_refused_after_change and key_shows_state and now > node.changed_ns + _RENEWAL_NS:
             node.ask_ns = 0
         else:
             node.has_changed = True
         node.changed_ns = now
         node.is_tracked &= self.method is Method.CHANNEL
 
-    def _note_ttl(self, node: _Node, value: int, now: int) -> None:
-        """The node has told the TTL of the key, in milliseconds, and reports the next change."""
-        key_tells = not self._spec.retry_ns  # whether the lock is free
+    def _note_ttl(self, node: _NodeState, value: int, now: int) -> None:
+        """Record the TTL that a node has reported, in milliseconds. The node will report the next change of
+        the key.
+        """
+        key_shows_state = not self._spec.retry_ns  # whether the lock is free
         # An earlier answer may have been for a waiter with another channel, before this one subscribed.
         may_have_missed = not node.is_tracked or (self.method is Method.CHANNEL and value == _NO_KEY)
-        node.has_changed |= may_have_missed and not key_tells
+        node.has_changed |= may_have_missed and not key_shows_state
 
-        has_no_end = value == _NO_TTL or (value == _NO_KEY and not key_tells)
+        has_no_end = value == _NO_TTL or (value == _NO_KEY and not key_shows_state)
         node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
         node.is_tracked = True
         node.losses = 0
 
-    def _note_blind(self, ticket: Ticket | None, index: int, has_hung_up: bool, now: int) -> None:
-        """A node does not have the method. Drop that if the waiter depends on this node."""
-        self._nodes[index].is_blind = True
+    def _note_unsupported(self, ticket: Ticket | None, index: int, has_hung_up: bool, now: int) -> None:
+        """Record that a node does not support the method of waiting. Fall back to another method if the
+        waiter depends on this node.
+        """
+        self._nodes[index].lacks_method = True
         if has_hung_up:
             self.restore(now + _ASK_NS)
 
-        if (ticket is not None and ticket.node == index) or all(node.is_blind for node in self._nodes):
+        if (ticket is not None and ticket.node == index) or all(node.lacks_method for node in self._nodes):
             reason = "" if has_hung_up else "it does not know or permit SUBSCRIBE with CLIENT TRACKING"
             self.drop(index, reason)

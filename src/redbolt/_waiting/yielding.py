@@ -1,7 +1,8 @@
-"""How a caller yields that does not join the queue on the server, because it waits briefly or not at all.
+"""Lets other processes go before a caller that joins no queue on the server, because it waits briefly or not
+at all.
 
-After a run of turns, a caller that waits leaves the lock free for a moment, and then joins the queue behind
-the others. One that does not wait makes the same pause, and then asks the queue whether others wait.
+After a streak of turns, a caller that waits leaves the lock free for a moment, and then joins the queue
+behind the others. One that does not wait makes the same pause, and then asks the queue whether others wait.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ __all__ = ["has_yielded", "let_others_go_first"]
 
 
 def has_yielded(queue: Queue, now: int) -> bool:
-    """Whether this process has just ended a run of turns, and does not know yet that nobody else waits."""
+    """Whether this process has just ended a streak of turns, and other processes may still be waiting."""
     return queue.yields_until_ns != 0 and now < queue.yields_until_ns + HOT_NS and queue.is_hot(now)
 
 
@@ -44,12 +45,14 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
     )
     if has_queue and (yield from _do_others_wait(engine, queue, spec.key, timeout_ns)):
         return True
-    queue.forget_rivals()
+    queue.clear_contention()
     return False
 
 
 def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -> Operation[bool]:
-    """Leave the queue with a ticket that was never in it. The reply counts as a deletion if others wait."""
+    """Ask the server whether other processes wait in its queue, by leaving it with a ticket that was never in
+    it. The reply counts as a deletion if they do.
+    """
     away = engine.unavailable()
     node = next((index for index in queue.order if not away >> index & 1), None)
     if node is None:

@@ -36,7 +36,7 @@ _AWAY: Final = (
 _RETRY: Final = {"max_tries": -1, "delay": 0.05, "max_delay": 0.5}
 _CONNECT: Final = 2.0  # seconds for a TCP connection
 _HANDSHAKE: Final = 4.0  # seconds for each step after it
-_MOST_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests are unsent
+_MAX_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests are unsent
 
 
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
@@ -163,7 +163,7 @@ class Connection:
         return result
 
     def _is_ready(self) -> bool:
-        return self._connected.is_set() and len(self._client._queue) < _MOST_QUEUED
+        return self._connected.is_set() and len(self._client._queue) < _MAX_QUEUED
 
     def wait_until_ready(self, until_ns: int) -> None:
         """Wait a moment until requests can be sent, or raise as `ask_all` does."""

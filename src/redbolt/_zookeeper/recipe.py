@@ -29,7 +29,7 @@ from kazoo.protocol.serialization import (
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
+from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
 from redbolt._sessions.workers import Pauses, Workers, patient_from, time_in_line
 from redbolt._zookeeper.session import PAUSE, Session
@@ -41,7 +41,7 @@ _GONE: Final = "its node is gone from the servers"
 _NODE: Final = re.compile(r"(?:-(lock|read|write|permit)-|__(lock|rlock|READ|WRIT)__)(-?\d+)$")
 _FOREIGN: Final = {"lock": "lock", "rlock": "read", "READ": "read", "WRIT": "write"}  # kazoo's and Curator's
 _EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
-_LEAST_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
+_MIN_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter polls without a notification
 _CHECK_PER_RIVAL_NS: Final = 1_000_000_000  # far back in a long line it does so less often
 _LONG_LINE: Final = 100  # each contender reads the whole line, so the names in a long one are remembered
@@ -152,7 +152,7 @@ class Contender(SessionGrant):
     def withdraw(self) -> None:
         self.end()
         try:
-            self.session.ask(Delete(self.path, -1), now_ns() + _LEAST_NS)
+            self.session.ask(Delete(self.path, -1), now_ns() + _MIN_NS)
         except (Unavailable, NoNodeError):
             self.abandon()
 
@@ -165,10 +165,10 @@ class Contender(SessionGrant):
         [place] = _places([self.path.rpartition("/")[2]])
         return bool(created == place.number + 1)
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
         session, outcome, tries = self.session, None, 0
 
-        def delete(until_ns: int) -> Finding:
+        def delete(until_ns: int) -> ReleaseEvidence:
             nonlocal tries
             session.wait_until_ready(until_ns)
             tries += 1
@@ -176,14 +176,16 @@ class Contender(SessionGrant):
                 session.ask(Delete(self.path, -1), until_ns)
             except NoNodeError:
                 is_repeat = tries > 1
-                return Finding(False, is_repeat, is_undisputed=is_repeat and self._is_latest(until_ns))
-            return Finding(True)
+                return ReleaseEvidence(
+                    False, is_repeat, is_undisputed=is_repeat and self._is_latest(until_ns)
+                )
+            return ReleaseEvidence(True)
 
         if record is not None:
             write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
             outcome = session.persist(partial(session.ask, write))[-1]
         self.end()
-        finding = session.persist(delete, _LEAST_NS if is_lost else max(_LEAST_NS, session.timeout_ns // 3))
+        finding = session.persist(delete, _MIN_NS if is_lost else max(_MIN_NS, session.timeout_ns // 3))
         if judge_release(finding) is Outcome.RELEASED and isinstance(outcome, Exception):
             raise Unavailable(f"the run was not recorded: {outcome!r}")
         return finding
@@ -245,7 +247,7 @@ class Folder(NamedTuple):
             while not waiter.cancelled:
                 limit_ns = replied_ns + session.timeout_ns
                 if deadline_ns is not None:
-                    limit_ns = max(deadline_ns, replied_ns + _LEAST_NS)
+                    limit_ns = max(deadline_ns, replied_ns + _MIN_NS)
                 try:
                     session.wait_until_ready(0)  # a pause takes no thread
                     me = Contender(session, folder, mark, "", session.id)
@@ -379,7 +381,7 @@ def _wait(
     until_ns = now_ns() + max(_CHECK_NS, len(rivals) * _CHECK_PER_RIVAL_NS)
     if deadline_ns is not None:
         until_ns = min(until_ns, deadline_ns)
-    limit_ns = min(until_ns, now_ns() + _CHECK_NS) + _LEAST_NS
+    limit_ns = min(until_ns, now_ns() + _CHECK_NS) + _MIN_NS
 
     # With one permit only the last of them is of interest, so that a release wakes only one waiter.
     path = f"{me.folder}/{rivals[-1].name}" if rule.permits == 1 else me.folder

@@ -10,7 +10,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
-from redbolt._operations.by_key import take
+from redbolt._operations.by_key import acquire_key
 
 __all__ = ["Grant", "Lock", "RedLock"]
 
@@ -74,7 +74,9 @@ class RedLock(QuorumLock, Lock):
             loop_engine(self._lock_engine),
         )
         return grant(
-            await run_async(take(self._lock_engine, engine, spec, self._manager_retry, None, []), engine)
+            await run_async(
+                acquire_key(self._lock_engine, engine, spec, self._manager_retry, None, []), engine
+            )
         )
 
     async def unlock(self, resource: str | bytes, token: str | bytes) -> bool:

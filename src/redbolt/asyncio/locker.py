@@ -5,7 +5,7 @@ from __future__ import annotations
 from redbolt._base.arguments import Seconds, lease_ms
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt._operations.by_key import take
+from redbolt._operations.by_key import acquire_key
 from redbolt._profile.options import DRIFT_FACTOR
 from redbolt.locker import _TRIES, Keys, token_of
 
@@ -54,7 +54,9 @@ class Locker(Keys):
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
         engine = loop_engine(self._lock_engine)
-        return token_of(await run_async(take(self._lock_engine, engine, spec, retry, limit, []), engine))
+        return token_of(
+            await run_async(acquire_key(self._lock_engine, engine, spec, retry, limit, []), engine)
+        )
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.

@@ -16,18 +16,18 @@ __all__ = ["LIMITER_MISTAKES"]
 
 def _wasted_bookings() -> Iterator[AbstractContextManager[object]]:
     """The booking of a waiter that gives up is neither passed on nor withdrawn."""
-    yield mock.patch.object(waiting.Line, "give_up", waiting.Line.leave)
+    yield mock.patch.object(waiting.CallQueue, "give_up", waiting.CallQueue.leave)
 
 
 def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
     """A thread only gets what is free at the moment, so those who book ahead leave it nothing."""
     book = waiting.Call._book
 
-    def poll(call, waiter, line):
+    def poll(call, waiter, queue):
         if call._is_task:
-            return (yield from book(call, waiter, line))
+            return (yield from book(call, waiter, queue))
         yield waiting.Sleep(waiting.now_ns() + 500_000_000)
-        yield from call._request(line, [waiter], call._requests.arguments(call._demand))
+        yield from call._request(queue, [waiter], call._requests.arguments(call._demand))
         return None
 
     yield mock.patch.object(waiting.Call, "_book", poll)

@@ -21,11 +21,11 @@ from redbolt._redis.commands import (
     STOCK_CANCEL,
     STOCK_CHANGE,
     STOCK_CONFIRM,
-    STOCK_CONFIRM_AS_USUAL,
+    STOCK_CONFIRM_FAST_PATH,
     STOCK_REFUND,
     STOCK_RESET_LIMITS,
     STOCK_TAKE,
-    STOCK_TAKE_AS_USUAL,
+    STOCK_TAKE_FAST_PATH,
     Command,
 )
 from redbolt._redis.quorum import GRANTED
@@ -100,11 +100,11 @@ def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
 
 
 def _in_stock(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """As `_changed`, also for the first copy of a usual call."""
+    """As `_changed`, also for the first copy of a fast_path call."""
     yield from _changed(command, old, new)
-    for general, usual in ((STOCK_TAKE, STOCK_TAKE_AS_USUAL), (STOCK_CONFIRM, STOCK_CONFIRM_AS_USUAL)):
+    for general, fast_path in ((STOCK_TAKE, STOCK_TAKE_FAST_PATH), (STOCK_CONFIRM, STOCK_CONFIRM_FAST_PATH)):
         if command is general:
-            yield from _changed(replace(usual, variants=general.variants), old, new)
+            yield from _changed(replace(fast_path, variants=general.variants), old, new)
 
 
 def _in_read(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
@@ -128,9 +128,9 @@ STOCK_MISTAKES = {
     # What a customer has reserved does not count towards the limit.
     "unlimited-holds": partial(_in_stock, STOCK_TAKE, b"- bought - held", b"- bought"),
     # On the short way, a known id is sold again.
-    "usual-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
+    "fast_path-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
     # On the short way, a sale without an id leaves no receipt for its next copy.
-    "usual-without-receipt": partial(
+    "fast_path-without-receipt": partial(
         _in_stock, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
     ),
     "released-sale": partial(

@@ -21,7 +21,7 @@ class Rival:
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
         raw(server, "SET", name, "rival", "PX", 60_000)
         raw(server, "ZADD", self.keys[0], 1, "rival")
-        redbolt.Lock(server.url, name, engine=engine)._wait_queue.note_rivals(now_ns())
+        redbolt.Lock(server.url, name, engine=engine)._wait_queue.note_contention(now_ns())
 
     def release_when_waited_for(self):
         def release():
@@ -56,7 +56,7 @@ def test_it_has_a_full_lease(valkey, rival):
 @pytest.mark.parametrize("engine_kind", ["native"])
 def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
     """A worker wakes with cold caches, so each call counts several times."""
-    monkeypatch.setattr("redbolt._operations.hot_turn.spellings", {})  # of the clusters of earlier tests
+    monkeypatch.setattr("redbolt._operations.hot_turn.aliases", {})  # of the clusters of earlier tests
     counts = []
     url = valkey.url
     for _ in range(4):  # the first one connects

@@ -11,7 +11,7 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt._engine.listener import board_for
+from redbolt._engine.listener import dispatcher_for
 from redbolt._operations import acquire, hot_turn
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting import server_queue
@@ -23,7 +23,7 @@ from tests.support.requests import InBackground
 
 
 class HotLock:
-    """A hot lock that a rival holds. It records each `Ticket` and each `Turn` of this process."""
+    """A hot lock that a rival holds. It records each `Ticket` and each `WaitLoop` of this process."""
 
     def __init__(self, server, name, monkeypatch):
         self.server = server
@@ -33,7 +33,7 @@ class HotLock:
         self.tickets = []
         self.turns = []
         self.record(Ticket, self.tickets)
-        self.record(acquire.Turn, self.turns)
+        self.record(acquire.WaitLoop, self.turns)
 
         self.begin().release_when_waited_for()
         with self.lock():  # subscribes to the mailbox
@@ -57,7 +57,7 @@ class HotLock:
 
     def on_word(self, word, action):
         """Call ``action`` once, when a ticket has heard this word."""
-        hear = Ticket.hear
+        hear = Ticket.apply_advice
         actions = [action]
 
         def hear_and_act(ticket, queue, heard, *more):
@@ -66,7 +66,7 @@ class HotLock:
                 actions.pop()()
             return state
 
-        self.monkeypatch.setattr(Ticket, "hear", hear_and_act)
+        self.monkeypatch.setattr(Ticket, "apply_advice", hear_and_act)
 
     def ask(self, *command):
         return raw(self.server, *command)
@@ -108,7 +108,7 @@ def by_update(lock):
 
 
 @pytest.mark.parametrize("use", [by_block, by_call, by_transaction, by_update])
-def test_the_usual_turn_is_short(scene, use):
+def test_the_fast_path_is_short(scene, use):
     scene.rival.release_when_waited_for()
     use(scene.lock())
 
@@ -288,7 +288,7 @@ class PromptRival:
         self.scene = scene
         self.client = redis.Redis.from_url(scene.server.url, single_connection_client=True)
         self.keys = scene.name, *scene.rival.keys
-        hear = Ticket.hear
+        hear = Ticket.apply_advice
 
         def hear_and_release(ticket, queue, word, *more):
             state = hear(ticket, queue, word, *more)
@@ -296,13 +296,13 @@ class PromptRival:
                 self.release()
             return state
 
-        scene.monkeypatch.setattr(Ticket, "hear", hear_and_release)
+        scene.monkeypatch.setattr(Ticket, "apply_advice", hear_and_release)
 
     def hold(self):
         self.client.delete(*self.keys)
         self.client.set(self.scene.name, "rival", px=60_000)
         self.client.zadd(self.keys[1], {"rival": 1})
-        self.scene.lock()._wait_queue.note_rivals(now_ns())
+        self.scene.lock()._wait_queue.note_contention(now_ns())
         self.scene.tickets.clear()
         self.scene.turns.clear()
 
@@ -325,7 +325,7 @@ def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
     rival = PromptRival(scene)
     lock = scene.lock()
     queue = lock._wait_queue
-    board = board_for(lock._lock_engine, "queue")
+    dispatcher = dispatcher_for(lock._lock_engine, "queue")
 
     def usual_turn():
         rival.hold()
@@ -341,7 +341,9 @@ def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
     interrupts = 0
     with rival.client:
         for at in places:
-            if not (board.tracker._sound and board.heard_ns[0]):  # an interrupt has cost the subscription
+            if not (
+                dispatcher.tracker._sound and dispatcher.replied_ns[0]
+            ):  # an interrupt has cost the subscription
                 usual_turn()
             rival.hold()
             lock = scene.lock()
@@ -352,6 +354,6 @@ def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
                 entering.__exit__(None, None, None)
 
             assert (lock.lease, queue.lease, queue.ticket) == (None, None, None), at
-            assert not [*queue.waiters, *board.listeners, *board.reader, *board.sleepers], at
+            assert not [*queue.waiters, *dispatcher.listeners, *dispatcher.reader, *dispatcher.sleepers], at
             eventually(rival.is_alone, what=f"no token and no ticket is left after {at}")
     assert interrupts > len(places) * 3 // 4

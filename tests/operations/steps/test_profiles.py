@@ -99,8 +99,8 @@ def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
             with getattr(redbolt, lock_type)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
                 pass
         for each in list(table._tables.values()):
-            assert len(each.runs) <= table.MOST_RUNS
-            each.runs.clear()
+            assert len(each.streaks) <= table.MAX_STREAKS
+            each.streaks.clear()
         gc.collect()
         sizes.append(sys.getallocatedblocks())
     assert sizes[-1] - sizes[-2] < count / 2, sizes

@@ -52,9 +52,9 @@ def states(steps, lock, is_of_block):
     vars(lock)["_lock_steps"] = steps
     lease = steps.new_lease(lock, None, is_of_block)
     yield fields(lease)
-    assert steps.take(lock, lease)
+    assert steps.acquire_lease(lock, lease)
     yield fields(lease)
-    steps.give(lock, lease)
+    steps.release_lease(lock, lease)
     yield fields(lease)
 
 

@@ -272,8 +272,12 @@ class Cell:
         }
         assert waiting <= {LoopAdapter}, f"alarms that are left: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        boards = [board for each in loop.engines.values() for board in each._boards.values()]
-        assert not [board for board in boards if board.listeners or board.by_key], "somebody still listens"
+        dispatchers = [
+            dispatcher for each in loop.engines.values() for dispatcher in each._dispatchers.values()
+        ]
+        assert not [dispatcher for dispatcher in dispatchers if dispatcher.listeners or dispatcher.by_key], (
+            "somebody still listens"
+        )
         for queue in list(queues._queues):
             assert all(waiter in self._earlier_waiters for waiter in queue.waiters)
         tokens = {votes.token for votes in self._votes if votes.token}

@@ -12,7 +12,7 @@ import pytest
 import redbolt
 from redbolt import LockNotOwned, Retry
 from redbolt._base.clock import now_ns
-from redbolt._waiting import turn as acquire
+from redbolt._waiting import wait_loop
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import each_way, each_way_and_loop
@@ -66,7 +66,7 @@ def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None
 def test_only_the_first_talks_to_the_servers(
     deployment: Deployment, line: Waiters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acquire, "PATIENCE_NS", 10**10)  # so that a slow machine causes no requests
+    monkeypatch.setattr(wait_loop, "HAND_OFF_WAIT_NS", 10**10)  # so that a slow machine causes no requests
     deployment.take()
     first = deployment.in_order()[0]
     looks = calls(first, "PTTL") + 2  # two are part of joining the queue on the server
@@ -149,7 +149,7 @@ def test_an_unaware_first_one_is_woken_when_nothing_moves(
     """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
     patience = 0.3 * SLACK
     for module in ("turn", "queue"):
-        monkeypatch.setattr(f"redbolt._waiting.{module}.PATIENCE_NS", int(patience * 1e9))
+        monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(patience * 1e9))
     holder, stay = Holder(deployment.lock()), Stay()
     line.join(0, inside=stay)
     line.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)

@@ -126,7 +126,7 @@ def test_a_hand_off_to_the_stall_checker_wakes_the_next_waiter(steps: Steps) -> 
     first, second = steps.waiter(), steps.waiter()
     steps.queue.stall_checker = first
     assert steps.reserve() is first
-    steps.queue.give(first, steps.lease())
+    steps.queue.deliver(first, steps.lease())
     assert steps.queue.stall_checker is None
     assert steps.woken(second)
 
@@ -138,7 +138,7 @@ def test_a_lease_for_a_reserved_waiter_that_has_left_is_undone(steps: Steps) -> 
     steps.queue.leave(first)
     steps.woken(second)
     lease = steps.lease()
-    steps.queue.give(first, lease)
+    steps.queue.deliver(first, lease)
     assert steps.taken_back == [b"token"]
     assert not lease.held
     assert not steps.queue.is_held_here()
@@ -160,7 +160,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it(steps: Step
     first, second = steps.waiter(), steps.waiter()
     assert steps.reserve() is first
     lease = steps.lease()
-    steps.queue.give(first, lease)
+    steps.queue.deliver(first, lease)
     steps.queue.leave(first)
     steps.queue.leave(first)
     assert set(steps.taken_back) == {b"token"}
@@ -180,7 +180,7 @@ def test_a_waiter_that_accepts_during_the_hand_off_keeps_the_lease(steps: Steps)
         steps.queue.leave(first)
 
     first.handed = Meddling(after_append=meddle)
-    steps.queue.give(first, lease)
+    steps.queue.deliver(first, lease)
     assert steps.taken_back == []
     assert lease.held
     assert steps.queue.lease is lease
@@ -191,7 +191,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_during_the_hand_off(steps: Steps
     assert steps.reserve() is first
     lease = steps.lease()
     first.handed = Meddling(after_append=lambda: steps.queue.leave(first))
-    steps.queue.give(first, lease)
+    steps.queue.deliver(first, lease)
     assert set(steps.taken_back) == {b"token"}
     assert not lease.held
     assert not steps.queue.is_held_here()
@@ -222,7 +222,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_while_it_is_being_reserved(steps
     first._open = Meddling(True, after_pop=lambda: steps.queue.leave(first))
     assert steps.reserve() is first
     assert steps.in_line() == [second]
-    steps.queue.give(first, steps.lease())
+    steps.queue.deliver(first, steps.lease())
     assert steps.taken_back == [b"token"]
     assert steps.woken(second)
 
@@ -307,7 +307,7 @@ def test_many_who_come_and_go_while_others_hand_on(steps: Steps, seed: int, quic
             count += 1
             token = b"%d" % count
             given.append(token)
-            queue.give(waiter, steps.lease(token))
+            queue.deliver(waiter, steps.lease(token))
 
     handing = InBackground(hand_on)
     for thread in [InBackground(lambda number=number: wait(number)) for number in range(4)]:  # type: ignore[misc]

@@ -29,7 +29,7 @@
 --   again     join again
 --   free      try without a place
 --
--- Every waiter of a hot lock waits for the usual leave and the usual join, and the row "server: hot Lock" of the
+-- Every waiter of a hot lock waits for the fast paths of leave and join, and the row "server: hot Lock" of the
 -- instruction meter counts them. For their sake:
 -- - They come first, and use no function of this script: a run allocates each function whose definition it passes.
 --   What they cannot finish goes on under the general rules, with what they have read.
@@ -41,10 +41,10 @@ end
 
 local call, pcall, format, match = redis.call, redis.pcall, string.format, string.match
 local lock, tickets, places, action, ticket = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2]
-local MOST_CHARS_32_BITS = 11
+local MAX_CHARS_32_BITS = 11
 local now  -- the server's clock, once it has been read
 
--- ---- the usual leave ----
+-- ---- leave: the fast path ----
 
 local successor, successor_place, stored_turn
 if action ~= 'join' then
@@ -70,7 +70,7 @@ if action ~= 'join' then
   local remaining, since = match(stored_turn, '^([1-9]%d*)( %d+ )')
   local is_due = mailbox and remaining and deadline - now >= 0 and not string.find(stored_turn, successor, 1, true)
   local ends = is_due and format('%d', now + reserved_ms * 1000)
-  if ends and #ends > MOST_CHARS_32_BITS and call('set', lock, successor, 'NX', 'PX', reserved_ms) then
+  if ends and #ends > MAX_CHARS_32_BITS and call('set', lock, successor, 'NX', 'PX', reserved_ms) then
     if pcall('publish', mailbox, successor .. ' reserved 0') ~= 0 then
       call('hset', places, 'turn', format('%d', remaining - 1) .. since .. ends .. ' ' .. successor)
       return 1
@@ -82,7 +82,7 @@ end
 -- Every join needs this, and so does a leave that has come this far.
 local lock_ttl_ms = call('pttl', lock)
 
--- ---- the usual join ----
+-- ---- join: the fast path ----
 
 local arrival, place_form, lasts_ms = ARGV[3], ARGV[4], ARGV[5]
 local has_place = false
@@ -99,7 +99,7 @@ if queue_ttl_ms and queue_ttl_ms >= DISTANT_MS then
   local deadline_length = #place - #place_form + #'%d'
 
   -- A request that is sent again finds its own ticket, which may be the first.
-  has_place = deadline_length > MOST_CHARS_32_BITS and call('zadd', tickets, now_text, ticket) == 1
+  has_place = deadline_length > MAX_CHARS_32_BITS and call('zadd', tickets, now_text, ticket) == 1
 
   -- After an eviction the hash is new, and needs an expiry. A second field shows that for less than a PTTL costs.
   if has_place and call('hset', places, ticket, place, 'expires', '') == 2 then
@@ -107,15 +107,9 @@ if queue_ttl_ms and queue_ttl_ms >= DISTANT_MS then
   end
 
   -- At a lock that is held, a newcomer changes nothing for the first. It looks again when the key expires, but within
-  -- a second anyway, to confirm its place. Formatting is slow, so the replies for a lease and for a new reservation
-  -- are written out.
+  -- a second anyway, to confirm its place.
   if has_place and lock_ttl_ms >= 0 then
-    if lock_ttl_ms >= 1000 then
-      return {ok = 'behind 3000000 ' .. now_text}
-    elseif lock_ttl_ms > 580 and lock_ttl_ms <= 600 then
-      return {ok = 'behind 600000 ' .. now_text}
-    end
-    return {ok = format('behind %d ', lock_ttl_ms * 1000) .. now_text}
+    return {ok = format('behind %d %s', (lock_ttl_ms < 3000 and lock_ttl_ms or 3000) * 1000, now_text)}
   end
 end
 
@@ -127,7 +121,7 @@ local TURN = 600000
 -- A time as it is stored.
 local function time_text(time)
   local text = format('%d', time)
-  return #text > MOST_CHARS_32_BITS and text or format('%.0f', time)
+  return #text > MAX_CHARS_32_BITS and text or format('%.0f', time)
 end
 
 -- The value of the lock's key; false unless that is a string.

@@ -18,7 +18,7 @@ from redbolt._base import events, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Operation, Wait, WakeEvent
-from redbolt._engine.listener import Listener, board_for
+from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt.compat.redis_py._reports import name_of
 
 __all__ = ["ASYNCIO", "TIME", "WaitingAcquire", "current_waiter", "note_refusal"]
@@ -106,11 +106,13 @@ class WaitingAcquire:
             return _lines[place]
 
     def _listener_of(self, engine: Any) -> Listener:
-        """The listener. Its board changes with the server of a cluster's slot, and after `redbolt.close`."""
-        board = board_for(engine, "tracking")
-        if self._listener is None or self._listener.board is not board:
+        """The listener. Its dispatcher changes with the server of a cluster's slot, and after
+        `redbolt.close`.
+        """
+        dispatcher = dispatcher_for(engine, "tracking")
+        if self._listener is None or self._listener.dispatcher is not dispatcher:
             self._stop_listening()
-            self._listener = board.listener_type(board, self._wake_event)
+            self._listener = dispatcher.listener_type(dispatcher, self._wake_event)
         return self._listener
 
     def _may_be_free(self, listener: Listener) -> bool:

@@ -12,7 +12,7 @@ __all__ = ["STATEFUL", "PoolState", "note_command", "state_of"]
 STATEFUL: Final = frozenset({"AUTH", "HELLO", "RESET", "SELECT", "WAIT", "WAITAOF"})
 """The commands that change their connection, or count only its writes."""
 
-_MOST_SLOTS: Final = 1000
+_MAX_SLOTS: Final = 1000
 _UNCOUNTED: Final = (
     "the first WAIT or WAITAOF of a client has not counted the locks that redbolt has sent for it, so the"
     " replicas may lack them. The client sends its locks itself from now on: to have that from the start,"
@@ -32,7 +32,7 @@ class PoolState:
     """
 
     def __init__(self, limit: object) -> None:
-        most = min(limit, _MOST_SLOTS) if isinstance(limit, int) and limit > 0 else _MOST_SLOTS
+        most = min(limit, _MAX_SLOTS) if isinstance(limit, int) and limit > 0 else _MAX_SLOTS
         self.doubt = ""
         self.may_listen = most > 1
         self.slots: list[None] = [None] * (most - self.may_listen)

@@ -16,7 +16,7 @@ from redbolt._clients.client_types import is_cluster
 from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Round, Sender, Sleep, run, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
-from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
+from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._operations.release import after_hang_up, hangs_up_again
 from redbolt._redis.commands import ACQUIRE, ACQUIRE_FOREVER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import GRANTED, UNDECIDED
@@ -174,7 +174,10 @@ class LockSender:
         if not is_undisputed:
             key = self._server_key()
             is_undisputed = yield from hangs_up_again(engine, key, token, hung_up, self._limit_ns)
-        if judge_release(Finding(False, is_repeat=True, is_undisputed=is_undisputed)) is not Outcome.RELEASED:
+        if (
+            judge_release(ReleaseEvidence(False, is_repeat=True, is_undisputed=is_undisputed))
+            is not Outcome.RELEASED
+        ):
             raise self._error_of(hung_up)
         return None
 

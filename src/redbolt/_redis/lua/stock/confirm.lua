@@ -3,10 +3,10 @@
 -- reply  DONE, also if it is sold already; "ENDED state" or "OTHER state"; or as in include/receipts.lua
 -- include stock/include/members.lua
 
--- The usual call: the first copy of a confirmation, for a reservation that is open, has no customer, and is not the last
+-- The fast path: the first copy of a confirmation, for a reservation that is open, has no customer, and is not the last
 -- of an article. The record is its receipt. Returns nil, with nothing written, as soon as anything is unusual. The row
 -- "reserve and confirm" of the meter needs it.
-local function confirm_as_usual()
+local function confirm_on_fast_path()
   local KEYS, ARGV, call = KEYS, ARGV, redis.call
   local receipt_key, record_key, states, holds = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
   local number, id, keep = ARGV[1], ARGV[2], ARGV[3]
@@ -57,9 +57,9 @@ local function confirm_as_usual()
   return 'DONE'
 end
 
-local usual_reply = ARGV[6] == '' and confirm_as_usual()
-if usual_reply then
-  return usual_reply
+local fast_reply = ARGV[6] == '' and confirm_on_fast_path()
+if fast_reply then
+  return fast_reply
 end
 
 -- include stock/include/call.lua

@@ -6,7 +6,7 @@
 -- include stock/include/members.lua
 -- include stock/include/states.lua
 
-local PAGE, MOST_BYTES = 200, 64000
+local PAGE, MAX_BYTES = 200, 64000
 local call = read_call()
 local article, after = call.lines[1].article, call.options.after
 local since, powers = state_of(call, article)
@@ -23,7 +23,7 @@ local tails, bytes = {}, 0
 for i, member in ipairs(members) do
   tails[i] = string.sub(member, #head + 1)
   bytes = bytes + #tails[i]
-  if bytes > MOST_BYTES then
+  if bytes > MAX_BYTES then
     break
   end
 end

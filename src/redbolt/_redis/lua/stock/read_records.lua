@@ -4,7 +4,7 @@
 -- include stock/include/states.lua
 -- include stock/include/records.lua
 
-local MOST_BYTES = 16000
+local MAX_BYTES = 16000
 local call = read_call()
 local records, bytes = {}, 0
 for i, line in ipairs(call.lines) do
@@ -15,7 +15,7 @@ for i, line in ipairs(call.lines) do
   records[i] = record
 
   bytes = bytes + #(record or '')
-  if bytes > MOST_BYTES then
+  if bytes > MAX_BYTES then
     break
   end
 end

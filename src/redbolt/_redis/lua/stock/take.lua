@@ -1,14 +1,14 @@
 -- Take a whole cart, or with a time to live reserve it. See include/call.lua for the keys and arguments.
--- options  limit; is_usual: this is the first copy, and its answer fits into a vote;
+-- options  limit; uses_fast_path: this is the first copy, and its answer fits into a vote;
 --          inspects: look for abandoned articles, and add the word "abandoned" to the answer if any
 -- reply    "DONE counts"; "SHORT counts" or "LIMIT rooms", in which some number is negative; "ENDED state" or
 --          "OTHER state" for a known id; or as in include/receipts.lua
 -- include stock/include/members.lua
 
--- The usual call: the first copy of a sale, with no expired goods, held lock or known id in its way.
+-- The fast path: the first copy of a sale, with no expired goods, held lock or known id in its way.
 -- Its record is its receipt, and a refusal writes nothing. Returns nil, with nothing written, as soon as anything is
--- unusual. The rows "take" and "sold out" of the meter need it: the general way costs twice as much.
-local function take_as_usual(options, check_options, write_options)
+-- unusual. The rows "take" and "sold out" of the meter need it: the general path costs twice as much.
+local function take_on_fast_path(options, check_options, write_options)
   local KEYS, ARGV, call, try, format = KEYS, ARGV, redis.call, redis.pcall, string.format
   local receipt_key, record_key, states, holds = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
   local number, id, keep, cart, ttl = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
@@ -106,16 +106,16 @@ local function take_as_usual(options, check_options, write_options)
   return done
 end
 
-local usual_reply
+local fast_reply
 if ARGV[6] == '' then
-  usual_reply = take_as_usual()
+  fast_reply = take_on_fast_path()
 else
--- include stock/include/usual_options.lua
+-- include stock/include/fast_path_options.lua
   local options = cjson.decode(ARGV[6])
-  usual_reply = options.is_usual and take_as_usual(options, check_options, write_options)
+  fast_reply = options.uses_fast_path and take_on_fast_path(options, check_options, write_options)
 end
-if usual_reply then
-  return usual_reply
+if fast_reply then
+  return fast_reply
 end
 
 -- include stock/include/call.lua

@@ -3,7 +3,7 @@
 
 -- The articles on the next page that have expired holds, and a function that turns the page.
 local function find_abandoned(call)
-  local PAGE, MOST_BYTES = 100, 20000
+  local PAGE, MAX_BYTES = 100, 20000
   local since, cursor = common_state(call)
   local members = redis.call('zrangebylex', call.holds, '(' .. (cursor == '' and '0' or cursor), '(:', 'LIMIT', '0', PAGE)
 
@@ -17,7 +17,7 @@ local function find_abandoned(call)
       articles[#articles + 1] = article
       bytes = bytes + #article
     end
-    if i == PAGE or bytes > MOST_BYTES then
+    if i == PAGE or bytes > MAX_BYTES then
       -- The rest of this group ends later.
       next_cursor = string.sub(member, 1, power_at) .. ':'
       break

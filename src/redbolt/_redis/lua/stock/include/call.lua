@@ -1,10 +1,10 @@
 -- What every script of a stock is given. n is the number of articles.
--- KEYS[1]      the receipt of the sender: "number answer" of the last of its calls that has written one
+-- KEYS[1]      the receipt of the producer ID: "number answer" of the last of its calls that has written one
 -- KEYS[2]      the record of the id
 -- KEYS[3]      the states of the articles that have holds
 -- KEYS[4]      the holds
 -- KEYS[4 + i]  the count of article i
--- KEYS[5 + n]  what customers have bought; missing in a usual sale without options
+-- KEYS[5 + n]  what customers have bought; missing in a fast-path sale without options
 -- KEYS[6 + n]  the log, if the option `has_log` is set
 -- KEYS[7 + n]  the first of `lock_count` locks
 -- In a cluster, a further key never exists. So a server refuses the script while the slot moves. It would otherwise stop
@@ -14,7 +14,7 @@
 -- ARGV[3]        for how many ms a record is kept
 -- ARGV[4]        the cart, as JSON
 -- ARGV[5]        for how many ms a reservation lasts, or empty
--- ARGV[6]        the options, as JSON; empty in a usual call that has none
+-- ARGV[6]        the options, as JSON; empty in a fast-path call that has none
 -- ARGV[5 + 2 i]  article i
 -- ARGV[6 + 2 i]  its quantity
 -- ARGV[7 + 2 n]  the customer, if a sale has one

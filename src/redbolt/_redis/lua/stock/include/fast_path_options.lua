@@ -1,4 +1,4 @@
--- The locks, the log and the customer of a usual sale; see take.lua. `size` is the number of articles.
+-- The locks, the log and the customer of a fast-path sale; see take.lua. `size` is the number of articles.
 
 -- The notes for the record, or nil if anything is unusual. `options.purchases` gets the new values of the customer's fields.
 local function check_options(options, size, customer, is_reservation, has_holds)
@@ -20,7 +20,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   end
 
   local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
-  -- A customer who has holds goes the general way, which adds them up.
+  -- A customer who has holds goes the general path, which adds them up.
   if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end

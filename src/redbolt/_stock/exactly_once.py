@@ -1,7 +1,8 @@
-"""Sends a change of a stock so that it is made once.
+"""Sends a change of a stock so that it is applied exactly once.
 
-A sender is a name under which one call at a time is sent. It has one receipt on the server, and its calls
-have rising numbers. So the receipt answers a copy of the last call, and stops a late copy of an earlier one.
+Each concurrent call uses its own producer ID, and the calls with one ID have rising sequence numbers. The
+server keeps one receipt for each ID. The receipt answers a repeat of the latest call, and stops a late repeat
+of an earlier one.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.commands import Command
 from redbolt._redis.packing import pack_command
 from redbolt._stock.profile import StockProfile
-from redbolt._stock.requests import MOST_IN_VOTE, NUMBER_AND_ID, Request
+from redbolt._stock.requests import MAX_IN_VOTE, NUMBER_AND_ID, Request
 
-__all__ = ["FirstCopy", "idle_senders", "numbers", "send_change"]
+__all__ = ["FirstAttempt", "idle_producer_ids", "send_change", "sequence_numbers"]
 
 # A script, and not GET: a proxy may pass that to a replica.
 _READ_RECEIPT: Final = b"return redis.call('get', KEYS[1])"
 
-numbers: Final = itertools.count(10**14)
-"""They have 15 digits, so that the scripts can compare them as text."""
-idle_senders: Final[defaultdict[int, list[bytes]]] = defaultdict(list)
-"""Those that have no call under way, by the generation of the process."""
+sequence_numbers: Final = itertools.count(10**14)
+"""The sequence numbers of all calls. They have 15 digits, so that the scripts can compare them as text."""
+idle_producer_ids: Final[defaultdict[int, list[bytes]]] = defaultdict(list)
+"""The producer IDs that have no call under way, by the generation of the process."""
 
 
-class FirstCopy(NamedTuple):
-    """A usual sale that has got no answer that it can use. Its caller keeps the sender meanwhile."""
+class FirstAttempt(NamedTuple):
+    """A fast-path sale that has got no usable answer. Its caller keeps the producer ID meanwhile."""
 
-    sender: bytes
+    producer_id: bytes
     number: int
     votes: Votes
 
@@ -48,8 +49,8 @@ def send_change(
     *,
     is_long: bool = False,
     matters: bool = True,
-    usual: tuple[Command, Request] | None = None,
-    first: FirstCopy | None = None,
+    fast_path: tuple[Command, Request] | None = None,
+    first: FirstAttempt | None = None,
 ) -> Operation[str]:
     """Send a change until the server answers, and return the answer.
 
@@ -57,21 +58,21 @@ def send_change(
         engine, profile, command, request, id: what is sent, and by whom.
         is_long: whether to expect an answer that only the receipt has room for.
         matters: whether the caller must learn the outcome.
-        usual: what the first copy is, if it may take the short way through the script.
-        first: the copy that has been sent already.
+        fast_path: the command and the request of the first attempt, if that may take the fast path.
+        first: the attempt that has already been sent.
     """
     process.check_process()
-    idle = idle_senders[process.generation]
+    idle = idle_producer_ids[process.generation]
     if first is not None:
-        sender, number = first.sender, first.number
+        producer_id, number = first.producer_id, first.number
     else:
         try:
-            sender = idle.pop()
+            producer_id = idle.pop()
         except IndexError:
-            sender = fresh_token()
-        number = next(numbers)
+            producer_id = fresh_token()
+        number = next(sequence_numbers)
 
-    receipt = profile.receipts + sender
+    receipt = profile.receipts + producer_id
     packed = NUMBER_AND_ID % (request.head, number, len(id), id, request.tail)
     call = ScriptCall(
         command,
@@ -80,12 +81,12 @@ def send_change(
         changes=matters,
         reader=lambda: pack_command((b"EVAL", _READ_RECEIPT, b"1", receipt)),
         heading=b"%d " % number,
-        is_long=is_long or len(request.articles) > MOST_IN_VOTE,
+        is_long=is_long or len(request.articles) > MAX_IN_VOTE,
     )
     try:
         votes = None if first is None else first.votes
-        if usual is not None:
-            command, request = usual
+        if fast_path is not None:
+            command, request = fast_path
             packed = NUMBER_AND_ID % (request.head, number, len(id), id, request.tail)
             votes = profile.spec.confirmed(engine)
             arguments = profile.records + id, request.key_count, packed
@@ -93,4 +94,4 @@ def send_change(
         return (yield from ask(engine, profile.spec, profile.name, call, votes))
     finally:
         if first is None:
-            idle.append(sender)
+            idle.append(producer_id)

@@ -1,12 +1,13 @@
-# The beginning of a request to a single node on which nothing unusual is going on. It packs the undo only when that
-# is needed, and recognises the usual replies without the parser. The row "client: Lock" of the meter needs both.
+# The fast path of a request: one node, which is healthy and has answered this command before. It packs the undo only
+# when that is needed, and recognises the expected replies without the parser. The row "client: Lock" of the meter needs
+# both.
 
 cdef enum:
     FLAG_SIZE = 4   # bytes of the replies 0 and 1
     OK_SIZE = 5     # bytes of the replies OK and nil
 
 
-cdef bint is_calm(const Request* r) noexcept nogil:
+cdef bint can_use_fast_path(const Request* r) noexcept nogil:
     """Whether `begin_node` would only send the command, to the only node, which has answered it on this connection
     before. One held command may be sent with it; no other reply is expected.
     """
@@ -27,8 +28,8 @@ cdef bint is_calm(const Request* r) noexcept nogil:
     return is_proven(conn, r.command, node.variant[r.command])
 
 
-cdef void ask_calm_node(Request* r) noexcept nogil:
-    """Send the command, and wait for one slice. Without a usual reply, `wait_for_votes` goes on from here."""
+cdef void run_fast_path(Request* r) noexcept nogil:
+    """Send the command, and wait for one slice. Without an expected reply, `wait_for_votes` goes on from here."""
     cdef Connection* conn = &r.conn_set.conn[0]
     cdef char[CHUNK] chunk
     cdef ssize_t size = 0
@@ -44,7 +45,7 @@ cdef void ask_calm_node(Request* r) noexcept nogil:
         size = conn_await(conn, chunk)
 
     pthread_mutex_lock(&conn.mutex)
-    if size > 0 and take_usual_reply(r, conn, held, chunk, size):
+    if size > 0 and take_expected_reply(r, conn, held, chunk, size):
         pthread_mutex_unlock(&conn.mutex)
         return
     make_undo(r)
@@ -56,8 +57,8 @@ cdef void ask_calm_node(Request* r) noexcept nogil:
         take_awaited(r, conn, chunk, size)
 
 
-cdef bint take_usual_reply(Request* r, Connection* conn, uint32_t held, const char* chunk, size_t size) noexcept nogil:
-    """Count the vote if the bytes are just a usual reply, after that to the held command if there is one. Otherwise
+cdef bint take_expected_reply(Request* r, Connection* conn, uint32_t held, const char* chunk, size_t size) noexcept nogil:
+    """Count the vote if the bytes are just an expected reply, after that to the held command if there is one. Otherwise
     change nothing, and return False. The mutex is held.
     """
     cdef int vote
@@ -71,7 +72,7 @@ cdef bint take_usual_reply(Request* r, Connection* conn, uint32_t held, const ch
     if prepared[r.command].decoder == TEXT:
         vote = take_status(r, chunk, size)
     else:
-        vote = usual_vote(prepared[r.command].decoder, chunk, size, &r.deleted)
+        vote = expected_vote(prepared[r.command].decoder, chunk, size, &r.deleted)
     if vote == OPEN:
         return False
 
@@ -105,8 +106,8 @@ cdef inline bint is_flag(const char* reply) noexcept nogil:
     return memcmp(reply, b":1\r\n", FLAG_SIZE) == 0 or memcmp(reply, b":0\r\n", FLAG_SIZE) == 0
 
 
-cdef inline int usual_vote(int decoder, const char* reply, size_t size, int* deleted) noexcept nogil:
-    """The vote for one of the usual replies, as `decode` returns it; OPEN for any other reply."""
+cdef inline int expected_vote(int decoder, const char* reply, size_t size, int* deleted) noexcept nogil:
+    """The vote for one of the expected replies, as `decode` returns it; OPEN for any other reply."""
     if size == OK_SIZE and (decoder == OK or decoder == FLAG):
         if memcmp(reply, b"+OK\r\n", OK_SIZE) == 0:
             return YES

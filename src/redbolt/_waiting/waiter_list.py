@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-__all__ = ["new_line"]
+__all__ = ["new_waiter_list"]
 
 
-class _Line(OrderedDict[Any, None]):
+class _WaiterList(OrderedDict[Any, None]):
     """The methods of a deque that a queue needs. `remove` raises KeyError for an item that is absent."""
 
     append = OrderedDict.setdefault
@@ -30,7 +30,7 @@ class _Line(OrderedDict[Any, None]):
             except RecursionError:
                 raise
             except RuntimeError:
-                pass  # another thread has changed the line
+                pass  # another thread has changed the list
 
     def extendleft(self, items: Iterable[Any]) -> None:
         for item in items:
@@ -40,4 +40,6 @@ class _Line(OrderedDict[Any, None]):
 
 
 # Only the GIL makes the calls of an OrderedDict atomic.
-new_line: Final[Callable[[], Any]] = _Line if getattr(sys, "_is_gil_enabled", lambda: True)() else deque
+new_waiter_list: Final[Callable[[], Any]] = (
+    _WaiterList if getattr(sys, "_is_gil_enabled", lambda: True)() else deque
+)

@@ -1,4 +1,4 @@
-"""An acquire that found the lock taken: it waits in line, and as the first one tries again.
+"""The wait loop of an acquire that has found the lock taken: it queues up, and tries again once it is first.
 
 A try is the algorithm of https://redis.io/docs/latest/develop/use/patterns/distributed-locks/ ("Redlock"), on
 one node or on all at once. One rule says when: as soon as the key may be free on a quorum of nodes
@@ -23,16 +23,16 @@ from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
 from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._redis.timeouts import longest_ns
 from redbolt._waiting.outage import one_line
-from redbolt._waiting.queue import PATIENCE_NS, Method, Queue
-from redbolt._waiting.server_queue import Ticket, TicketForm, TicketState
-from redbolt._waiting.table import RUN_NS, RUN_TURNS
+from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
+from redbolt._waiting.server_queue import Ticket, TicketState, TicketTemplate
+from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch, growing_pause_ns
 from redbolt.errors import SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
 
-__all__ = ["LAST_JOIN_NS", "Granted", "QueuePlace", "Turn", "WaitTerms", "leave_queues"]
+__all__ = ["LAST_JOIN_NS", "Granted", "QueuePlace", "WaitLoop", "WaitTerms", "leave_queues"]
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
 
@@ -45,15 +45,16 @@ _SPREAD_NS: Final = 100 * _MS  # within which waiters make their last try in an 
 _AT_FRONT: Final = TicketState.FIRST, TicketState.WATCH
 
 LAST_JOIN_NS: Final = 2 * _GAP_NS
-"""So long before its deadline, a waiter stops relying on the queue on the server."""
+"""The time before its deadline at which a waiter stops relying on the queue on the server."""
 
 
 class QueuePlace(NamedTuple):
-    """The place in the queues that `redbolt._operations.hot_turn` has taken, and that a `Turn` takes over.
+    """The place in the queues that `redbolt._operations.hot_turn` has taken, and that a `WaitLoop` takes
+    over.
 
     Attributes:
-        waiter: it has joined the queue of the process.
-        ticket, listener: None unless it has sent a join to the queue on the server.
+        waiter: the caller's entry in the queue of the process.
+        ticket, listener: None unless the waiter has sent a join to the queue on the server.
         failed: the votes of its last request, if that has failed: the join, or else a try.
     """
 
@@ -66,8 +67,8 @@ class QueuePlace(NamedTuple):
 def leave_queues(
     engine: Sender, queue: Queue, waiter: Waiter, ticket: Ticket | None, listener: Listener | None
 ) -> None:
-    """Leave both queues. A waiter without the lock leaves its place on the server to the next one. May be
-    called again.
+    """Remove a waiter from the process's queue and from the server's queue. A waiter without the lock leaves
+    its place on the server to the next waiter. Idempotent.
     """
     if ticket is not None and queue.ticket is not ticket:
         if not waiter.accepted and not waiter.gone and len(queue.waiters) > 1:
@@ -82,7 +83,7 @@ def leave_queues(
 
 
 class WaitTerms(NamedTuple):
-    """How and for how long an acquire waits.
+    """The options that say how, and for how long, an acquire waits.
 
     Attributes:
         retry: the number of tries, and the pauses where no server reports changes.
@@ -102,13 +103,13 @@ class WaitTerms(NamedTuple):
     waiting: str | None = None
 
 
-class Turn:
-    """One waiting acquire, after a first try that was not granted, or without one.
+class WaitLoop:
+    """The wait loop of one acquire, after a first attempt that was not granted, or without one.
 
     Args:
         engine: sends the commands.
         queue: the waiters of this process.
-        waiter: the caller's entry in it, with the lock that it wants.
+        waiter: the caller's entry in the queue, with the lock that it wants.
         terms: how and for how long the caller waits.
     """
 
@@ -125,7 +126,7 @@ class Turn:
         started_ns = terms.started_ns
         self._deadline_ns = NEVER if terms.deadline_ns is None else terms.deadline_ns
         self._last_try_ns = self._deadline_ns - _GAP_NS
-        self._mention_ns = started_ns + _SECOND  # see `_mention_key`
+        self._key_check_ns = started_ns + _SECOND  # see `_warn_of_foreign_key`
         self._releases = queue.releases
 
         self._votes: Votes | None = None  # of its last try
@@ -145,8 +146,8 @@ class Turn:
             queue.shorten_yield(half_ns)  # it must not use up the time of any waiter
 
     def wait(self, first: Votes | None = None, place: QueuePlace | None = None) -> Operation[bool]:
-        """Wait for the lock. ``first`` are the votes of the first try; None if there was none. ``place`` is
-        what the waiter has done instead, if it is in the queue already.
+        """Wait for the lock. ``first`` holds the votes of the first attempt, if there was one. ``place`` is
+        given if the waiter has already joined the queues on the fast path.
 
         Returns:
             True if the lock was acquired, False if it stayed taken or the waiter was dismissed.
@@ -191,7 +192,9 @@ class Turn:
                 raise
 
     def _begin(self, first: Votes | None, place: QueuePlace | None) -> None:
-        """Join the queue of the process, and take over what the caller has done so far."""
+        """Join the process's queue, and plan the next step from the first attempt or the fast path's
+        place.
+        """
         if place is None:
             self._queue.waiters.append(self._waiter)
         elif place.ticket is not None:
@@ -200,7 +203,7 @@ class Turn:
             self._plan_after_first(first)
 
     def _take_over(self, ticket: Ticket, listener: Listener | None, failed: Votes | None) -> None:
-        """Go on with a `QueuePlace`."""
+        """Continue with the ticket and the listener of the fast path."""
         self._ticket = ticket
         watch = self._watch = Watch(self._engine, self._queue, self._waiter, self._waiting, True)
         watch.listener = listener
@@ -214,7 +217,7 @@ class Turn:
         else:
             self._note_failed_join(ticket, watch, failed, was_listed=False)
         if ticket.state is TicketState.FREE:  # so it tries before it joins again
-            self._queue.forget_rivals()
+            self._queue.clear_contention()
 
     def _join_after_fork(self) -> None:
         """Join the queue of the child. The ticket belongs to the parent."""
@@ -228,7 +231,7 @@ class Turn:
         leave_queues(self._engine, self._queue, self._waiter, self._ticket, listener)
 
     def _end(self) -> bool:
-        """The waiting is over. Returns False: the lock stayed taken.
+        """End a wait that has not got the lock, and return False.
 
         Raises:
             NodesUnavailable, SetupError: the nodes could not say whether it is taken.
@@ -273,7 +276,9 @@ class Turn:
         return Wait(waiter.wake_event, min(until_ns, queue.check_for_stall(waiter, now)))
 
     def _await_hand_off(self, now: int) -> Wait | None:
-        """A holder is handing it the lock. Whether that works is known within the time limit of a node."""
+        """Wait for a holder that is handing the lock to this waiter. The outcome is known within one node
+        timeout.
+        """
         waiter = self._waiter
         limit_ns = longest_ns(self._spec.node_timeout_ns)
         waiter.reserved_ns = waiter.reserved_ns or now
@@ -285,7 +290,9 @@ class Turn:
         return None if now >= until_ns else Wait(waiter.wake_event, min(until_ns, stalled_ns))
 
     def _as_first(self, now: int) -> Wait | Operation[bool] | None:
-        """Choose between waiting and talking to the servers. An operation returns whether it got the lock."""
+        """Choose the first waiter's next step: a wait, or an operation that returns whether it got the
+        lock.
+        """
         queue = self._queue
         count = self._retry.count
         if now >= self._deadline_ns or (count is not None and self._tries >= count):
@@ -294,21 +301,23 @@ class Turn:
         watch = self._watch or Watch(self._engine, queue, self._waiter, self._waiting, count is None)
         self._watch = watch
         if watch.listener is not None:
-            self._take_events(watch, now)
+            self._handle_events(watch, now)
         if self._ticket is not None and watch.method is not Method.QUEUE:
-            self._do_without(self._ticket, now)
+            self._wait_without_ticket(self._ticket, now)
 
         ticket = self._ticket
         if ticket is not None and ticket.state is TicketState.RESERVED:
             return self._try(now)
 
-        is_held_here = now < queue.handed_off_ns + PATIENCE_NS or (ticket is None and queue.has_holder())
-        if is_held_here and (step := self._trust_holder(now)):
+        is_held_here = now < queue.handed_off_ns + HAND_OFF_WAIT_NS or (ticket is None and queue.has_holder())
+        if is_held_here and (step := self._expect_hand_off(now)):
             return step
         return self._compete(watch, is_held_here, now)
 
     def _compete(self, watch: Watch, is_held_here: bool, now: int) -> Wait | Operation[bool]:
-        """No hand-off is expected: ask the servers, through their queue if other processes want the lock."""
+        """Ask the servers for the lock, through their queue if other processes want it. No hand-off is
+        expected.
+        """
         queue = self._queue
         if self._releases != queue.releases:  # this process has released the lock, so its plan is outdated
             self._releases = queue.releases
@@ -321,18 +330,18 @@ class Turn:
 
         ticket = self._ticket
         if watch.method is Method.QUEUE and now < self._last_try_ns - _GAP_NS and queue.outage is None:
-            has_rivals = queue.hot_until_ns if self._votes is None else self._votes.verdict == REFUSED
-            if ticket is None and now >= self._join_ns and not is_held_here and has_rivals:
-                form = TicketForm(queue, self._spec)
-                ticket = self._ticket = Ticket(self._engine, queue, form, self._waiter.new_token)
+            is_contended = queue.hot_until_ns if self._votes is None else self._votes.verdict == REFUSED
+            if ticket is None and now >= self._join_ns and not is_held_here and is_contended:
+                template = TicketTemplate(queue, self._spec)
+                ticket = self._ticket = Ticket(self._engine, queue, template, self._waiter.new_token)
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
         return self._try_or_listen(ticket, watch, now)
 
-    def _trust_holder(self, now: int) -> Wait | None:
+    def _expect_hand_off(self, now: int) -> Wait | None:
         """Wait a moment for the holder in this process to hand the lock off."""
         pause_end_ns = NEVER if self._retry.count is None else self._pause_end_ns or NEVER
-        trust_ns = max(self._queue.handed_off_ns, self._waiter.first_since_ns) + PATIENCE_NS
+        trust_ns = max(self._queue.handed_off_ns, self._waiter.first_since_ns) + HAND_OFF_WAIT_NS
         if now < (until_ns := min(trust_ns, pause_end_ns, self._last_try_ns)):
             return Wait(self._waiter.wake_event, until_ns)
         if not self._latest_ns:  # a first try would be futile
@@ -340,7 +349,7 @@ class Turn:
         return None
 
     def _try_or_listen(self, ticket: Ticket | None, watch: Watch, now: int) -> Wait | Operation[bool]:
-        """Try if the key may be free, within the earliest and the latest time. Otherwise wait for that."""
+        """Make an attempt if the key may be free and the attempt is due. Otherwise wait until then."""
         queue = self._queue
         waiter = self._waiter
         try_ns = self._last_try_ns
@@ -350,33 +359,33 @@ class Turn:
             return Wait(waiter.wake_event, self._deadline_ns)
         if now >= try_ns:
             return self._try(now)
-        if now >= self._mention_ns and queue.outage is None:
-            return self._mention_key(now)
+        if now >= self._key_check_ns and queue.outage is None:
+            return self._warn_of_foreign_key(now)
 
         is_soon = try_ns <= max(now + _GAP_NS, self._earliest_ns)  # a listener does not wake so exactly
         if watch.method is Method.POLLING or is_soon:
             return Wait(waiter.wake_event, try_ns)
-        for due_ns in (self._mention_ns, self._join_ns if ticket is None else ticket.confirm_ns):
+        for due_ns in (self._key_check_ns, self._join_ns if ticket is None else ticket.confirm_ns):
             try_ns = min(try_ns, due_ns + _MS if due_ns > now else NEVER)
         return watch.listen(ticket, now, try_ns - _MS)
 
-    def _take_events(self, watch: Watch, now: int) -> None:
-        """Take what the servers have reported."""
+    def _handle_events(self, watch: Watch, now: int) -> None:
+        """Process the events that the listener has received from the servers."""
         while watch.listener is not None and watch.listener.events:
             what, index, _, value = watch.listener.events.pop(0)
             if what != MESSAGE:
-                watch.take(self._ticket, what, index, value, now)
+                watch.handle_event(self._ticket, what, index, value, now)
             elif self._ticket is not None and len(words := value.split(b" ")) > 2:
-                state = self._ticket.hear(self._queue, words[1], words[2], now)
+                state = self._ticket.apply_advice(self._queue, words[1], words[2], now)
                 self._owes_try = state is TicketState.FIRST
                 if state in _AT_FRONT:
                     self._plan_at_front(self._ticket, now)
 
-    def _mention_key(self, now: int) -> Operation[bool]:
-        """Log it if the key is none that a lock of this kind makes, at most once a minute."""
+    def _warn_of_foreign_key(self, now: int) -> Operation[bool]:
+        """Log a warning, at most once a minute, if the key was not written by a lock of this kind."""
         queue = self._queue
-        self._mention_ns = now + 60 * _SECOND
-        if not queue.claim_mention(now, self._mention_ns):
+        self._key_check_ns = now + 60 * _SECOND
+        if not queue.claim_key_check(now, self._key_check_ns):
             return False
 
         if found := (yield from foreign_key(self._engine, self._spec, not queue.is_shared)):
@@ -387,13 +396,13 @@ class Turn:
 
     def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Operation[bool]:
         """Join the queue, or confirm the place, and wait for a message if others are ahead."""
-        board = watch.open(ticket).board
-        is_known = board.heard_ns[ticket.node] != 0
+        dispatcher = watch.open(ticket).dispatcher
+        is_known = dispatcher.replied_ns[ticket.node] != 0
         is_refused = self._votes is not None
         was_listed = ticket.is_listed
-        step = ticket.join(self._engine, board.mailbox, is_known, is_refused, now)
+        step = ticket.join(self._engine, dispatcher.mailbox, is_known, is_refused, now)
         yield step
-        if not ticket.hear_reply(self._queue, step.votes):
+        if not ticket.apply_reply(self._queue, step.votes):
             self._note_failed_join(ticket, watch, step.votes, was_listed)
             return False
 
@@ -402,25 +411,25 @@ class Turn:
         if ticket.state is TicketState.BEHIND:
             yield watch.listen(ticket, now, min(ticket.confirm_ns, self._last_try_ns - _MS))
             now = now_ns()
-            self._take_events(watch, now)
+            self._handle_events(watch, now)
 
         is_its_turn = ticket.state in (TicketState.RESERVED, TicketState.FREE)
         is_wanted = not (self._waiter.handed or self._waiter.dismissed)
         return is_its_turn and is_wanted and (yield from self._try(now))
 
     def _note_failed_join(self, ticket: Ticket, watch: Watch, votes: Votes, was_listed: bool) -> None:
-        """The script has not answered with a state: wait without the queue."""
+        """Continue without the server's queue, because its script has not answered with an advice."""
         self._owes_try = self._votes is None
         # The engine undoes a join that was not granted, but no earlier one.
         ticket.note_failed_join(was_listed or votes.verdict == GRANTED)
-        self._do_without(ticket, votes.ended_ns)
+        self._wait_without_ticket(ticket, votes.ended_ns)
 
         _, reply = votes.outcomes()[ticket.node]
         if reply.partition(" ")[0].isupper() and not passes(meaning_of(reply.encode())):
             watch.drop(ticket.node, reply.removeprefix("NOQUEUE "))  # an error that lasts
 
     def _follow_advice(self, ticket: Ticket, now: int) -> None:
-        """Do what the script has last told the ticket."""
+        """Plan the next step from the script's latest advice for the ticket."""
         self._owes_try = ticket.state is TicketState.FIRST
         if ticket.state in _AT_FRONT:
             self._plan_at_front(ticket, now)
@@ -428,19 +437,21 @@ class Turn:
             self._ticket = None
 
     def _plan_at_front(self, ticket: Ticket, now: int) -> None:
-        """The script has said that no other process is ahead: plan the next try."""
+        """Plan the next attempt of a ticket that has no other process ahead of it."""
         if ticket.state is TicketState.FIRST:
             self._earliest_ns = self._latest_ns = ticket.try_ns
         elif ticket.was_behind:
             self._latest_ns = self._next_latest_ns(now, True)
 
-    def _do_without(self, ticket: Ticket, now: int) -> None:
-        """Wait as if there were no queue, for a second at least. The place is kept for later."""
+    def _wait_without_ticket(self, ticket: Ticket, now: int) -> None:
+        """Give up the ticket, and do not join the server's queue for a second. The next ticket inherits its
+        place.
+        """
         ticket.quit(self._engine)
         self._queue.keep_arrival(ticket.arrival)
         self._ticket = None
         self._join_ns = now + _SECOND
-        self._queue.forget_rivals()
+        self._queue.clear_contention()
         self._latest_ns = 0
 
     # ---- a try ----
@@ -492,13 +503,15 @@ class Turn:
         return False
 
     def _postpone_try(self, now: int) -> None:
-        """An earlier request with the caller's own token is unanswered: look again in a moment."""
+        """Delay the attempt by a moment, because an earlier request with the caller's own token is
+        unanswered.
+        """
         self._earliest_ns = self._latest_ns = now + _MS
         if self._ticket is not None:
             self._ticket.postpone_try()
 
     def _accept(self, votes: Votes, ticket: Ticket | None) -> None:
-        """A try was granted: tell the caller, then the queues."""
+        """Pass a granted attempt to the caller, and then update the queues."""
         queue = self._queue
         self._granted(votes)
         if queue.registers:
@@ -507,17 +520,17 @@ class Turn:
         if ticket is not None:
             ticket.hold(self._engine, queue)
         else:
-            self._note_grant_outside()
+            self._note_grant_without_ticket()
         if queue.outage is not None:
             self._end_outage()
 
-    def _note_grant_outside(self) -> None:
-        """The lock was acquired without a place in the queue on the server."""
+    def _note_grant_without_ticket(self) -> None:
+        """Update the process's queue after a grant that bypassed the server's queue."""
         queue = self._queue
-        queue.forget_rivals()
+        queue.clear_contention()
         queue.keep_arrival(b"")
         if self._votes is not None and queue.table is not None:  # it has won a race: it yields after one turn
-            queue.table.note_run(self._spec.key, (RUN_TURNS, 4 * RUN_NS, 0))
+            queue.table.note_streak(self._spec.key, (STREAK_TURNS, 4 * STREAK_NS, 0))
 
     # ---- the time of the next try ----
 
@@ -529,7 +542,7 @@ class Turn:
             self._latest_ns = 0
 
     def _plan(self, votes: Votes, counts: bool) -> None:
-        """After a try that was not granted: the earliest and the latest time of the next one.
+        """Set the earliest and the latest time of the next attempt, after one that was not granted.
 
         Raises:
             NodesUnavailable: no quorum has answered for a lease length, and nothing else ends the waiting.
@@ -540,7 +553,7 @@ class Turn:
         watch = self._watch or Watch(self._engine, self._queue, self._waiter, self._waiting, joins)
         self._watch = watch
         if self._votes is None:  # it begins to listen before it asks what the key holds
-            self._mention_ns = now if watch.method is Method.POLLING else now + 2 * _GAP_NS
+            self._key_check_ns = now if watch.method is Method.POLLING else now + 2 * _GAP_NS
         self._votes = self._queue.last_votes = votes
 
         took_ns = votes.ended_ns - votes.started_ns
@@ -555,7 +568,7 @@ class Turn:
             self._plan_after_fault(watch, votes, now)
 
     def _plan_after_refusal(self, watch: Watch, took_ns: int, counts: bool, now: int) -> None:
-        """The lock is taken: wait for a change. After a split vote, try again soon."""
+        """Plan the next attempt after a refusal: when the key changes, or soon after a split vote."""
         self._earliest_ns = now + (growing_pause_ns(self._failures, took_ns) if self._failures else _GAP_NS)
         if self._queue.outage is not None:
             self._end_outage()
@@ -566,7 +579,7 @@ class Turn:
             self._latest_ns = min(self._latest_ns, self._earliest_ns)
 
     def _plan_after_fault(self, watch: Watch, votes: Votes, now: int) -> None:
-        """No quorum has answered: give up, or try again after a pause, without the queue on the server."""
+        """Plan the next attempt after no quorum has answered, without the server's queue; or give up."""
         self._earliest_ns = now + growing_pause_ns(self._failures)
         error = unavailable_error(self._engine, votes, self._spec, "cannot acquire")
         if isinstance(error, SetupError):
@@ -577,7 +590,7 @@ class Turn:
 
         watch.restore(now)
         if self._ticket is not None:
-            self._do_without(self._ticket, now)
+            self._wait_without_ticket(self._ticket, now)
 
         self._latest_ns = self._pause_end_ns = now + self._pause_ns()
         if self._retry.count is None:
@@ -585,7 +598,7 @@ class Turn:
         self._earliest_ns = self._latest_ns
 
     def _next_latest_ns(self, now: int, counts: bool) -> int:
-        """When to try for a lock that is taken, although no change was reported."""
+        """Return the time of the next attempt on a taken lock if no change of the key is reported."""
         assert self._watch is not None
         if self._retry.count is None and self._watch.method is not Method.POLLING:
             return now + self._spec.retry_ns if self._spec.retry_ns else NEVER
@@ -599,7 +612,9 @@ class Turn:
     # ---- outages ----
 
     def _note_outage(self, votes: Votes, now: int) -> int:
-        """No quorum has answered: log that from time to time, and return when this waiter gives up."""
+        """Record that no quorum has answered, log that from time to time, and return when this waiter gives
+        up.
+        """
         queue = self._queue
         key = self._spec.key
         outage = queue.note_outage(self._engine.nodes, key, now)
@@ -624,6 +639,6 @@ class Turn:
         return self._waiter.gives_up_ns(outage.since_ns)
 
     def _end_outage(self) -> None:
-        """A quorum has answered again."""
+        """Record that a quorum has answered again, and log the end of the outage."""
         if self._queue.end_outage(now_ns()):
             _log.info("the servers of lock %s are available again", quoted(self._spec.key))

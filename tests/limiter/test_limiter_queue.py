@@ -1,4 +1,4 @@
-"""The waiters of a `RateLimiter` stand in a line, and those that give up keep nobody out."""
+"""The waiters of a `RateLimiter` stand in a queue, and those that give up keep nobody out."""
 
 import asyncio
 import os
@@ -9,7 +9,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._limiter.line import lines
+from redbolt._limiter.queue import queues
 from redbolt._limiter.shield import Shield
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -19,7 +19,7 @@ from tests.support.server_clock import ServerClock
 @pytest.fixture
 def new_limiter(valkey):
     yield lambda *limits, api=redbolt.asyncio: api.RateLimiter(valkey.url, "sms", *limits, node_timeout=5)
-    assert not lines
+    assert not queues
 
 
 class FarBookings(ServerClock):
@@ -38,7 +38,7 @@ class FarBookings(ServerClock):
 def far_bookings(valkey):
     with FarBookings(valkey) as proxy:
         yield redbolt.asyncio.RateLimiter(proxy.url, "sms", "1/h", node_timeout=5)
-    assert not lines
+    assert not queues
 
 
 async def until(condition):
@@ -47,19 +47,20 @@ async def until(condition):
             await asyncio.sleep(0.002)
 
 
-def is_answered(line):
+def is_answered(queue):
     """Whether the first waiter has a booking, or was told to ask again."""
-    return line.first.booking or (
-        line.first in line._unbooked and raw(f"redis://{line._name[0][0].address}", "KEYS", "redbolt_claim:*")
+    return queue.first.booking or (
+        queue.first in queue._unbooked
+        and raw(f"redis://{queue._name[0][0].address}", "KEYS", "redbolt_claim:*")
     )
 
 
 async def line_up(limiter, count, weight=1):
     """Start tasks, and return them when they all wait, and the first has had its answer."""
-    before = sum(len(line._waiters) for line in lines.values())
+    before = sum(len(queue._waiters) for queue in queues.values())
     tasks = [asyncio.create_task(limiter.acquire(weight)) for _ in range(count)]
     await until(
-        lambda: any(len(line._waiters) == before + count and is_answered(line) for line in lines.values())
+        lambda: any(len(queue._waiters) == before + count and is_answered(queue) for queue in queues.values())
     )
     return tasks
 

@@ -1,4 +1,4 @@
-"""Requests to a single node that has answered them before; see ``_core/calm_node.pxi``."""
+"""Requests to a single node that has answered them before; see ``_core/fast_path.pxi``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def answering(reply):
     return answer
 
 
-def calm_engine(node, kind):
+def warm_engine(node, kind):
     engine = engine_for((redbolt.Node.from_url(node.url),), kind)
     for token in b"first", b"second":
         assert attempt(engine, token=token).verdict == GRANTED
@@ -43,7 +43,7 @@ def is_undone(node):
 @pytest.mark.parametrize(("reply", "verdict"), [(OK, GRANTED), (NIL, REFUSED)])
 def test_a_usual_reply_decides_and_needs_no_undo(engine_kind, reply, verdict):
     with ScriptedNode(answer=answering(reply)) as node:
-        engine = calm_engine(node, engine_kind)
+        engine = warm_engine(node, engine_kind)
 
         assert attempt(engine, token=DOUBTFUL).verdict == verdict
 
@@ -55,7 +55,7 @@ def test_a_usual_reply_decides_and_needs_no_undo(engine_kind, reply, verdict):
 @pytest.mark.parametrize("reply", [b"", b"+OK", b"+KO\r\n", b":1\r\n", b"-ERR who knows\r\n"])
 def test_an_attempt_with_any_other_reply_is_undone(engine_kind, reply):
     with ScriptedNode(answer=answering(reply)) as node:
-        engine = calm_engine(node, engine_kind)
+        engine = warm_engine(node, engine_kind)
 
         assert attempt(engine, token=DOUBTFUL, limit=0.12).verdict not in (GRANTED, REFUSED)
 
