@@ -13,14 +13,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.usage.blocks import PLAIN
-from bench.usage.blocks import REDIS_PY as REDIS_PY_BLOCK
-from bench.workers.shop import LUA_WITH_ID, REDIS_PY, TAKE
+from bench.harness import environments
+from bench.harness.report import draw
+from bench.switch.shapes import WAYS
+from bench.workers.shop import LUA_WITH_ID
 
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
 RUNS = {
+    "overview": "overview",
+    "switch": "switch --only clients",
     "usage": "usage --plot usage.svg",
     "sales": "sales",
     "peers": f"--peers --cycles 300 {PLAN}",
@@ -31,14 +34,16 @@ RUNS = {
     "server": "instructions --rows ^server:",
     "workers": "workers --passes 2 --seconds 2 --rows ^32|away|:.(Lock|Stock.take)$ --plot workers.svg",
 }
-TRIAL = "--passes 1 --seconds 0.05"
+TRIALS = {"overview": "--seconds 0.4", "switch": "--passes 1 --seconds 1", "server": ""}
+"""The options for ``--trial``, where they differ from those of the other runs."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 LEFT_OUT = re.compile(
     r"url|connect|lock_class|kept|blocking|max_hold|on_lost|with,|fingerprint|await|async [a@]"
 )
 """Rows of ``usage`` that would only repeat a figure."""
+BARE = "two bare statements"
 ON_DATABASES = {
-    "two bare statements": "the two statements alone, by the same driver",
+    BARE: "the two statements alone, by the same driver",
     "redbolt Lock": "`redbolt.sql.Lock`",
     "redbolt Lock, new names": "`redbolt.sql.Lock`, a new name each time",
     "sqlalchemy-dlock": "sqlalchemy-dlock",
@@ -57,7 +62,16 @@ ON_THE_SERVER = {
     "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
 }
 """The rows of ``instructions`` that are sales, and their labels in the manual."""
-FIGURE = re.compile(r"\d+(?:,\d{3})*%?")
+SCREEN = re.compile(r"(?s)(?<=```text\n).*?(?=```)")
+HEADLINE = re.compile(r"(?m)^- \*\*(?:Speed|速度快).*\n(?:  .*\n)*")
+FACTOR = re.compile(r"[\d.]+(?=\s+times|\s*倍)|(?<=1/)\d+")
+PANELS = {
+    "A busy lock, 0.5 ms away": "Wait for a busy lock: median / 99th percentile (bar)",
+    "A free lock, 0.5 ms away": "Acquire and release a free lock",
+    "A free lock, on loopback": "Acquire and release a free lock",
+    "Sales a second": "Sales per second of one article, by 16 processes",
+}
+"""The sections of ``make bench`` that the plot shows, and their titles there."""
 
 Rows = Mapping[str, Mapping[str, Any]]
 Cells = Sequence[str]
@@ -65,8 +79,8 @@ Cells = Sequence[str]
 
 def measure(name: str, trial: bool) -> None:
     """Run one benchmark. Its figures, report and plot go to `FOLDER`."""
-    is_timed = not RUNS[name].startswith("instructions")
-    words = f"{RUNS[name]} {TRIAL if trial and is_timed else ''} --json {name}.part".split()
+    brief = TRIALS.get(name, "--passes 1 --seconds 0.05")
+    words = f"{RUNS[name]} {brief if trial else ''} --json {name}.part".split()
     arguments = [str(FOLDER / word) if word.endswith((".svg", ".part")) else word for word in words]
     with (FOLDER / f"{name}.txt").open("w") as report:
         subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report, check=True)
@@ -95,40 +109,75 @@ def times(title: str, found: Rows, without: str = "^$") -> str:
     return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in shown.items()))
 
 
-def speeds(head: Cells, found: Rows, figure: str, speed: str) -> str:
-    """Return a table with one figure of each row, and its speed as a multiple of its peer's."""
+def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
+    """Return a table with one figure of each shown row, and its speed as a multiple of its peer's."""
+
+    def speed(row: Mapping[str, Any]) -> str:
+        if "peer" not in row:
+            return ""
+        ratio = round(row[figure]) / round(found[row["peer"]][figure])
+        return f"{ratio if figure == 'sales' else 1 / ratio:.1f}"
+
+    return markdown(head, ((name, f"{row[figure]:,.0f}", speed(row)) for name, row in shown.items()))
+
+
+def lock_types() -> str:
+    """Return the table of the types of locks beside Redisson's."""
+    found = rows("types", "types of locks, one")
+    body = []
+    for name, row in found.items():
+        if "speed_redisson" in row:
+            ours = round(row["p50_us"])
+            theirs = round(found[row["peer"]]["p50_us"])
+            label = name.removeprefix("redbolt ").removesuffix(", native")
+            body.append((label, f"{ours:,}", f"{theirs:,}", f"{theirs / ours:.1f}"))
+    return markdown(("type", "redbolt, µs", "Redisson, µs", "speed vs. Redisson"), body)
+
+
+def switching() -> str:
+    """Return the table of the ways of switching, on each kind of client."""
     body = (
-        (name, f"{row[figure]:,.0f}", f"{row[speed]['median']:.1f}" if speed in row else "")
-        for name, row in found.items()
+        (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
+        for kind, row in read("switch")["clients"].items()
     )
-    return markdown(head, body)
+    return markdown(
+        ("speed vs. redis-py on the same client", *(f"`{way}`" if " " not in way else way for way in WAYS)),
+        body,
+    )
 
 
 def server_costs() -> str:
     """Return the table of the instructions that a sale costs the server."""
     counted = read("server")["rows"]
-    costs = {label: counted[f"server: {name}"]["instructions"] for name, label in ON_THE_SERVER.items()}
+    costs = {
+        label: round(counted[f"server: {name}"]["instructions"], -3) for name, label in ON_THE_SERVER.items()
+    }
     unit = costs[LUA_WITH_ID]
-    body = ((label, f"{round(cost, -3):,}", f"{cost / unit:.1f}") for label, cost in costs.items())
+    body = ((label, f"{cost:,}", f"{cost / unit:.1f}") for label, cost in costs.items())
     return markdown(("one sale", "instructions", "cost vs. the script with an id"), body)
 
 
 def databases() -> str:
     """Return the table of the locks on SQL databases. A lock that a database lacks gets an empty cell."""
 
-    def cell(row: Mapping[str, Any] | None) -> str:
-        return f"{row['p50_us']:,.0f} ({row['ratio']['median']:.1f})" if row else ""
+    def cell(column: Rows, name: str) -> str:
+        if name not in column:
+            return ""
+        took = round(column[name]["p50_us"])
+        return f"{took:,} ({took / round(column[BARE]['p50_us']):.1f})"
 
     servers = "PostgreSQL", "MariaDB"
     columns = [rows("sql", server) for server in servers]
-    body = ((label, *(cell(column.get(name)) for column in columns)) for name, label in ON_DATABASES.items())
+    body = ((label, *(cell(column, name) for column in columns)) for name, label in ON_DATABASES.items())
     return markdown(("µs (time vs. the statements alone)", *servers), body)
 
 
 def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, in their order."""
-    usage = {name: row for name, row in rows("usage", "a new lock").items() if not LEFT_OUT.search(name)}
-    yield speeds(("a new lock each time", "µs", "speed vs. redis-py"), usage, "p50_us", "speed_redis_py")
+    usage = rows("usage", "a new lock")
+    shown = {name: row for name, row in usage.items() if not LEFT_OUT.search(name)}
+    yield speeds(("a new lock each time", "µs", "speed vs. redis-py"), shown, usage, "p50_us")
+    yield switching()
     places = [rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")]
     yield markdown(
         ("sales per second (fairness)", "32 workers", "16 workers, 0.5 ms away", "32 gunicorn workers"),
@@ -138,51 +187,59 @@ def tables() -> Iterator[str]:
         ),
     )
     yield server_costs()
-    sales = {name: row for name, row in rows("sales", "100").items() if "kept" not in name}
-    yield speeds(
-        ("100 contenders", "sales per second", "speed vs. the script"), sales, "sales", "speed_script"
-    )
+    sales = rows("sales", "100")
+    shown = {name: row for name, row in sales.items() if "kept" not in name}
+    yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
     yield times("a granted call", rows("usage", "a granted call"))
     yield times("one server", rows("peers", "one node"), "eentrant|compat")
     yield times("five servers", rows("peers", "5 nodes"))
-    types = {
-        name.removeprefix("redbolt ").removesuffix(", native"): row
-        for name, row in rows("types", "types of locks, one").items()
-        if "speed_redisson" in row
-    }
-    yield speeds(("type", "µs", "speed vs. Redisson"), types, "p50_us", "speed_redisson")
+    yield lock_types()
     yield times("lock", rows("zookeeper", "where"))
     yield databases()
     yield times("connection", rows("ways", "ways"))
 
 
-def with_figures(cell: str, row: Mapping[str, Any]) -> str:
-    """Return a cell of a README with the figures of a row: its duration, or its sales and their fairness."""
-    figures = [f"{row['sales']:,.0f}", f"{row['share']:.0%}"] if "sales" in row else [f"{row['p50_us']:,.0f}"]
-    *words, end = FIGURE.split(cell)
-    return "".join(before + figure for before, figure in zip(words, figures, strict=True)) + end
+def section(title: str) -> Mapping[str, Any]:
+    """Return the section of ``make bench`` whose title begins like this."""
+    [found] = (each for each in read("overview")["sections"] if each["title"].startswith(title))
+    return found
+
+
+def factor(title: str, name: str) -> float:
+    """Return how many times as fast as redis-py's lock a row of ``make bench`` is."""
+    values = {row["name"]: row["value"] for row in section(title)["rows"]}
+    return values["redis-py"] / values[name]
 
 
 def headline(old: str) -> str:
-    """Return the table of a README with new figures. Its words and units stay."""
-    usage = rows("usage", "a new lock")
-    workers = rows("workers", "32 workers")
-    rates = rows("usage", "a granted call")
-    contests = (
-        (usage[REDIS_PY_BLOCK], usage[PLAIN]),
-        (workers[REDIS_PY], workers["Lock"]),
-        (workers[LUA_WITH_ID], workers[TAKE]),
-        (rates["limits, moving window"], rates["redbolt RateLimiter, native"]),
+    """Return a README's sentences on speed with new factors. Their words stay."""
+    factors = (
+        f"{factor('A busy lock', 'Lock'):.0f}",
+        f"{factor('A free lock, 0.5', 'Lock'):.1f}",
+        f"{factor('A free lock, 0.5', 'Lock, confirm_release=False'):.1f}",
+        f"{factor('A free lock, on', 'Lock'):.1f}",
     )
+    *words, end = FACTOR.split(old)
+    return "".join(before + figure for before, figure in zip(words, factors, strict=True)) + end
 
-    first, rule, *lines = old.splitlines()
-    head, *body = (line.strip("| ").split(" | ") for line in (first, *lines))
-    for cells, (peer, ours) in zip(body, contests, strict=True):
-        cells[2] = with_figures(cells[2], peer)
-        cells[3] = with_figures(cells[3], ours)
-        faster = ours["sales"] > peer["sales"] if "sales" in ours else ours["p50_us"] < peer["p50_us"]
-        cells[4] = "redbolt" if faster else f"**{cells[1]}**"
-    return markdown(head, body, rule)
+
+def screen() -> str:
+    """Return the output of ``make bench``, without its head and its foot."""
+    _, *sections, _ = (FOLDER / "overview.txt").read_text().strip().split("\n\n")
+    return "".join(f"{line.rstrip()}\n" for line in "\n\n".join(sections).splitlines())
+
+
+def draw_overview() -> None:
+    """Draw the main sections of ``make bench`` into `FOLDER`."""
+    bars = []
+    for begins, title in PANELS.items():
+        found = section(begins)
+        where = "on loopback" if "on loopback" in found["title"] else "0.5 ms away"
+        better = "Longer" if begins.startswith("Sales") else "Shorter"
+        bars.append({"title": title, "note": f"Server {where}. {better} is better.", "rows": found["rows"]})
+    draw(
+        environments.python("matplotlib"), {**read("overview")["head"], "bars": bars}, FOLDER / "overview.svg"
+    )
 
 
 def write(into: Path) -> None:
@@ -194,9 +251,10 @@ def write(into: Path) -> None:
     page = re.sub(r"(?m)^Measured on .*", machine, (ROOT / "docs/performance.md").read_text())
     *prose, end = TABLE.split(page)
     text = "".join(before + table for before, table in zip(prose, new, strict=True)) + end
-    (into / "docs/performance.md").write_text(text)
+    (into / "docs/performance.md").write_text(SCREEN.sub(lambda _: screen(), text, 1))
     for name in ("README.md", "README.zh-CN.md"):
-        (into / name).write_text(TABLE.sub(lambda old: headline(old[0]), (ROOT / name).read_text(), 1))
+        (into / name).write_text(HEADLINE.sub(lambda old: headline(old[0]), (ROOT / name).read_text(), 1))
+    draw_overview()
     for plot in FOLDER.glob("*.svg"):
         shutil.copy(plot, into / "docs")
 

@@ -79,6 +79,7 @@ class _Types(Scenario):
                 result["targets"].append(at_most(self.most, self.beside, median(ratios(mine, slices[plain]))))
         java = f"Redisson, {OF_REDISSON.get(what, '')}"
         if java in slices and java != name:
+            result["peer"] = java
             speed = result["speed_redisson"] = summary(ratios(slices[java], mine))
             if native:
                 result["targets"].append(at_least(2.0, "as fast as Redisson", speed["median"]))

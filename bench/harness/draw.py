@@ -169,10 +169,42 @@ def sales_figure(data: dict[str, Any]) -> Any:
     return drawn
 
 
+def bars(axes: Any, data: dict[str, Any]) -> None:
+    """Draw one section of ``make bench``: a bar and a figure for each row that has run."""
+    rows = [row for row in data["rows"] if row["value"]]
+    tints = {"ours": OURS[0], "peer": PEERS[0], "limit": BASELINE}
+    drawn = axes.barh(
+        [row["name"].replace(", ", ",\n") for row in rows],
+        [row["value"] for row in rows],
+        color=[tints[row["kind"]] for row in rows],
+        height=0.62,
+    )
+    axes.bar_label(drawn, [row["text"].replace(" us", " µs") for row in rows], padding=4)
+    axes.set(xlim=(0, 1.7 * max(row["value"] for row in rows)), xticks=[])
+    axes.invert_yaxis()
+    axes.tick_params(length=0, labelsize=9)
+    axes.spines[["right", "top", "bottom"]].set_visible(False)
+
+    above = {"xy": (0, 1), "xycoords": "axes fraction", "textcoords": "offset points"}
+    axes.annotate(data["title"], xytext=(-110, 21), size=10, weight="bold", **above)
+    axes.annotate(data["note"], xytext=(-110, 7), color=FAINT, **above)
+
+
+def overview_figure(data: dict[str, Any]) -> Any:
+    """Draw four sections of ``make bench``."""
+    drawn = Figure(figsize=(9.2, 6.2))
+    grid = {"left": 0.185, "right": 0.99, "top": 0.9, "bottom": 0.07, "wspace": 0.62, "hspace": 0.36}
+    for axes, section in zip(drawn.subplots(2, 2, gridspec_kw=grid).flat, data["bars"], strict=True):
+        bars(axes, section)
+    drawn.text(0.018, 0.02, f"Red: redbolt. Blue: other locks. Measured on {machine(data)}.", color=FAINT)
+    return drawn
+
+
 def main(file: str) -> None:
     data = json.load(sys.stdin)
     with rc_context(STYLE):
-        drawn = sales_figure(data) if "curves" in data else figure(data)
+        make = overview_figure if "bars" in data else sales_figure if "curves" in data else figure
+        drawn = make(data)
         drawn.savefig(file, metadata={"Date": None} if file.endswith(".svg") else None, dpi=110)
 
 

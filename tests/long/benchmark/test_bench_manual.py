@@ -1,35 +1,48 @@
-"""``python -m bench.manual`` puts each figure into the right cell of both READMEs."""
-
-import re
+"""``python -m bench.manual`` puts each figure into its place in the READMEs and in the manual."""
 
 import pytest
 
 from bench import manual
-from bench.workers.shop import LUA_WITH_ID, REDIS_PY, TAKE
 
-MEASURED = {
-    manual.REDIS_PY_BLOCK: {"p50_us": 1200.4},
-    manual.PLAIN: {"p50_us": 30.0},
-    REDIS_PY: {"sales": 2000.0, "share": 0.01},
-    "Lock": {"sales": 1000.0, "share": 0.99},
-    LUA_WITH_ID: {"sales": 5000.0, "share": 0.6},
-    TAKE: {"sales": 19000.0, "share": 0.4},
-    "limits, moving window": {"p50_us": 40.0},
-    "redbolt RateLimiter, native": {"p50_us": 50.0},
+
+def section(title, values):
+    return {"title": title, "rows": [{"name": name, "value": value} for name, value in values.items()]}
+
+
+OVERVIEW = {
+    "sections": [
+        section("A free lock, on loopback", {"redis-py": 340, "Lock": 100}),
+        section(
+            "A free lock, 0.5 ms away", {"redis-py": 1800, "Lock": 1200, "Lock, confirm_release=False": 1000}
+        ),
+        section("A busy lock, 0.5 ms away", {"redis-py": 990, "Lock": 10}),
+    ]
 }
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
-def test_the_table_of_a_readme_gets_the_new_figures(page, monkeypatch):
-    monkeypatch.setattr(manual, "rows", lambda run, title: MEASURED)
-    old = manual.TABLE.search((manual.ROOT / page).read_text(encoding="utf-8"))[0]
+def test_the_headline_of_a_readme_gets_the_factors_of_make_bench(page, monkeypatch):
+    monkeypatch.setattr(manual, "read", lambda run: OVERVIEW)
+    [old] = manual.HEADLINE.findall((manual.ROOT / page).read_text(encoding="utf-8"))
 
-    body = [line.strip("| ").split(" | ") for line in manual.headline(old).splitlines()[2:]]
+    new = manual.headline(old)
 
-    assert [re.findall(r"\d+(?:,\d+)?%?", f"{cells[2]} {cells[3]}") for cells in body] == [
-        ["1,200", "30"],
-        ["2,000", "1%", "1,000", "99%"],
-        ["5,000", "60%", "19,000", "40%"],
-        ["40", "50"],
-    ]
-    assert [cells[4] for cells in body] == ["redbolt", f"**{body[1][1]}**", "redbolt", f"**{body[3][1]}**"]
+    assert manual.FACTOR.findall(new) == ["99", "1.5", "1.8", "3.4"]
+    assert manual.FACTOR.split(new) == manual.FACTOR.split(old)
+
+
+def test_both_readmes_have_the_same_factors():
+    pages = [(manual.ROOT / page).read_text(encoding="utf-8") for page in ("README.md", "README.zh-CN.md")]
+
+    english, chinese = (manual.FACTOR.findall(manual.HEADLINE.search(page)[0]) for page in pages)
+
+    assert english == chinese
+
+
+@pytest.mark.parametrize(("figure", "speed"), [("p50_us", "4.0"), ("sales", "0.2")])
+def test_a_ratio_follows_from_the_numbers_beside_it(figure, speed):
+    found = {"theirs": {figure: 400.2}, "ours": {figure: 99.6, "peer": "theirs"}}
+
+    table = manual.speeds(("row", "figure", "speed"), found, found, figure)
+
+    assert table.splitlines()[2:] == ["| theirs | 400 |  |", f"| ours | 100 | {speed} |"]
