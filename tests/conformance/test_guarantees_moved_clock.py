@@ -52,7 +52,11 @@ def test_an_acquire_on_a_silent_server_ends_after_t(engine_kind, clock, lock_typ
         lock = getattr(redbolt, lock_type)(where, "name", LEASE, engine=engine_kind, **options)
         call = InBackground(lambda: lock.acquire(blocking=False))
 
-        with listener.accept()[0]:
+        with listener.accept()[0] as connection:
+            connection.settimeout(PATIENCE)
+            connection.recv(
+                1
+            )  # an earlier move would count as a stall of the process, which extends a connect
             clock(limit)
             with pytest.raises(NodesUnavailable, match=f"within {limit * 1000} ms"):
                 call.result(PATIENCE)

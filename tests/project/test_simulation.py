@@ -13,12 +13,11 @@ import pytest
 from tests.simulation import (
     MUTANTS,
     play,
-    play_blocked_loop,
     play_hot_lock,
-    play_late_undos,
     play_transactions,
     play_turns,
 )
+from tests.simulation.__main__ import scenes_for
 from tests.simulation.play import play_unconfirmed
 from tests.support.programs import finish
 
@@ -68,7 +67,7 @@ def test_each_waiter_gets_its_turns() -> None:
 @pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    scenes = play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop
+    scenes = scenes_for(None)
     outcomes = [scene(3) for scene in scenes]
     play(4)
     assert [scene(3) for scene in scenes] == outcomes

@@ -283,6 +283,7 @@ REFUSALS = {
     "NOREPLICAS": (NodesUnavailable, lambda node: configured(node, "min-replicas-to-write", 1)),
     "READONLY": (NodesUnavailable, demoted),
 }
+GO_ON_WHEN_FULL = "confirm", "extend", "release", "cancel"  # see test_running_a_stock.py
 
 
 @pytest.mark.slow
@@ -298,6 +299,8 @@ def test_a_server_that_refuses_writes_has_changed_nothing(engine_kind, node, cod
 
     with refusing(node):
         for name, (call, _) in CHANGES.items():
+            if code == "OOM" and name.startswith(GO_ON_WHEN_FULL):
+                continue
             for one in stock, patient:
                 with pytest.raises(error, match=code) as caught:
                     call(one)

@@ -160,7 +160,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         for report in retried:
             terminalreporter.line(f"{report.nodeid} - {report.first_failure}")
 
-    if config.option.failures:
+    if config.option.failures and not hasattr(config, "workerinput"):  # the controller has all reports
         _list_failures([report for report in reports if getattr(report, "failed", False)], retried, config)
 
 

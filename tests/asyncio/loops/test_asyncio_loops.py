@@ -49,7 +49,7 @@ def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: s
 
 @pytest.mark.slow
 def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
-    engine_kind: str, loop_kind: str, urls: list[str]
+    engine_kind: str, loop_kind: str, urls: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     lock = lock_at(urls, engine_kind, timeout=1.5, renew=True)
 
@@ -60,6 +60,10 @@ def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
 
     run(take(), loop_kind)
     eventually(lambda: not keys(urls), 5, "it ends with its lease")
+
+    [warning] = caplog.messages
+    assert "is no longer renewed: the task that holds it has ended" in warning
+    caplog.clear()
 
 
 def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
