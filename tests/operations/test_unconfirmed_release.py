@@ -172,6 +172,14 @@ def test_a_release_is_sent_before_the_process_exits(valkey, engine_kind, api):
     eventually(lambda: raw(valkey, "KEYS", "*") == [])
 
 
+@pytest.mark.slow
+@pytest.mark.gate
+def test_a_release_is_sent_before_a_child_of_multiprocessing_exits(valkey, engine_kind):
+    with program("unconfirmed", "children", url=valkey.url, engine=engine_kind) as process:
+        finish(process)
+    eventually(lambda: raw(valkey, "KEYS", "*") == [])
+
+
 def test_the_option_survives_a_pickle_and_reaches_a_decorator(valkey, proxy):
     lock = pickle.loads(pickle.dumps(redbolt.Lock(valkey.url, "name", confirm_release=False)))
     assert not lock._lock_profile.options.confirm_release

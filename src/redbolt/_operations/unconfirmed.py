@@ -8,6 +8,7 @@ to let an acquire wait for them, and to report a loss that a reply shows.
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections import deque
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ _log = logging.getLogger("redbolt")
 MAX_PENDING: Final = 1024
 _PAUSE_S: Final = 0.05  # between two looks at the replies
 _POLL_NS: Final = 200_000  # the same for a caller that waits
+_EXIT_NS: Final = 500_000_000  # the longest that the end of a child process waits for replies
 _MINORITY_NS: Final = 50_000_000  # for so long an acquire waits for all of several nodes
 
 
@@ -76,6 +78,7 @@ class _State:
         self.settled_ns = 0  # when releases were last taken off the list
         self.settling = real_lock()
         self.has_thread = real_lock()
+        self.has_exit_hook = False
 
 
 _state = _State()
@@ -122,11 +125,32 @@ def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
 
 def _start_thread(state: _State) -> None:
     try:
+        if not state.has_exit_hook:
+            _add_exit_hook()
+            state.has_exit_hook = True
         start_helper(lambda: _look_at_replies(state), "redbolt-releases")
     except BaseException as error:
         state.has_thread.release()
         if not isinstance(error, RuntimeError):  # without a thread, callers do its work at the bound
             raise
+
+
+def _add_exit_hook() -> None:
+    """Have a child of `multiprocessing` wait for its releases when it ends. It calls `os._exit`, which skips
+    the `atexit` hooks in which the engines send what is pending.
+    """
+    processes = sys.modules.get("multiprocessing.process")
+    if processes is not None and processes.parent_process() is not None:
+        from multiprocessing.util import Finalize  # here: only such a child needs it
+
+        Finalize(None, _wait_at_exit, exitpriority=0)
+
+
+def _wait_at_exit() -> None:
+    until_ns = now_ns() + _EXIT_NS
+    for one in _state.pending.copy():
+        while now_ns() < min(until_ns, one.limit_ns) and one.is_unanswered:
+            time.sleep(_POLL_NS / 1e9)
 
 
 # ---- acquiring ----

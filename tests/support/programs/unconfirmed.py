@@ -1,6 +1,8 @@
 """Programs that end right after a release for whose reply they do not wait."""
 
 import asyncio
+import multiprocessing
+import time
 
 import redbolt
 import redbolt.asyncio
@@ -20,5 +22,20 @@ def tasks(url, engine):
     asyncio.run(block())
 
 
+def children(url, engine):
+    """They end by `os._exit`. A child whose predecessor has left its key behind cannot get the lock."""
+
+    def block():
+        for name in "first", "name":  # the first release starts a thread, which takes long enough to send it
+            with redbolt.Lock(url, name, 600, engine=engine, confirm_release=False, blocking_timeout=10):
+                time.sleep(0.01)
+
+    for _ in range(20):
+        child = multiprocessing.get_context("fork").Process(target=block)
+        child.start()
+        child.join()
+        assert child.exitcode == 0
+
+
 if __name__ == "__main__":
-    main({"threads": threads, "tasks": tasks})
+    main({"threads": threads, "tasks": tasks, "children": children})
