@@ -112,6 +112,7 @@ def by_fork(body: Callable[[], Any]) -> Callable[[], Any]:
 
 
 WAYS = {"os.fork": by_fork, "multiprocessing": by_multiprocessing}
+HELD_AT_EXIT: list[Any] = []  # a lock in a local variable would be dropped, with a warning, before the exit
 
 
 def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, holder: str) -> None:
@@ -152,7 +153,6 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
     assert ours
     monitors = [Monitor(Address(url)) for url in urls]
     connections = [clients(url) for url in urls]
-    born: list[Any] = []  # keeps the child's lock alive until the child ends
     valid_until_ns = lease.renewal.valid_until_ns
     check_held(lease)
 
@@ -187,7 +187,7 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         again = a_lock(lock_type, urls, engine_kind, "the child's second")
         with check_of_time(LockLost), again:
             token = again.lease.token.decode()
-        born.append(own)
+        HELD_AT_EXIT.append(own)
         return [own.lease.token.decode(), token]
 
     sent = WAYS[api](child)()

@@ -148,7 +148,7 @@ def test_an_unaware_first_one_is_woken_when_nothing_moves(
 ) -> None:
     """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
     patience = 0.3 * SLACK
-    for module in ("turn", "queue"):
+    for module in ("wait_loop", "queue"):
         monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(patience * 1e9))
     holder, stay = Holder(deployment.lock()), Stay()
     line.join(0, inside=stay)
