@@ -67,7 +67,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
     """
     successor: Lease | None = None
     votes: Votes | None = None
-    reserved: list[Waiter] = []  # the waiter for as long as an interrupt must not leave it reserved
+    reserved: list[Waiter] = []  # holds the waiter while an interrupt has to return it to the queue
     try:
         waiter = queue.reserve(reserved)
         if waiter is None:

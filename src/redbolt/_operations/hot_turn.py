@@ -147,7 +147,7 @@ def _wait_in_queues(
             dispatcher = dispatcher_for(engine, "queue")
             try:
                 listener = dispatcher.listener_type(dispatcher, waiter.wake_event, ticket.value)
-            except BaseException:  # it may be on the dispatcher already
+            except BaseException:  # the dispatcher may have the listener already
                 dispatcher.listeners.pop(ticket.value, None)
                 raise
             waiter.listener = weakref.ref(listener)

@@ -43,7 +43,7 @@ class Table:
         self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}
         self._queues: weakref.WeakValueDictionary[QueueKey, Queue] = weakref.WeakValueDictionary()
-        # The plain dictionary behind it, for look-ups that streak no Python code.
+        # The plain dictionary behind it, for look-ups that run no Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.sweep_threshold = _FEW
         self.streaks: dict[bytes, tuple[int, int, int]] = {}
