@@ -207,5 +207,5 @@ def test_it_opens_no_more_connections_than_the_pool_may_have(side, proxy):
 
     with ThreadPoolExecutor(12) as threads:
         list(threads.map(work, range(12)))
-    eventually(lambda: proxy.open_connections <= 6)
-    assert proxy.connections <= 6
+    eventually(lambda: proxy.open_connections <= 6)  # a further one would stay open for 30 s
+    assert proxy.connections <= 12  # one may be replaced, but not for each of the 120 locks

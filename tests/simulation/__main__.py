@@ -31,6 +31,7 @@ from . import (
 from .mutants import BLOCKED_LOOP_MUTANTS, LATE_UNDO_MUTANTS, QUEUE_MUTANTS, TRANSACTION_MUTANTS, TURN_MUTANTS
 
 MOST_TOLD = 10
+PROGRESS_EVERY = 100  # seeds
 
 _found_mutants: set[str] = set()  # in this process
 
@@ -104,7 +105,12 @@ def main() -> int:
     seeds = range(wanted.first, wanted.first + wanted.seeds)
     with ProcessPoolExecutor(wanted.processes) as processes:
         play_one = partial(one, events=wanted.events, mutant=wanted.mutant)
-        for result in processes.map(play_one, seeds, chunksize=1 if wanted.mutant else 8):
+        results = processes.map(play_one, seeds, chunksize=1 if wanted.mutant else 8)
+        for done, result in enumerate(results):
+            if done and done % PROGRESS_EVERY == 0:
+                print(
+                    f"{done} of {len(seeds)} seeds are done; {len(failed)} have found something", flush=True
+                )
             events += result.events
             seen += result.seen
             if result.violations:
