@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from redbolt._operations import fence
+from redbolt._operations import fence, leases, steps
 from redbolt._pure import connection, engine, loop_connections
 from redbolt._redis.commands import (
     ACQUIRE,
@@ -45,7 +45,7 @@ def _own_key() -> Iterator[AbstractContextManager[object]]:
     """Each thread always uses the same token, and a key that already holds it counts as a grant."""
     mine = threading.local()
 
-    def token() -> bytes:
+    def token(label: bytes = b"") -> bytes:
         if not hasattr(mine, "token"):
             mine.token = uuid.uuid4().hex.encode()
         return mine.token
@@ -53,6 +53,8 @@ def _own_key() -> Iterator[AbstractContextManager[object]]:
     yield from sent_as(ACQUIRE, b"EVAL", _TAKE_MINE, b"1", 0, 1, 2)
     for module in (engine, loop_connections):
         yield mock.patch.object(module, "fresh_token", token)
+    for module in (leases, steps):  # tokens with a label
+        yield mock.patch.object(module, "new_token", token)
 
 
 def _changed(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
@@ -100,7 +102,7 @@ def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
 
 
 def _in_stock(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """As `_changed`, also for the first copy of a fast_path call."""
+    """As `_changed`, also for the first copy of a fast-path call."""
     yield from _changed(command, old, new)
     for general, fast_path in ((STOCK_TAKE, STOCK_TAKE_FAST_PATH), (STOCK_CONFIRM, STOCK_CONFIRM_FAST_PATH)):
         if command is general:
@@ -127,10 +129,10 @@ STOCK_MISTAKES = {
     "late-confirm": partial(_in_stock, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
     # What a customer has reserved does not count towards the limit.
     "unlimited-holds": partial(_in_stock, STOCK_TAKE, b"- bought - held", b"- bought"),
-    # On the short way, a known id is sold again.
-    "fast_path-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
-    # On the short way, a sale without an id leaves no receipt for its next copy.
-    "fast_path-without-receipt": partial(
+    # On the fast path, a known id is sold again.
+    "fast-path-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
+    # On the fast path, a sale without an id leaves no receipt for its next copy.
+    "fast-path-without-receipt": partial(
         _in_stock, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
     ),
     "released-sale": partial(
