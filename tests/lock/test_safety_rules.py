@@ -293,6 +293,7 @@ def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of
     with ScriptedNode(script, answer=by_name(PING=PONG, SET=OK)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock)
+        eventually(lambda: node.received("EVAL"))  # or the node may read its repetition first
         clock(20 * LONG * SLACK)
         eventually(abandoned.is_set)
         eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)

@@ -31,7 +31,14 @@ from redbolt._redis.commands import (
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock import reads
 from redbolt._transaction import commit
-from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, TURN_MUTANTS, sent_as
+from tests.simulation.mutants import (
+    BLOCKED_LOOP_MUTANTS,
+    LATE_UNDO_MUTANTS,
+    MUTANTS,
+    QUEUE_MUTANTS,
+    TURN_MUTANTS,
+    sent_as,
+)
 
 __all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES", "STOCK_MISTAKES", "TURN_MISTAKES"]
 
@@ -77,7 +84,10 @@ def _unchecked_member() -> Iterator[AbstractContextManager[object]]:
 
 def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
     """A fence counter goes on from its value in the snapshot."""
-    yield mock.patch.object(fence, "_ADVANCE", b"return 1")
+    with mock.patch.object(fence, "_ADVANCE", b"return 1"):
+        commands = fence._format_of((b"PERSIST", fence._KEY))
+    for name in "_EXPIRING", "_LASTING":
+        yield mock.patch.object(fence, name, commands)
 
 
 def _short_lease() -> Iterator[AbstractContextManager[object]]:
@@ -170,7 +180,8 @@ QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
 TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
 """Those that `tests.long.history.turns` detects."""
 
-_ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS} - {*QUEUE_MISTAKES, *TURN_MISTAKES}
+_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS, *BLOCKED_LOOP_MUTANTS}
+_ONLY_SIMULATED = _SIMULATED - {*QUEUE_MISTAKES, *TURN_MISTAKES}
 
 MISTAKES = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
