@@ -97,8 +97,8 @@ def rows(run: str, title: str) -> Rows:
     return {row["row"]: row for row in scenario["rows"]}
 
 
-def markdown(head: Cells, body: Iterable[Cells], rule: str = "") -> str:
-    rule = rule or "|---" + "|---:" * (len(head) - 1) + "|"
+def markdown(head: Cells, body: Iterable[Cells]) -> str:
+    rule = "|---" + "|---:" * (len(head) - 1) + "|"
     first, *others = (f"| {' | '.join(cells)} |" for cells in (head, *body))
     return "\n".join([first, rule, *others, ""])
 
@@ -136,14 +136,12 @@ def lock_types() -> str:
 
 def switching() -> str:
     """Return the table of the ways of switching, on each kind of client."""
+    ways = (way if " " in way else f"`{way}`" for way in WAYS)
     body = (
         (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
         for kind, row in read("switch")["clients"].items()
     )
-    return markdown(
-        ("speed vs. redis-py on the same client", *(f"`{way}`" if " " not in way else way for way in WAYS)),
-        body,
-    )
+    return markdown(("speed vs. redis-py on the same client", *ways), body)
 
 
 def server_costs() -> str:
