@@ -15,8 +15,10 @@ from operator import call, methodcaller
 import pytest
 import uvloop
 
+from redbolt._operations import unconfirmed
 from tests.conformance.cases import rule
 from tests.conformance.scene import LIMIT
+from tests.support.clients import eventually
 
 NO_ERROR = (None, None, None)
 
@@ -212,18 +214,19 @@ def test_a_task_needs_no_frame(scene):
 WARM, STEPS, MOST_STEPS = 50, 200, 2000
 
 
-def objects():
-    gc.collect()
-    return len(gc.get_objects())
+def is_counted(step):
+    return step == WARM or (step >= WARM + STEPS and step % WARM == 0)
 
 
-def is_flat(counts, step):
-    """Count the objects at some steps, and say whether they are about as many as after the warm-up.
+def is_flat(counts):
+    """Count the objects, and say whether they are about as many as after the warm-up.
 
-    A leak only grows. The requests that a `RedLock` keeps for a slow server go away, so it looks again.
+    An unconfirmed release keeps its lease until its reply is read, so the count waits for that. The requests
+    that a `RedLock` keeps for a slow server go away too, so the caller looks again. A leak only grows.
     """
-    if step == WARM or (step >= WARM + STEPS and step % WARM == 0):
-        counts.append(objects())
+    eventually(lambda: not unconfirmed._state.pending, LIMIT)
+    gc.collect()
+    counts.append(len(gc.get_objects()))
     return len(counts) > 1 and counts[-1] - counts[0] < STEPS / 2
 
 
@@ -246,7 +249,7 @@ def test_a_thread_that_locks_hand_over_hand_keeps_no_ended_blocks(scene, blocks)
             before.close()
         assert getattr(entered, "held", True)
         before = stack
-        if is_flat(counts, step):
+        if is_counted(step) and is_flat(counts):
             break
     before.close()
     assert counts[-1] - counts[0] < STEPS / 2
@@ -261,7 +264,7 @@ def test_a_task_that_locks_hand_over_hand_keeps_no_ended_blocks(scene):
             await stack.enter_async_context(record(scene, step))
             await before.aclose()
             before = stack
-            if is_flat(counts, step):
+            if is_counted(step) and await asyncio.to_thread(is_flat, counts):
                 break
         await before.aclose()
         return counts[-1] - counts[0]
