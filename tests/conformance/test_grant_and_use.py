@@ -17,6 +17,7 @@ from tests.conformance.ways import STATEMENT, async_statement
 
 BEYOND_A_LEASE = 31  # seconds
 MOMENT = 0.05
+MOST_VISITS = 10
 
 
 def is_leased(lock_type):
@@ -128,6 +129,10 @@ def test_a_thread_that_is_stopped_when_its_turn_comes_begins_with_a_valid_lease(
     monkeypatch.setattr(acquire, "hold_if_valid", after_a_stop(acquire.hold_if_valid))
     monkeypatch.setattr(PendingAcquire, "grant", after_a_stop(PendingAcquire.grant))
 
-    visit_with(scene, stall, STATEMENT, has_to_wait=True)
+    # A thread that starts late finds the lock free, and gets no turn.
+    for _ in range(MOST_VISITS):
+        visit_with(scene, stall, STATEMENT, has_to_wait=True)
+        if stall.has_happened:
+            break
     assert stall.has_happened
     assert scene.is_free()

@@ -83,7 +83,11 @@ def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0) -> 
     Returns:
         What it wrote to standard output.
     """
-    output, errors = process.communicate(timeout=limit * SLACK)
+    try:
+        output, errors = process.communicate(timeout=limit * SLACK)
+    except subprocess.TimeoutExpired as late:
+        late.add_note(f"its standard error:\n{(late.stderr or b'').decode(errors='replace')}")
+        raise
     if (process.returncode, errors) != (code, ""):
         raise failure(f"it ended with {process.returncode}:\n{output}{errors}", process.returncode, errors)
     return output

@@ -186,7 +186,7 @@ def crowd(
     before = fd_count(), thread_count()
     # A request has to survive the jumps of the clock below. They must not make all send one at once.
     server_queue.BEHIND_MS = 10**6, 10**7
-    options: dict[str, Any] = {"sleep": 60, "node_timeout": 90}
+    options: dict[str, Any] = {"sleep": 600, "node_timeout": 90}
     locks = [lock_on(urls, engine_kind, f"name {number}", **options) for number in range(names)]
     outcomes: list[list[bool]] = [[], []]
 
