@@ -7,6 +7,7 @@ python -m tests.simulation --first 1234 --seeds 1 --mutant drift
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
 import time
@@ -103,7 +104,8 @@ def main() -> int:
     began, seen, events = time.monotonic(), Counter[str](), 0
     failed: list[Result] = []
     seeds = range(wanted.first, wanted.first + wanted.seeds)
-    with ProcessPoolExecutor(wanted.processes) as processes:
+    # Each scene begins with a collection, which need not look at the imported modules.
+    with ProcessPoolExecutor(wanted.processes, initializer=gc.freeze) as processes:
         play_one = partial(one, events=wanted.events, mutant=wanted.mutant)
         results = processes.map(play_one, seeds, chunksize=1 if wanted.mutant else 8)
         for done, result in enumerate(results):
@@ -115,12 +117,11 @@ def main() -> int:
             seen += result.seen
             if result.violations:
                 failed.append(result)
+                if len(failed) <= MOST_TOLD:
+                    print("\n".join(f"seed {result.seed}: {text}" for text in result.violations), flush=True)
                 if wanted.mutant is not None:  # one failing seed is enough for a mutant
                     processes.shutdown(cancel_futures=True)
                     break
-    for result in failed[:MOST_TOLD]:
-        for text in result.violations:
-            print(f"seed {result.seed}: {text}")
     told = ", ".join(f"{count} {what}" for what, count in seen.most_common())
     print(f"{len(seeds)} seeds, {events} events in {time.monotonic() - began:.0f} s: {told}")
     print(f"{len(failed)} seeds have found something")

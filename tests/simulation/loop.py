@@ -249,9 +249,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             if "fresh_token" in vars(module):
                 stack.enter_context(mock.patch.object(module, "fresh_token", tokens.__next__))
             if "new_token" in vars(module):
-                stack.enter_context(
-                    mock.patch.object(module, "new_token", side_effect=lambda label: next(tokens))
-                )
+                stack.enter_context(mock.patch.object(module, "new_token", lambda label: next(tokens)))
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
         users = loop_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
         for name, stand_in in sockets(world):

@@ -15,13 +15,15 @@ moment, and other clients that try exactly when the keys expire.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
 
 import redbolt.asyncio
 from redbolt import LockError
 from redbolt._operations import unconfirmed
+from redbolt._waiting import yielding
+from redbolt._waiting.server_queue import Ticket
 from redbolt.asyncio import Lock, RedLock
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -61,6 +63,9 @@ class Play(Simulation):
         self.late: dict[bytes, str] = {}
         self.abandoned: set[bytes] = set()  # tokens whose holder was cancelled: their keys expire
         self.handed_on: set[bytes] = set()  # tokens that a release has handed off unchanged
+        self.asked_queue_ns: dict[
+            object, int
+        ] = {}  # when each task last sent a request to the server's queue
         self.calls = 0
         native = rng.random() < 0.7
         for number in range(self.of):
@@ -158,7 +163,8 @@ class Play(Simulation):
             self.seen["unavailable"] += 1
             granted = False
         for_releases = 0 if self.confirms_release else 2 * LIMIT  # it waits for one, and tries again
-        self.in_time(begun, wait + LIMIT + for_releases, f"an acquire that waits for {wait} s")
+        for_queue = LIMIT if self.was_asking_queue(begun, begun + int(wait * 1e9)) else 0  # one try follows
+        self.in_time(begun, wait + LIMIT + for_releases + for_queue, f"an acquire that waits for {wait} s")
         if not granted:
             return
         self.got(lock.lease)
@@ -192,6 +198,13 @@ class Play(Simulation):
             self.released[lock.lease.token] = self.world.now
             self.abandoned.discard(lock.lease.token)
 
+    def was_asking_queue(self, begun_ns: int, deadline_ns: int) -> bool:
+        """Whether this task's acquire may have had a request to the server's queue under way at its
+        deadline.
+        """
+        asked_ns = self.asked_queue_ns.pop(asyncio.current_task(), -1)
+        return asked_ns >= max(begun_ns, deadline_ns - int(LIMIT * 1e9))
+
     def in_time(self, begun_ns: int, limit: float, what: str) -> None:
         took = (self.world.now - begun_ns) / 1e9
         if took > limit + SLACK:
@@ -220,6 +233,20 @@ class Play(Simulation):
                     pass
 
     # ---- the run ----
+
+    def result(self, seed: int, mutant: str | None) -> Outcome:
+        def recorded(ask: Callable[..., Any]) -> Callable[..., Any]:
+            def record_and_ask(*arguments: Any) -> Any:
+                self.asked_queue_ns[asyncio.current_task()] = self.world.now
+                return ask(*arguments)
+
+            return record_and_ask
+
+        with (
+            mock.patch.object(Ticket, "join", recorded(Ticket.join)),
+            mock.patch.object(yielding, "_do_others_wait", recorded(yielding._do_others_wait)),
+        ):
+            return super().result(seed, mutant)
 
     async def run(self) -> None:
         rng, world = self.rng, self.world
