@@ -209,6 +209,9 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
     tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # a prefix is unique, too
     begin = pool.Pool._begin
 
+    def new_token(label: bytes) -> bytes:
+        return next(tokens)
+
     def ordered(self: pool.Pool) -> None:
         begin(self)
         self.conn_sets = _Ordered()  # type: ignore[assignment]
@@ -249,7 +252,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             if "fresh_token" in vars(module):
                 stack.enter_context(mock.patch.object(module, "fresh_token", tokens.__next__))
             if "new_token" in vars(module):
-                stack.enter_context(mock.patch.object(module, "new_token", lambda label: next(tokens)))
+                stack.enter_context(mock.patch.object(module, "new_token", new_token))
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
         users = loop_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
         for name, stand_in in sockets(world):
