@@ -16,6 +16,7 @@ from redbolt import LockError
 from redbolt.asyncio import Lock
 from redbolt.lease import Lease
 
+from .loop import TURN_NS
 from .play import Play
 from .scene import Outcome
 from .world import MS, Violation
@@ -42,9 +43,11 @@ class BlockedLoop(Play):
         super().got(lease)
 
     def in_time(self, begun_ns: int, limit: float, what: str) -> None:
-        """A call during which the loop was blocked counts from the end of that, and has a second more."""
-        if begun_ns < self.unblocked_ns:
-            begun_ns = self.unblocked_ns
+        """A call during which the loop was blocked counts from the end of that, and has a second more. So has
+        one that begins before the loop has run its overdue timers.
+        """
+        if begun_ns <= self.unblocked_ns + TURN_NS:
+            begun_ns = max(begun_ns, self.unblocked_ns)
             limit += 1.0  # the engine gives a request more time in a loop that was late
         super().in_time(begun_ns, limit, what)
 

@@ -39,9 +39,9 @@ from redbolt._waiting import outage
 from .sockets import sockets
 from .world import Violation, World
 
-__all__ = ["Loop", "inside"]
+__all__ = ["TURN_NS", "Loop", "inside"]
 
-_TURN_NS = 1000  # each loop iteration takes a microsecond, so time always advances
+TURN_NS = 1000  # each loop iteration takes a microsecond, so time always advances
 
 
 class _Selector(selectors._BaseSelectorImpl):
@@ -54,7 +54,7 @@ class _Selector(selectors._BaseSelectorImpl):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         world = self._world
-        world.now += _TURN_NS
+        world.now += TURN_NS
         deadline = None if timeout is None else world.now + int(max(0.0, timeout) * 1e9)
         while not (found := self._found()) and not self.soon:
             when = world.next_ns()
