@@ -223,3 +223,5 @@ class Scene:
             thread.join()
         if self._loop:
             self._loop.close()
+        # The suite freezes what outlives a test. A closed engine that stayed so would follow each failover.
+        vars(self).clear()
