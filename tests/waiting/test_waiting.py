@@ -504,7 +504,7 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
     with Stranger([valkey]) as stranger:
-        stranger.ask(*(["SET", f"name {number}", "x", "PX", 100_000] for number in range(names)))
+        stranger.ask(*(["SET", f"name {number}", "x", "PX", 10**6] for number in range(names)))
         before = clients()
         arguments: dict[str, Any] = {
             "threads": 1000,

@@ -229,12 +229,14 @@ def test_a_call_that_is_never_awaited_has_no_effect(
 @pytest.mark.parametrize("steps", [1, 2, 3])
 @pytest.mark.parametrize("how", ["closed", "dropped", "closed in another thread"])
 def test_an_acquire_abandoned_before_its_reply_is_undone(
-    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], how: str, steps: int
-) -> None:
+    engine_kind, loop_kind, slow_urls, urls, valkeys, how, steps
+):
     async def use() -> None:
         async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
             pass
         lock = lock_at(slow_urls, engine_kind)
+        for node in valkeys:  # so that no reply comes, however slow this process is
+            node.pause()
         call = lock.acquire()
         awaited = call.send(None)
         for _ in range(steps - 1):
@@ -247,6 +249,8 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
             gc.collect()
         else:
             await asyncio.to_thread(call.close)
+        for node in valkeys:
+            node.resume()
         assert lock.lease is None
         await asyncio.sleep(0.05)
         await soon(lambda: not keys(urls), what="no key is left")

@@ -16,6 +16,7 @@ import redbolt
 from redbolt import Lock, ReentrantLock
 from redbolt._base import clock as _clock
 from redbolt._waiting import server_queue
+from redbolt._waiting.queue import Queue
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
 from tests.support.programs.forks import fork, result
@@ -205,6 +206,7 @@ def crowd(
     for worker in workers:
         worker.start()
     eventually(lambda: len(outcomes[True]) == impatient, 20, "the impatient ones have gone")
+    Queue.claim_key_check = lambda *arguments: False  # or a jump would make all check their keys at once
     # Connections that were idle for half a minute are closed. Some may still be in use at the first jump.
     for seconds in (31, 62):
         _clock.set_offset_ns(seconds * 10**9)
