@@ -52,6 +52,12 @@ def test_transactions() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [310, 344])
+def test_a_waiter_that_is_behind_outlasts_an_outage_of_another_caller(seed):
+    play_transactions(seed)
+
+
+@pytest.mark.slow
 def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
     seen = sum((play_hot_lock(seed).seen for seed in range(6)), Counter[str]())
     assert seen["told 'reserved'"] >= 10

@@ -329,11 +329,13 @@ class WaitLoop:
             return Wait(self._waiter.wake_event, until_ns)
 
         ticket = self._ticket
-        if watch.method is Method.QUEUE and now < self._last_try_ns - _GAP_NS and queue.outage is None:
+        if watch.method is Method.QUEUE and now < self._last_try_ns - _GAP_NS:
             is_contended = queue.hot_until_ns if self._votes is None else self._votes.verdict == REFUSED
-            if ticket is None and now >= self._join_ns and not is_held_here and is_contended:
+            may_join = now >= self._join_ns and not is_held_here and queue.outage is None
+            if ticket is None and may_join and is_contended:
                 template = TicketTemplate(queue, self._spec)
                 ticket = self._ticket = Ticket(self._engine, queue, template, self._waiter.new_token)
+            # Also during an outage that another caller has met: a ticket that is behind makes no attempts.
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
         return self._try_or_listen(ticket, watch, now)

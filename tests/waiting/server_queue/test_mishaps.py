@@ -5,6 +5,7 @@ import gc
 
 import pytest
 
+from redbolt._base.clock import now_ns
 from redbolt._waiting.server_queue import Ticket
 from tests.support.clients import eventually
 from tests.support.rivals import LIMIT, SLEEPERS, TICKETS
@@ -56,6 +57,18 @@ def test_a_lost_message(rivals, only_messages, quick_checks, monkeypatch):
     pending = on_first_reservation(monkeypatch, list)
     rivals.serve(rivals.holder(), rivals.waiter())
     assert not pending
+
+
+def test_a_lost_message_after_another_caller_has_met_an_outage(rivals, quick_checks, monkeypatch):
+    """That caller's attempt was under way when the waiter joined. Nobody else finds that the outage is
+    over.
+    """
+    on_first_reservation(monkeypatch, list)
+    holder, waiter = rivals.holder(), rivals.waiter()
+    queue = waiter.lock._wait_queue
+    queue.note_outage(queue.engine.nodes, b"name", now_ns())
+    rivals.serve(holder, waiter)
+    assert queue.outage is None
 
 
 def test_a_sleeper_keeps_its_place_when_it_reconnects(rivals, only_messages):
