@@ -100,7 +100,8 @@ class Contest:
         def visits(scene):
             for work in turns(place):
                 yield (turn := Turn(scene, self.name, work))
-                assert turn.ended.result() is None
+                if error := turn.ended.result():
+                    raise error
                 assert all(turn.held)
 
         def run():
