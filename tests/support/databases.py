@@ -60,8 +60,12 @@ class Server:
         self._folder.cleanup()
 
     def _popen(self, *command):
+        environment = dict(os.environ)
+        environment.pop("LD_PRELOAD", None)  # initdb hangs under AddressSanitizer
         with (self.home / "log").open("ab") as log:
-            return subprocess.Popen(command, stdout=log, stderr=log, cwd=self.home, **AS_USER)
+            return subprocess.Popen(
+                command, stdout=log, stderr=log, cwd=self.home, env=environment, **AS_USER
+            )
 
     def _call(self, *command):
         assert self._popen(*command).wait() == 0, (self.home / "log").read_text()

@@ -224,7 +224,7 @@ def test_the_last_living_reader_takes_a_dead_one_along(anywhere: Actors) -> None
     anywhere.ask("HSET", "name", "mode", "read", "dead:1", 1)
     anywhere.ask("PEXPIRE", "name", 1000)
     actor.do(lock.read.acquire)
-    anywhere.ask("PEXPIRE", "name", anywhere.ask("PTTL", "name") + 2)
+    anywhere.ask("EVAL", "redis.call('PEXPIRE', KEYS[1], redis.call('PTTL', KEYS[1]) + 2)", 1, "name")
     actor.do(lock.read.release)
     assert anywhere.ask("EXISTS", "name") == 0
 
