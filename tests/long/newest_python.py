@@ -28,6 +28,9 @@ def interpreter(version):
 
 
 def main():
+    os.environ["PIP_ONLY_BINARY"] = (
+        "valkey-glide"  # its sources need Rust and protoc, and compile for minutes
+    )
     versions = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())
     for version in reversed(versions):
         python = interpreter(version)
