@@ -147,7 +147,8 @@ def test_a_password_in_a_url_works_or_has_to_be_encoded(secret: str, user: str) 
                     assert "same" not in f"{node!r} {node.address} {Lock(node, 'name')!r}"
                     outcomes.add("works")
     assert "same" not in "".join(texts)
-    assert ("works" in outcomes) == (not set(secret) & set("/#?[\u2100"))
+    if "[" not in secret:  # whether urllib accepts it depends on the release of Python
+        assert ("works" in outcomes) == (not set(secret) & set("/#?\u2100"))
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,8 @@ class Blocking:
 
     def __getattr__(self, name):
         value = getattr(self.inner, name)
-        return partial(self._call, value) if inspect.ismethod(value) or name.startswith("lua_") else value
+        is_method = inspect.ismethod(value) or name.startswith(("lua_", "__aexit__"))  # a partial from 3.14
+        return partial(self._call, value) if is_method else value
 
     def __setattr__(self, name, value):
         setattr(self.inner, name, value)

@@ -125,7 +125,8 @@ class Replay:
 
     def _count(self, change: Change, difference: dict[str, int]) -> None:
         self.available.update(difference)
-        if change.difference not in (None, difference):
+        # A change also lists, with 0, the articles that another change has removed meanwhile.
+        if change.difference is not None and Counter(change.difference) != Counter(difference):
             self.wrong.append(f"{change} has changed the counts by {difference}")
 
     def _move(self, change: Change, before: str | None) -> None:
