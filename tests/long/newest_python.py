@@ -28,9 +28,8 @@ def interpreter(version):
 
 
 def main():
-    os.environ["PIP_ONLY_BINARY"] = (
-        "valkey-glide"  # its sources need Rust and protoc, and compile for minutes
-    )
+    # The sources of this package need Rust and protoc, and compile for minutes.
+    os.environ["PIP_ONLY_BINARY"] = "valkey-glide"
     versions = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())
     for version in reversed(versions):
         python = interpreter(version)

@@ -63,9 +63,7 @@ class Play(Simulation):
         self.late: dict[bytes, str] = {}
         self.abandoned: set[bytes] = set()  # tokens whose holder was cancelled: their keys expire
         self.handed_on: set[bytes] = set()  # tokens that a release has handed off unchanged
-        self.asked_queue_ns: dict[
-            object, int
-        ] = {}  # when each task last sent a request to the server's queue
+        self.asked_queue_ns: dict[object, int] = {}  # when each task last asked the server's queue
         self.calls = 0
         native = rng.random() < 0.7
         for number in range(self.of):

@@ -15,6 +15,7 @@ import psycopg
 import pymysql
 import pytest
 
+from . import peers
 from .clients import eventually
 from .ports import free_port
 
@@ -60,8 +61,7 @@ class Server:
         self._folder.cleanup()
 
     def _popen(self, *command):
-        environment = dict(os.environ)
-        environment.pop("LD_PRELOAD", None)  # initdb hangs under AddressSanitizer
+        environment = peers.environment()  # initdb hangs under AddressSanitizer
         with (self.home / "log").open("ab") as log:
             return subprocess.Popen(
                 command, stdout=log, stderr=log, cwd=self.home, env=environment, **AS_USER
