@@ -280,10 +280,10 @@ class LoopConnections:
         """Retire its connections. Running requests end without a verdict."""
         if self._closed or self._is_foreign():
             return
-        # The loop must first stop listening to the descriptors.
-        if get_ident() != self._thread and self.adapter.wake():
-            self._ends = True
-            return
+        if get_ident() != self._thread:  # the loop must first stop listening to the descriptors
+            self._ends = True  # before the loop is woken, since it may run its timers at once
+            if self.adapter.wake():
+                return
         try:
             self._closed = True
             for request in self.requests():

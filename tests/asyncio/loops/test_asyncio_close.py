@@ -9,6 +9,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Coroutine
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ from redbolt._waiting import outage
 from redbolt._waiting import queue as queues
 from tests.asyncio.loops.helpers import LIMIT, connections, keys, lock_at, no_key_is_left, run, started
 from tests.support.clients import eventually, raw
-from tests.support.event_loops import soon
+from tests.support.event_loops import new_loop, soon
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
 
@@ -166,6 +167,19 @@ def test_close_retires_connections(
     redbolt.close()
     before = settled(lambda: connections(urls))
     run(use(), loop_kind)
+
+
+def test_close_retires_connections_after_the_loop_has_moved_to_another_thread(engine_kind, loop_kind, valkey):
+    urls = [valkey.url]
+    lock = lock_at(urls, engine_kind)
+    before = settled(lambda: connections(urls))
+
+    with closing(new_loop(loop_kind)) as loop:
+        InBackground(lambda: loop.run_until_complete(lock.locked())).result(LIMIT)
+        assert connections(urls) > before
+
+        loop.run_until_complete(redbolt.asyncio.close())
+        eventually(lambda: connections(urls) <= before, LIMIT, "they are closed")
 
 
 def test_close_while_other_loops_run(
