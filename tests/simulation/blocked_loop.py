@@ -19,6 +19,7 @@ from redbolt.lease import Lease
 from .loop import TURN_NS
 from .play import Play
 from .scene import Outcome
+from .sockets import Socket
 from .world import MS, Violation
 
 __all__ = ["play_blocked_loop"]
@@ -61,8 +62,8 @@ class BlockedLoop(Play):
             world.step()
         world.now = self.unblocked_ns = until_ns
 
-    def on_write(self, token: bytes, sent_ns: int) -> None:
-        super().on_write(token, sent_ns)
+    def on_write(self, peer: Socket | None, token: bytes, sent_ns: int) -> None:
+        super().on_write(peer, token, sent_ns)
         self.writes += 1
 
     @types.coroutine

@@ -97,7 +97,7 @@ class Commands:
     def do_pexpire(self, key: bytes, life_ms: bytes) -> Reply:
         value = self.server.get(key)
         if isinstance(value, bytes):
-            self.server.on_write(value, self.sent_ns)
+            self.server.on_write(self.peer, value, self.sent_ns)
         self._replace(key, value, int(life_ms))
         return int(value is not None)
 
@@ -131,7 +131,7 @@ class Commands:
             raise Failure("ERR syntax error")
         if b"IFEQ" in options and old != options[options.index(b"IFEQ") + 1]:
             return None
-        server.on_write(value, self.sent_ns)
+        server.on_write(self.peer, value, self.sent_ns)
         if b"KEEPTTL" in options:
             self._change(key, value)
         else:

@@ -6,6 +6,7 @@
 -   After a release has begun, no command is sent that writes its token.
 -   Calls end in time, and send a bounded number of commands.
 -   After the faults every client can acquire the lock again, and at the end no key or connection is left.
+    Only a write that outlasts its undo may leave a key; see `Play.on_write`.
 
 Every other run uses the worst case instead of random values: node clocks that run as fast as permitted,
 holders that hold until the last instant, requests that arrive at once and replies that arrive at the last
@@ -30,6 +31,7 @@ from redbolt.node import Node
 
 from .data import Commands
 from .scene import LIMIT, Outcome, Simulation
+from .sockets import Socket
 from .world import MS, Server, Violation
 
 __all__ = ["Play", "play"]
@@ -62,6 +64,7 @@ class Play(Simulation):
         self.released: dict[bytes, int] = {}
         self.late: dict[bytes, str] = {}
         self.abandoned: set[bytes] = set()  # tokens whose holder was cancelled: their keys expire
+        self.past_undo: set[tuple[int, bytes]] = set()  # port and token of writes that outlasted their undo
         self.handed_on: set[bytes] = set()  # tokens that a release has handed off unchanged
         self.asked_queue_ns: dict[object, int] = {}  # when each task last asked the server's queue
         self.calls = 0
@@ -90,8 +93,14 @@ class Play(Simulation):
             if have < self.quorum:
                 raise Violation(f"{valid[0]} is valid, and only {have} of {self.of} nodes know of it")
 
-    def on_write(self, token: bytes, sent_ns: int) -> None:
-        """Record a write of a token that was sent after the token's release."""
+    def on_write(self, peer: Socket | None, token: bytes, sent_ns: int) -> None:
+        """Record a write of a token that was sent after the token's release, or that has outlasted its undo:
+        a client may give up the undo and the connection when the lease would have ended.
+        """
+        if peer is not None and peer.closed_ns >= sent_ns + self.lease_ms * MS:
+            self.past_undo.add((peer.port, token))
+            self.seen["writes past their undo"] += 1
+
         released = self.released.get(token)
         if released is not None and sent_ns > released:
             self.late[token] = (
@@ -292,7 +301,8 @@ class Play(Simulation):
             except LockError as error:
                 raise Violation(f"nothing fails any more, and a release does: {error}") from error
         await asyncio.sleep(2 * LIMIT)
-        left = {server.get(NAME) for server in world.servers.values()} - self.abandoned - {None}
+        stored = {(port, server.get(NAME)) for port, server in world.servers.items()}
+        left = {token for _, token in stored - self.past_undo} - self.abandoned - {None}
         if left:
             raise Violation(f"what was released or never granted is left: {left}")
         if self.late:

@@ -22,12 +22,13 @@ class Socket:
         self.fd = world.new_fd()
         self.tracks = False
         self.port = 0
+        self.closed_ns = 0  # when the client closed it; 0 until then
         self.channels: set[bytes] = set()
         self._server: Server | None = None
         self._open = False
         self._error = 0
         self._inbox: deque[bytes] = deque()
-        self._ended = self._closed = self._finished = False
+        self._ended = self._finished = False
         self._last_up = self._last_down = 0
         self._resets_on_close = False
         self._stalled: deque[Callable[[], object]] | None = None  # the messages that a stall holds back
@@ -63,7 +64,7 @@ class Socket:
     def _knock(self) -> None:
         server = self._server
         assert server is not None
-        if server.up and not self._closed:
+        if server.up and not self.closed_ns:
             server.connections[self] = None
         known = server.up
 
@@ -78,7 +79,7 @@ class Socket:
         self.world.at(self.world.now + server.down_ns(), lambda: server.through(told))
 
     def send(self, data: bytes | bytearray, flags: int = 0) -> int:
-        if self._error or self._ended or self._closed:
+        if self._error or self._ended or self.closed_ns:
             raise BrokenPipeError(errno.EPIPE, "Broken pipe")
         server, world = self._server, self.world
         assert server is not None
@@ -118,9 +119,9 @@ class Socket:
 
     def close(self) -> None:
         """The server still executes data on its way, unless the socket has unread input or is reset."""
-        if self._closed:
+        if self.closed_ns:
             return
-        self._closed = True
+        self.closed_ns = self.world.now
         server = self._server
         if server is not None and (self._inbox or self._resets_on_close):
             server.connections.pop(self, None)
@@ -138,7 +139,7 @@ class Socket:
     def send_down(self, data: bytes) -> None:
         server, world = self._server, self.world
         assert server is not None
-        if not data or self._closed:
+        if not data or self.closed_ns:
             return
         self._last_down = max(self._last_down, world.now + server.down_ns() + world.distances_ns[self.port])
 
@@ -196,7 +197,7 @@ class Socket:
         return found
 
     def _stir(self) -> None:
-        if not self._closed:
+        if not self.closed_ns:
             self.world.ready.add(self.fd)
             if self.fd in self.world.watched:
                 self.world.wake_agent()

@@ -110,7 +110,7 @@ class Server:
         self.commands = 0
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
-        self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
+        self.on_write: Callable[[Socket | None, bytes, int], object] = lambda peer, token, sent_ns: None
         self.on_command: Callable[[Socket, list[bytes]], Failure | None] = lambda peer, words: None
         self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
