@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +24,7 @@ HEADINGS = {
     "time, once": "Failures of time that did not repeat",
 }
 HARMLESS = "time, once"
+LOWEST_PRIORITY = ("chrt", "--idle", "0") if shutil.which("chrt") else ("nice", "-n", "19")
 
 
 class Failure(NamedTuple):
@@ -40,7 +42,7 @@ class Result(NamedTuple):
     failures: Sequence[Failure] = ()
 
 
-def make(arguments: str, log: Path, cases: Path) -> int:
+def make(stage: Stage, log: Path, cases: Path) -> int:
     """Run make, and copy its output to the terminal and to the log. Returns its exit status."""
     environment = {
         **os.environ,
@@ -50,7 +52,9 @@ def make(arguments: str, log: Path, cases: Path) -> int:
     }
     environment.pop("MAKEFLAGS", None)  # the ARGS of `make test-long` are not those of its stages
     environment.pop("ARGS", None)
-    command = ["make", "--no-print-directory", *shlex.split(arguments)]
+    command = ["make", "--no-print-directory", *shlex.split(stage.arguments)]
+    if stage.in_background:
+        command = [*LOWEST_PRIORITY, *command]
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with log.open("wb") as file, subprocess.Popen(command, env=environment, bufsize=0, **pipes) as process:
         while output := process.stdout.read(65536):
@@ -75,12 +79,25 @@ def run(stage: Stage, folder: Path) -> Result:
     log, cases = folder / f"{stage.name}.log", folder / f"{stage.name}.jsonl"
     cases.write_text("")
     began = time.monotonic()
-    status = make(stage.arguments, log, cases)
+    status = make(stage, log, cases)
 
     failures = list(failed_cases(stage, cases))
     if status and all(failure.kind == HARMLESS for failure in failures):
         failures.append(Failure(stage.kind, f"stage {stage.name}: see {log}", f"make {stage.arguments}"))
     return Result(stage, "FAILED" if status else "passed", time.monotonic() - began, failures)
+
+
+def run_all(stages: Sequence[Stage], folder: Path) -> list[Result]:
+    """Run the stages in turn. Those in the background begin first, and are waited for last."""
+    results: list[Result] = []
+    with ThreadPoolExecutor() as threads:
+        started = {stage: threads.submit(run, stage, folder) for stage in stages if stage.in_background}
+        for number, stage in enumerate(sorted(stages, key=lambda stage: stage.in_background), 1):
+            failed = sum(result.verdict == "FAILED" for result in results)
+            heading = f"stage {number} of {len(stages)}: {stage.name} ({failed} failed so far)"
+            print(f"\n==== {heading} ====", flush=True)
+            results.append(started[stage].result() if stage.in_background else run(stage, folder))
+    return results
 
 
 def summary(results: Sequence[Result]) -> Iterator[str]:
@@ -109,13 +126,7 @@ def main(argv: Sequence[str] | None = None, stages: Sequence[Stage] = STAGES) ->
     folder = Path("build", "long").resolve()
     folder.mkdir(parents=True, exist_ok=True)
     chosen = [stage for stage in stages if not wanted.only or stage.name in wanted.only]
-    results = []
-    for number, stage in enumerate(chosen, 1):
-        failed = sum(result.verdict == "FAILED" for result in results)
-        print(
-            f"\n==== stage {number} of {len(chosen)}: {stage.name} ({failed} failed so far) ====", flush=True
-        )
-        results.append(run(stage, folder))
+    results = run_all(chosen, folder)
 
     text = "\n".join(summary(results))
     (folder / "summary.txt").write_text(text + "\n")

@@ -16,12 +16,17 @@ from tests.upgrade.surface import project
 ROOT = Path(__file__).parents[2]
 CASE = "tests/test_it.py::test_it[a b-$c-'d']"
 MAKEFILE = """
+await = for _ in $$(seq 600); do test -e $(1) && break; sleep 0.1; done
 passes:
 \t@echo all is well
 crashes:
 \t@exit 1
 fails:
 \t@cat listed >>$(FAILURES); exit 1
+waits-and-crashes:
+\t@touch started; $(call await,answered); test ! -e answered
+answers:
+\t@$(call await,started); mv started answered
 repeats:
 \t@printf '%s' $(ARGS)
 """
@@ -60,6 +65,14 @@ def test_a_stage_can_be_run_singly(stages, capfd):
     with pytest.raises(SystemExit):
         main(["lats"], stages)
     assert "choose from first, second, third, last" in capfd.readouterr().err
+
+
+def test_a_stage_in_the_background_runs_beside_the_others_and_its_failure_counts(stages, capfd, monkeypatch):
+    monkeypatch.setattr("tests.long.__main__.LOWEST_PRIORITY", ())  # or the other tests would starve it
+    both = [Stage("behind", "waits-and-crashes", in_background=True), Stage("front", "answers")]
+    assert main([], both) == 1
+    verdicts = re.findall(r"(\w+) .* min  (\w+)", capfd.readouterr().out)
+    assert verdicts == [("front", "passed"), ("behind", "FAILED")]
 
 
 def test_each_stage_is_a_target():
