@@ -464,8 +464,9 @@ def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[f
     new = partial(anywhere.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
     for name in (NAME, "polled"):
         anywhere.take(ttl_ms=10_000_000, name=name)
-    polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
+    # In this order, since `waiter` returns at any query of a TTL, and the one that polls also sends one.
     waiting = anywhere.waiter(new(), blocking_timeout=3600)
+    polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
     looks = anywhere.looks()
     clock(1800)
     waiting.join(0.05)
