@@ -146,12 +146,14 @@ def thread_count() -> int:
     """The number of threads of this process; with /proc, this includes threads that Python does not know.
 
     The system still counts a thread for a moment after ``join``, so compare with a baseline by ``<=``, in
-    ``eventually``.
+    ``eventually``. The workers of AnyIO are left out: it keeps them for ten seconds after their last job.
     """
+    pooled = {thread.native_id for thread in threading.enumerate() if thread.name == "AnyIO worker thread"}
     try:
-        return len(os.listdir("/proc/self/task"))
+        ids = set(map(int, os.listdir("/proc/self/task")))
     except FileNotFoundError:
-        return threading.active_count()
+        ids = {thread.native_id for thread in threading.enumerate()}
+    return len(ids - pooled)
 
 
 def agents(engine_kind: str) -> set[int]:
