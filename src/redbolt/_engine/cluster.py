@@ -11,6 +11,7 @@ from redis.crc import key_slot
 from redbolt._base import process
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.log import Survivor
+from redbolt._base.weak import copy_members, copy_values
 from redbolt._clients.cluster import SLOTS, Group, read_slots
 from redbolt._engine.registry import on_close
 from redbolt._engine.slot_engine import SlotEngine
@@ -51,15 +52,17 @@ class Cluster:
         """Stop renewing leases, since the engines of the servers end their renewals."""
         with self._lock:
             self._renewing = None
-            for engine in list(self._engines.values()):
+            for engine in copy_values(self._engines):
                 engine.renewals.clear()
         wake_sleepers()
 
     def engine(self, key: bytes, kind: str, make: MakeEngine) -> SlotEngine:
         """The engine for a key. ``make`` returns that of a server."""
         slot = key_slot(key)
-        found = self._engines.get((slot, kind))
-        return found or self._engines.setdefault((slot, kind), SlotEngine(self, slot, kind, make))
+        if (found := self._engines.get((slot, kind))) is not None:
+            return found
+        with self._lock:  # or `_follow` could miss it, and it would stay with the old server
+            return self._engines.setdefault((slot, kind), SlotEngine(self, slot, kind, make))
 
     def shard_of(self, slot: int) -> Shard:
         """The servers that have a slot."""
@@ -126,7 +129,7 @@ class Cluster:
     def _follow(self) -> None:
         """Switch the engines of moved slots to their new servers, and keep their leases renewed."""
         with self._lock:  # two threads at once could leave an engine on the older server, or renew twice
-            for engine in list(self._engines.values()):
+            for engine in copy_values(self._engines):
                 engine.follow()
             if self._renewing is None and self._renewals():
                 self._renewing = threading.Thread(
@@ -135,8 +138,8 @@ class Cluster:
                 self._renewing.start()
 
     def _renewals(self) -> list[SlotRenewal]:
-        engines = list(self._engines.values())
-        return [each for engine in engines for each in list(engine.renewals) if not each.is_stopped]
+        engines = copy_values(self._engines)
+        return [each for engine in engines for each in copy_members(engine.renewals) if not each.is_stopped]
 
     def _renew_moving(self) -> None:
         """Renew leases whose keys are migrating between servers, which the agent cannot do. This continues
@@ -174,7 +177,7 @@ def _after_fork() -> None:
 
 
 def _close() -> None:
-    for cluster in list(_clusters.values()):
+    for cluster in copy_values(_clusters):
         cluster.close()
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import on_wake_sleepers
+from redbolt._base.weak import copy_members
 from redbolt._clients.providers import note_loop
 from redbolt._engine import (
     Engine,
@@ -71,7 +72,7 @@ async def close() -> None:
 
 def _sweep() -> None:
     """Retire the connections of loops that are closed but still referenced."""
-    for loop in list(_loops):
+    for loop in copy_members(_loops):
         if loop.loop is None:
             _loops.discard(loop)
             loop.end()
@@ -81,7 +82,7 @@ def _close() -> None:
     """Retire the connections of all loops, when all engines are closed."""
     _sweep()
     running = _running_loop()
-    for loop in list(_loops):
+    for loop in copy_members(_loops):
         there = loop.loop
         if there is not None and there is not running and there.is_running():
             loop.soon(loop.close)
@@ -92,7 +93,7 @@ def _close() -> None:
 def _drop(is_surplus: Callable[[Engine], bool]) -> None:
     """Have the loops let go of surplus engines."""
     _sweep()
-    for loop in list(_loops):
+    for loop in copy_members(_loops):
         there = loop.loop
         if there is not None and there.is_running():
             loop.soon(partial(loop.drop, is_surplus))
@@ -107,7 +108,7 @@ def _after_patch() -> None:
 
 
 def _run_all_timers() -> None:
-    for loop in list(_loops):
+    for loop in copy_members(_loops):
         loop.soon(loop.run_timers)
 
 

@@ -17,6 +17,7 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.log import Survivor
 from redbolt._base.system import register_at_fork
+from redbolt._base.weak import copy_members
 from redbolt._engine.contract import Engine
 from redbolt.node import Node
 
@@ -61,11 +62,7 @@ def engines() -> list[Engine]:
     """All engines of this process, including closed ones that only older locks use. It acquires no mutex,
     because waiters call it and may be interrupted at any point.
     """
-    while True:
-        try:
-            return list(_all)
-        except RuntimeError:  # another thread has created an engine meanwhile
-            continue
+    return copy_members(_all)
 
 
 def is_in_use(node: Node) -> bool:

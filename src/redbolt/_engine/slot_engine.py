@@ -17,6 +17,7 @@ from typing import Any, Final
 from redis.crc import key_slot
 
 from redbolt._base.clock import now_ns, sleep_until
+from redbolt._base.weak import copy_members
 from redbolt._clients.cluster import UNKNOWN_HOST
 from redbolt._engine.contract import Engine, Renewal, Votes, WakeEvent
 from redbolt._engine.drivers import Round
@@ -86,7 +87,7 @@ class SlotEngine:
         if shard is not self._shard:
             self.inner = self._make(shard.node)
             self._shard, self._moved_ns, self._target = shard, now_ns(), None
-            for renewal in list(self.renewals):
+            for renewal in copy_members(self.renewals):
                 renewal.follow()
 
     def next_try(

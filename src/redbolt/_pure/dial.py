@@ -22,6 +22,7 @@ from typing import Any
 from redbolt._base import process
 from redbolt._base.background import start_helper
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
+from redbolt._base.weak import copy_members
 from redbolt._clients.dialer import Dialer
 from redbolt._pure.opening import is_to_itself, keep_alive
 from redbolt._pure.tls import TlsSocket
@@ -229,7 +230,8 @@ def _hang_up(connection: Any) -> None:
 
 def _before_fork() -> None:
     """Find the sockets that dials have opened and not handed over: only their threads refer to them."""
-    dials = [dial for dialing in list(_all) for dial in list(dialing.workers.values()) if dial is not None]
+    dialings = copy_members(_all)
+    dials = [dial for dialing in dialings for dial in list(dialing.workers.values()) if dial is not None]
     frames = sys._current_frames() if dials else {}
     for dial in dials:
         frame: FrameType | None = frames.get(dial.thread)

@@ -17,6 +17,7 @@ from functools import partial
 from redbolt._base import clock, process
 from redbolt._base.background import real_rlock
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.weak import copy_members
 from redbolt._engine import contract
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
@@ -502,7 +503,7 @@ def _after_patch() -> None:
 
 
 def _on_offset(offset_ns: int) -> None:
-    for pool in list(_pools):
+    for pool in copy_members(_pools):
         pool.wake_waiters()
 
 
@@ -511,7 +512,7 @@ def _at_exit() -> None:
     if process.fork_is_pending():
         return
     until_ns = now_ns() + _FAREWELL_NS
-    owing = [pool for pool in list(_pools) if pool.maintenance.owes()]
+    owing = [pool for pool in copy_members(_pools) if pool.maintenance.owes()]
     for pool in owing:
         pool.wake()
     while any(pool.maintenance.owes() for pool in owing) and now_ns() < until_ns:

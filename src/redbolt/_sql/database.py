@@ -15,6 +15,7 @@ from redbolt._base import process
 from redbolt._base.background import Background, Signal, in_foreground, real_rlock
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import Survivor
+from redbolt._base.weak import copy_values
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sessions.workers import Lane, Workers
@@ -314,12 +315,12 @@ def database_at(address: Address) -> Database:
 
 
 def _close() -> None:
-    for database in list(_databases.values()):
+    for database in copy_values(_databases):
         database.close()
 
 
 def _close_at_exit() -> None:
-    for database in list(_databases.values()):
+    for database in copy_values(_databases):
         database.close_at_exit()
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
+from redbolt._base.weak import copy_members
 from redbolt._engine import Engine, Votes, on_close, on_idle
 from redbolt._engine.contract import common_order
 from redbolt._engine.drivers import LockSpec, Sender
@@ -429,7 +430,7 @@ _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
 
 
 def _on_offset(offset_ns: int) -> None:
-    for queue in list(_queues):
+    for queue in copy_members(_queues):
         for waiter in list(queue.waiters):
             waiter.wake()
 

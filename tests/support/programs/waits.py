@@ -202,7 +202,8 @@ def crowd(
     def tell(*facts: object) -> None:
         print(json.dumps([fd_count() - before[0], thread_count() - before[1], *facts]), flush=True)
 
-    workers = [threading.Thread(target=wait, args=(number,)) for number in range(threads)]
+    # Daemons, so that an error in this thread ends the program, and the test can show it.
+    workers = [threading.Thread(target=wait, args=(number,), daemon=True) for number in range(threads)]
     for worker in workers:
         worker.start()
     eventually(lambda: len(outcomes[True]) == impatient, 20, "the impatient ones have gone")
