@@ -16,7 +16,7 @@ from redbolt._engine.cluster import cluster_of
 from redbolt._waiting.queue import Queue
 from tests.support.scripted import ScriptedNode
 
-MANY = 500
+MANY, ROUNDS = 500, 5
 
 
 @pytest.fixture(autouse=True)
@@ -39,12 +39,13 @@ def cluster_url(address):
 
 
 def repeat_during(step, work):
-    """Call ``step()`` again and again while another thread runs ``work()``. Returns the result of that."""
+    """Call ``step()`` again and again while another thread runs ``work()``."""
     with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(work)
-        while not running.done():
-            step()
-        return running.result()
+        for _ in range(ROUNDS):
+            running = thread.submit(work)
+            while not running.done():
+                step()
+            running.result()
 
 
 def test_engines_follow_their_slot_while_another_thread_makes_locks(engine_kind, addresses):
@@ -83,10 +84,9 @@ def test_close_works_while_another_thread_begins_to_use_a_loop():
                 loop = stack.enter_context(closing(asyncio.new_event_loop()))
                 loop.run_until_complete(redbolt.asyncio.close())
 
-    for _ in range(5):
-        repeat_during(redbolt.close, use_loops)
+    repeat_during(redbolt.close, use_loops)
 
 
 def test_the_clock_can_be_moved_while_another_thread_begins_to_wait(engine_kind, valkey, clock):
     engine = engine_for((redbolt.Node.from_url(valkey.url),), engine_kind)
-    repeat_during(lambda: clock(0), lambda: [Queue(engine) for _ in range(10 * MANY)])
+    repeat_during(lambda: clock(0), lambda: [Queue(engine) for _ in range(MANY)])
