@@ -16,7 +16,7 @@ from tests.upgrade.surface import project
 ROOT = Path(__file__).parents[2]
 CASE = "tests/test_it.py::test_it[a b-$c-'d']"
 MAKEFILE = """
-await = for _ in $$(seq 600); do test -e $(1) && break; sleep 0.1; done
+await = n=0; until test -e $(1) || test $$n = 600; do n=$$((n + 1)); sleep 0.1; done
 passes:
 \t@echo all is well
 crashes:
