@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from asyncio import Task
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from statistics import median, median_high
 from typing import Any, Final, Self
@@ -214,7 +216,7 @@ class Cell:
         engine = event_loop.loop_engine(probe._lock_engine)
         engine.votes = self._remember(engine.votes)
         self._set_delays()
-        async with _Bystanders(self):
+        async with _Bystanders(self), _pauses_for(self.proxies):
             await self._measure()
             for first in range(0, count, AT_ONCE):
                 self._set_delays()
@@ -293,6 +295,25 @@ class Cell:
             words = set(reply.split(b"\r\n")[2::2])
             found |= {word.decode() for word in words - ours if not word.startswith(beside)}
         return found
+
+
+@asynccontextmanager
+async def _pauses_for(proxies: Sequence[FaultProxy]) -> AsyncIterator[None]:
+    """Block the loop for a moment now and then, so that the threads of the proxies get the GIL. Trials keep
+    the loop spinning, and for seconds on end it can take the GIL back before another thread has woken up.
+    """
+
+    async def pause() -> None:
+        while proxies:
+            await asyncio.sleep(_TICK)
+            time.sleep(_TICK / 10)
+
+    pausing = asyncio.create_task(pause())
+    try:
+        yield
+    finally:
+        pausing.cancel()
+        await asyncio.wait([pausing])
 
 
 class _Bystanders:
