@@ -173,8 +173,8 @@ def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, mo
     with ExitStack() as stack:
         scenes = []
         for lock_type, callers in zip(TYPES, cycle(turns)):
-            if change is not failover and not lock_type.confirms_release:
-                continue  # as docs/locks.md says, its key may stay while the slot moves
+            if not lock_type.confirms_release:
+                continue  # as docs/locks.md says, its key may stay when the slot gets another server
             if lock_type.needs in REDIS and lock_type.name != "compat":  # which is redis-py's in a cluster
                 keys = stack.enter_context(closing(MovingKeys(cluster, [cluster.url])))
                 scenes.append(stack.enter_context(closing(Scene(lock_type, keys, REDIS, callers, "{shop}"))))
