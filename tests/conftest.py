@@ -8,6 +8,7 @@ import inspect
 import os
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -260,6 +261,15 @@ def silent() -> Iterator[ScriptedNode]:
     with ScriptedNode() as node:
         yield node
         assert node.peers == []
+
+
+@pytest.fixture
+def quick_switches() -> Iterator[None]:
+    """Threads are switched a thousand times as often as usual."""
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(5e-6)
+    yield
+    sys.setswitchinterval(before)
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """Engines, loops and queues are kept in weak collections. One thread adds to them while another reads."""
 
 import asyncio
-import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from itertools import cycle
@@ -16,15 +15,8 @@ from redbolt._engine.cluster import cluster_of
 from redbolt._waiting.queue import Queue
 from tests.support.scripted import ScriptedNode
 
+pytestmark = pytest.mark.usefixtures("quick_switches")
 MANY, ROUNDS = 500, 5
-
-
-@pytest.fixture(autouse=True)
-def _frequent_switches():
-    before = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    yield
-    sys.setswitchinterval(before)
 
 
 @pytest.fixture

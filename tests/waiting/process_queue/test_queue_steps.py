@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import random
-import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -64,15 +63,6 @@ class Steps:
 
     def in_line(self) -> list[Waiter]:
         return list(self.queue.waiters)
-
-
-@pytest.fixture
-def quick_switches() -> Iterator[None]:
-    """Threads are switched a thousand times as often as usual."""
-    before = sys.getswitchinterval()
-    sys.setswitchinterval(5e-6)
-    yield
-    sys.setswitchinterval(before)
 
 
 @pytest.fixture
