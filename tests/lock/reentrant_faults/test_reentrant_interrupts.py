@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -139,6 +140,29 @@ def test_an_interrupt_at_each_place_of_the_last_release(
                 lock.release()  # the release can be repeated
         assert not lock.held
         assert lock.lease is None
+    nothing_is_left(spot)
+
+
+@pytest.mark.slow
+def test_an_interrupt_at_each_place_of_an_inner_block_leaves_the_outer_holds(spot: Spot) -> None:
+    lock = free(spot, "name")
+
+    def inner_block():
+        with lock:
+            pass
+
+    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+        with lock, lock, Interrupt() as nowhere:
+            inner_block()
+    places = [at for at in nowhere.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]
+    assert len(places) > 20
+
+    for at in filter(is_real, places):
+        lock.acquire()
+        with lock:
+            interrupted(at, inner_block)
+            assert (lock.hold_count, lock.lease.blocks) == (2, 1), at
+        lock.release()
     nothing_is_left(spot)
 
 
