@@ -357,3 +357,18 @@ def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: L
     with check_of_time():
         assert raw(valkey, "EXISTS", KEY) == 0
         assert not engine.pending(TOKEN)
+
+
+@pytest.mark.parametrize("engine_kind", ["pure"])
+def test_a_pause_does_not_count_against_the_node_if_an_undo_takes_it_along(engine_of, valkey, clock) -> None:
+    with FaultProxy(valkey) as proxy:
+        engine = engine_of(proxy.url)
+        attempt(engine)
+        proxy.delay(down=0.1)
+        with engine._pool.lock:  # the agent finds both commands after the pause
+            post(engine)
+            clock(1.1)
+            engine.undo(KEY, TOKEN)
+
+        eventually(lambda: raw(valkey, "EXISTS", KEY) == 0)
+        assert said(attempt(engine, limit=5)) == [YES]

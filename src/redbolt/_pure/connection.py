@@ -162,10 +162,7 @@ class Connection(Opening):
             self.open_up(now, events)
         elif events & select.POLLOUT:
             with self.lock:
-                unsent = len(self.out)
-                self.flush()
-                if self.state == READY and not self.out:
-                    self._restart_limits(unsent, now)
+                self._send_held()
         self.busy = False
 
     def keep_opening(self, now: int) -> None:
@@ -301,7 +298,7 @@ class Connection(Opening):
         self.backlog += size
         if self.out:
             self.out += data
-            self.flush()
+            self._send_held()
             return
         try:
             sent = self.sock.send(data, NO_SIGNAL)  # type: ignore[union-attr]
@@ -326,10 +323,16 @@ class Connection(Opening):
         self.unanswered.extend([(companion, 0, 0)] * companions.count)
         return companions.data
 
-    def _restart_limits(self, sent: int, now: int) -> None:
-        """Restart the time limits of the held commands among the last ``sent`` bytes, which have only just
-        been sent: this process may have been paused since they were queued.
+    def _send_held(self) -> None:
+        """Send queued data, and restart the time limits of the held commands in it: this process may have
+        been paused since they were queued.
         """
+        sent = len(self.out)
+        self.flush()
+        if self.state != READY or self.out:
+            return
+
+        now = now_ns()
         for request, _, size in reversed(self.unanswered.copy()):
             if (sent := sent - size) < 0:
                 break
