@@ -48,9 +48,9 @@ def some(
     return [place for place in outside + random.sample(inside, min(most, len(inside))) if is_real(place)]
 
 
-def is_real(deployment: Instruction) -> bool:
+def is_real(place: Instruction) -> bool:
     """Whether signals are handled here: in a loop, that is at the jump back, not after the loop."""
-    code, offset, _ = deployment
+    code, offset, _ = place
     before = [one for one in dis.get_instructions(code) if one.offset < offset][-1]
     return not before.opname.startswith("JUMP_BACKWARD")
 
@@ -157,12 +157,14 @@ def test_an_interrupt_at_each_place_of_an_inner_block_leaves_the_outer_holds(spo
     places = [at for at in nowhere.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]
     assert len(places) > 20
 
+    interrupts = 0
     for at in filter(is_real, places):
         lock.acquire()
         with lock:
-            interrupted(at, inner_block)
+            interrupts += interrupted(at, inner_block)
             assert (lock.hold_count, lock.lease.blocks) == (2, 1), at
         lock.release()
+    assert interrupts > len(places) / 2
     nothing_is_left(spot)
 
 
