@@ -213,6 +213,7 @@ class Interrupt:
     def _enter(self, frame: FrameType, event: str, argument: object) -> Any:
         if not frame.f_code.co_filename.startswith(PACKAGE):
             return None
+        frame.f_trace = self._step  # first: without it, Python 3.13+ does not begin to trace the opcodes
         frame.f_trace_opcodes = True
         return self._step
 
