@@ -1,0 +1,1 @@
+"""The round trips that callers wait for."""
