@@ -527,3 +527,20 @@ def test_limiters_share_their_quotas(both):
     assert not other.acquire(uses={"tokens": 2})
     assert other.acquire(uses={"tokens": 1})
     assert not one.peek(uses={"tokens": 1})
+
+
+# ---- what is new in 09257b4 ----
+
+
+@pytest.mark.parametrize("release", old_release.since("09257b4"), indirect=True)
+def test_an_adjustment_of_the_other_is_made_once_and_logged_alike(both, valkey):
+    one, other = (make("Stock", log="changes") for make in both)
+    one.add({"chair": 10})
+
+    for stock in one, other:
+        assert stock.adjust({"chair": -3}, id="till") == {"chair": 7}
+    assert other.adjust({"chair": -3}, id="breakage") == {"chair": 4}
+
+    _, first, second = logged(valkey)
+    assert first.keys() == second.keys()
+    assert [(entry["event"], entry["call"]) for entry in (first, second)] == [("set", "adjust")] * 2

@@ -97,7 +97,7 @@ class _Books(Books):
     old_places: tuple[int, ...] = ()
     left_out: tuple[str, ...] = ()
     old_commit = OLD_RELEASE
-    old_lacks = NEW_CALLS
+    old_lacks: tuple[str, ...] = NEW_CALLS
 
     def _start_node(self, stack: ExitStack) -> LocalNode:
         return slowly_loading_node(stack, "--appendfsync", "always")
@@ -168,11 +168,11 @@ class _DuringUpgrade(_Books):
 
 
 class _BesideLastRelease(_DuringUpgrade):
-    old_commit = "c2e0d75"
+    old_commit = old_release.RELEASES[-1]
     title = f"stock beside {old_commit}"
     least = LEAST
     left_out = ()
-    old_lacks = ("adjust",)
+    old_lacks = ()
 
 
 class _Audit:

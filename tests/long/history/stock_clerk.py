@@ -252,7 +252,8 @@ class _Clerk:
 def main() -> None:
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # an unreachable server is expected
     settings = json.loads(sys.argv[1])
-    assert hasattr(redbolt.Stock, "adjust") != settings["is_old"], f"the wrong release: {redbolt.__file__}"
+    is_old = "/build/releases/" in redbolt.__file__
+    assert is_old == settings["is_old"], f"the wrong release: {redbolt.__file__}"
     clerk = _Clerk(settings)
 
     with ExitStack() as stack:

@@ -36,12 +36,15 @@ LOCKS = [
     *by_clients("from_url(url)"),
     *in_both_apis(
         "Lock(url, b'name', 7, prefix='shop:', fence=True, renew=True, max_hold=60, retry=redbolt.Retry(2))",
+        "Lock(url, 'name', confirm_release=False)",
         "RedLock([url], 'name')",
+        "RedLock([url], 'name', confirm_release=False)",
         "ReentrantLock(url, 'name')",
         "ReentrantRedLock([url], 'name')",
         "FairLock(url, 'name')",
         "FencedLock(url, 'name')",
         "Semaphore(url, 'name', 1)",
+        "Semaphore(url, 'name', 1, thread_local=False)",
         "ReadWriteLock(url, 'name').write",
         "read_write.WriteLock(url, 'name')",
     ),
@@ -123,6 +126,7 @@ VALUES = [
     "redbolt.Admission(1.5, limit=9, remaining=0, reset_after=3.0)",
     "redbolt.monitoring.Call('take', 'ok', 'stock:', 'Stock', 0.5)",
     "redbolt.monitoring.CallCounts()",
+    "redbolt.monitoring.Counts(waiting=2)",
 ]
 LOST = "redbolt.Lock(url, 'name').lost"
 UNSTARTED = [f"redbolt.local.{name}()" for name in ("LocalNodes", "LocalCluster", "LocalSentinels")]
@@ -152,7 +156,10 @@ ON_ONE_NODE = [
     *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
-NEW_IN_C2E0D75 = ("Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=")
+NEW_IN_09257B4 = ("confirm_release=", "1, thread_local=", "Counts(waiting=")
+NEW_IN_C2E0D75 = (
+    "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_09257B4,
+)  # fmt: skip
 NEW_IN_691C65A = (
     "Admission(", "Held(", "OrderEnded(", "OrderMismatch(", "OutcomeUnknown(", "OverLimit(", "RateLimited(",
     "RateLimiter(", "Stock(", "stock(", *NEW_IN_C2E0D75,
@@ -164,6 +171,7 @@ CANNOT_PICKLE = {
     ),
     "d879968": NEW_IN_691C65A,
     "691c65a": NEW_IN_C2E0D75,
+    "c2e0d75": NEW_IN_09257B4,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 

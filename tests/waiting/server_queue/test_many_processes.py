@@ -135,6 +135,7 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
         *((one, one, "d879968") for one in TYPES),
         ("Lock", "Lock", "691c65a"),
         ("Lock", "Lock", "c2e0d75"),
+        ("Lock", "Lock", "09257b4"),
     ],
 )
 @pytest.mark.every_combination
