@@ -22,8 +22,9 @@ cdef int64_t agent_wakes_ns = MAX_NS # when it next runs without being woken
 cdef int agent_timer = -1           # ends its sleep at that time, also if the machine is suspended meanwhile
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
-cdef int64_t IDLE_NS = 30_000_000_000       # surplus connection sets idle for longer are closed
-cdef int64_t REST_NS = 1_000_000_000        # the agent ends after so long without work, and closes them
+cdef int64_t IDLE_NS = 60_000_000_000       # surplus connection sets idle for longer are closed
+cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # the same for the connections of renewals
+cdef int64_t REST_NS = 1_000_000_000        # the agent ends after so long without work, once those are closed
 cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits for the agent to end
 cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 2 node timeouts) is replaced
 cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
@@ -102,16 +103,18 @@ cdef void close_timer() noexcept nogil:
     agent_timer = -1
 
 
-cdef bint may_end(bint asked, int64_t* due) noexcept nogil:
+cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
     """Whether the agent has had no work for long enough. Only unused connections are left to close."""
     cdef int64_t now = rb_now_ns()
     global agent_rests_ns
     if asked or agent_rests_ns > now + REST_NS:  # the clock was moved
         agent_rests_ns = now + REST_NS
-    if now < agent_rests_ns and not rb_load(&agent_hurries):
+    if rb_load(&agent_hurries):
+        return True
+    if now < agent_rests_ns:
         due[0] = min(due[0], agent_rests_ns)
         return False
-    return True
+    return not has_surplus
 
 
 cdef bint agent_ends() noexcept nogil:
@@ -153,7 +156,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
     cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef Engine_* e
-    cdef bint ends, asked
+    cdef bint ends, asked, has_surplus
     global agent_id, agent_rests_ns
     memset(&fds, 0, sizeof(fds))
     agent_id = rb_thread_id()
@@ -179,6 +182,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         while e != NULL:
             service_idle_sets(e, &fds, &due, &idle_due)
             e = e.next
+        has_surplus = idle_due != MAX_NS
         e = agent_engines
         while e != NULL:  # after the idle sets: writes for a lease follow earlier unanswered ones
             renew_leases(e, &fds, &due, &idle_due)
@@ -188,7 +192,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         if due != MAX_NS:
             agent_rests_ns = rb_now_ns() + REST_NS
             rb_store(&agent_stays, 1)
-        elif may_end(asked, &due):
+        elif may_end(asked, has_surplus, &due):
             tidy()
             ends = agent_ends()
         pthread_mutex_unlock(&agent_mutex)

@@ -25,7 +25,7 @@ cdef enum:
 cdef int64_t HELD_NS = 50_000_000
 cdef int64_t RETIRE_NS = 1_000_000_000
 cdef int64_t LONGEST_RETIRE_NS = 30_000_000_000
-cdef int64_t TRUSTED_NS = 2_000_000_000     # a connection without replies for longer is checked before use
+cdef int64_t TRUSTED_NS = contract.TRUSTED_NS
 cdef int64_t SHORTEST_PROBE_NS = 10_000_000
 cdef int64_t LONGEST_PROBE_NS = 250_000_000
 cdef char* PING = b"*1\r\n$4\r\nPING\r\n"
@@ -488,6 +488,7 @@ cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
         node.turn = conn.place
     conn.recv_blocks = not conn.kind and (cs == NULL or not cs.of_loop) and rb_let_recv_block(conn.fd, SLICE_NS)
     conn.replied_ns = rb_now_ns()
+    conn.faults = node.faults
     conn.reader = rb_reader(&conn.reply)
     if conn.reader == NULL:
         conn_fail(e, cs, conn, b"out of memory", True)
@@ -599,6 +600,11 @@ cdef inline bint is_doubtful(const NodeState* node, const Connection* conn) noex
     return conn.age != node.age or conn.drains
 
 
+cdef inline bint is_fresh(const NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
+    """Whether a ready connection has worked recently, and no other one has timed out or was reset since."""
+    return now - conn.replied_ns <= TRUSTED_NS and conn.faults == node.faults
+
+
 cdef void conn_probe(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t node_timeout_ns) noexcept nogil:
     """Check a ready connection before a request uses it: that it leads to the right server, and that it still
     works, since a firewall or proxy may have dropped it while it was idle. If the connection is not ready
@@ -613,7 +619,7 @@ cdef void conn_probe(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t no
         else:
             conn_close(e, conn)
         return
-    if conn.slots or now - conn.replied_ns <= TRUSTED_NS:
+    if conn.slots or is_fresh(node, conn, now):
         return
     if node.no_ping:
         conn_close(e, conn)
@@ -732,13 +738,25 @@ cdef ssize_t conn_await(Connection* conn, char* chunk) noexcept nogil:
 cdef void conn_take(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
     """Process the result of one recv(): bytes, the end of the stream, or a negative errno. The mutex is held."""
     if size < 0:
-        conn_fail(e, cs, conn, strerror(<int>-size), True)
+        conn_ended(e, cs, conn, <int>-size)
     elif size == 0:
-        conn_fail(e, cs, conn, b"the server closed the connection", True)
+        conn_ended(e, cs, conn, 0)
     elif conn.tls == NULL:
         conn_take_replies(e, cs, conn, chunk, size)
     else:
         conn_decipher(e, cs, conn, chunk, size)
+
+
+cdef void conn_ended(Engine_* e, ConnectionSet* cs, Connection* conn, int error) noexcept nogil:
+    """The other side has closed the connection, or it has failed with an errno. The node's other connections may be
+    gone too, unless a server has only closed an idle one. The mutex is held.
+    """
+    if (error or conn.slots) and (conn.state == READY or conn.is_probed):
+        rb_add(&e.node[conn.node].faults, 1)
+    if error:
+        conn_fail(e, cs, conn, strerror(error), True)
+    else:
+        conn_fail(e, cs, conn, b"the server closed the connection", True)
 
 
 cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
@@ -759,7 +777,7 @@ cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const c
         if size > 0:
             conn_take_replies(e, cs, conn, plain, size)
         elif size == RB_TLS_CLOSED:
-            conn_fail(e, cs, conn, b"the server closed the connection", True)
+            conn_ended(e, cs, conn, 0)
         else:
             rb_tls_cause(conn.tls, cause, sizeof(cause))
             conn_fail(e, cs, conn, cause, False)

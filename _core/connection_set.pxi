@@ -125,6 +125,8 @@ cdef void conn_set_catch_up(Engine_* e, ConnectionSet* cs) noexcept nogil:
         if conn.state >= HANDSHAKE:
             pthread_mutex_lock(&conn.mutex)
             conn_check_descriptor(e, NULL, conn)
+            if conn.slots:  # the end of the connection may be behind unread replies
+                conn_read(e, cs, conn)
             conn_read(e, cs, conn)
             pthread_mutex_unlock(&conn.mutex)
 

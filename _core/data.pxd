@@ -175,6 +175,7 @@ cdef struct Connection:
     int64_t replied_ns          # it is known to have worked at this time
     int64_t step_ns             # when the current step is given up and the next one is tried; 0: never
     int age                     # `age` of its node when it was begun
+    int faults                  # `faults` of its node when it was last known to work
     int64_t again_ns            # when to call connect() again (the socket's backlog was full), 0: not needed
     int64_t held_ns             # queued commands wait until then for another command to join, 0: they do not wait
     int64_t grants_ns           # an acquire sent earlier is not granted: the server has just started
@@ -252,6 +253,7 @@ cdef struct NodeState:
     int64_t connect_ns          # how long a request waits for a connect at most; 0: no separate limit
     int unresponsive
     int age                     # how often all of its connections became doubtful
+    int faults                  # how often one of its connections has timed out or was reset
     int64_t refuses_ns          # until then, an error that says "wrong server" is its answer, also on new connections
     int no_ping
     int unreachable             # a connect has failed since it was last reachable

@@ -19,7 +19,7 @@ cdef bint can_use_fast_path(const Request* r) noexcept nogil:
         return False
     if not is_awaitable(conn) or conn.tls != NULL or conn.fed or conn.drains or conn.has_unproven or conn.grants_ns:
         return False
-    if conn.slots != (conn.held_ns != 0) or r.started_ns - conn.replied_ns > TRUSTED_NS:
+    if conn.slots != (conn.held_ns != 0) or not is_fresh(node, conn, r.started_ns):
         return False
 
     forget_lacks(node, r.started_ns)

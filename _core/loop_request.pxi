@@ -206,15 +206,18 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
     cdef bint alone = cs.lone and cs.requests == NULL and not cs.gathered
     make_undo(r)
     loop_begin(r)
-    enlist_request(cs, c)
     if r.started_ns - cs.used_ns > STALE_NS:
         for i in range(e.nodes):
             if cs.conn[i].state == READY:
                 pthread_mutex_lock(&cs.conn[i].mutex)
                 conn_check_descriptor(e, NULL, &cs.conn[i])
                 pthread_mutex_unlock(&cs.conn[i].mutex)
+                if cs.conn[i].slots:  # the end of the connection may be behind unread replies
+                    loop_advance(e, cs, i, POLLIN)
+            if cs.conn[i].state == READY:
                 loop_advance(e, cs, i, POLLIN)
         r.started_ns = rb_now_ns()
+    enlist_request(cs, c)  # only now, or a connection that was found closed would count as its fault
     cs.used_ns = r.started_ns
     fix_timeout(r)
     c.due_ns = r.started_ns + r.node_timeout_ns
@@ -354,7 +357,7 @@ cdef void use_room(ConnectionSet* cs, Connection* conn) noexcept nogil:
     cdef int64_t due_ns = 0, now = rb_now_ns()
     cdef LoopRequest* c = cs.requests
     cdef uint32_t k, slots = conn.slots
-    while c != NULL and c.due_ns:  # the last one may not have begun yet
+    while c != NULL:
         if c.request.asked >> conn.node & 1 and c.request.vote[conn.node] == OPEN:
             c.due_ns = max(c.due_ns, now + c.request.node_timeout_ns)
             due_ns = min(due_ns or MAX_NS, c.due_ns)

@@ -547,4 +547,5 @@ cdef void node_is_unresponsive(NodeState* node, const char* cause) noexcept nogi
     if not node.unresponsive:
         copy_cause(node.cause, cause, strlen(cause))
         node.unresponsive = 1
+        rb_add(&node.faults, 1)
     pthread_mutex_unlock(&node.mutex)

@@ -287,7 +287,7 @@ cdef bint open_renewal_set(Engine_* e) noexcept nogil:
 
 cdef void retire_renewal_set(Engine_* e, int64_t* due) noexcept nogil:
     """Close the renewal connections if the engine was closed, or if they were not used for a long time."""
-    cdef int64_t idle_ns = e.renewal_set.used_ns + IDLE_NS
+    cdef int64_t idle_ns = e.renewal_set.used_ns + RENEWAL_IDLE_NS
     cdef bint stays
     cdef int i
     pthread_mutex_lock(&e.mutex)

@@ -290,6 +290,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     conn.has_replied = 1
     conn.silent = 0
     conn.replied_ns = max(conn.replied_ns, reply_slot.sent_ns)
+    conn.faults = node.faults
     if conn.run != NULL and conn.replied_ns > rb_load64(&conn.run.replied_ns):
         rb_store64(&conn.run.replied_ns, conn.replied_ns)
     if node.unresponsive and conn.state == READY:

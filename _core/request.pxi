@@ -248,9 +248,7 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
         return
     pthread_mutex_lock(&conn.mutex)
     conn.gathers = cs.of_loop and r.waits
-    if conn.state == READY and r.waits and (
-        is_doubtful(node, conn) or r.started_ns - conn.replied_ns > TRUSTED_NS
-    ):  # fmt: skip
+    if conn.state == READY and r.waits and (is_doubtful(node, conn) or not is_fresh(node, conn, r.started_ns)):
         conn_probe(e, cs, conn, r.started_ns, r.node_timeout_ns)
     if conn.state == CLOSED and r.waits:
         if is_backing_off(node, r.started_ns):

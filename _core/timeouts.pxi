@@ -21,7 +21,7 @@ cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogi
     cdef int i
     for i in range(e.nodes):
         conn = &cs.conn[i]
-        if conn.state != READY or now - conn.replied_ns > TRUSTED_NS or is_doubtful(e.node[i], conn):
+        if conn.state != READY or not is_fresh(e.node[i], conn, now) or is_doubtful(e.node[i], conn):
             if not e.node[i].unresponsive and not is_backing_off(e.node[i], now):
                 return False
     return True

@@ -126,7 +126,7 @@ async def test_a_dropped_idle_connection_costs_a_quarter_of_t_once(node_timeout,
     lock = scene.lock(scene.servers[:1], node_timeout=node_timeout)
     assert await lock.acquire(blocking=False)
     await lock.release()
-    await asyncio.sleep(20)
+    await asyncio.sleep(56)
     for connection in scene.servers[0].connections:
         connection.stall()
 

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import select
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
+from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import Make
 from tests.support.clients import SLACK, eventually, open_sockets, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
-from tests.support.requests import InBackground, attempt, by_name, said
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
 from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Step, hang_up
+from tests.support.steps import Step, expect, hang_up, send, wait
 from tests.support.time_checks import check_of_time
 
 NAME = "name"
@@ -121,7 +126,7 @@ def test_an_idle_connection_is_asked_first(
         engine = engine_of(node.url)
         for _ in range(3):
             assert said(attempt(engine)) == [1]
-            clock(5)
+            clock(56)
         names = [one.name for one in node.received()]
         assert names[:3] == ["SET", "PING", "SET"]
         assert len(node.peers) == 1 or isinstance(answer, Step)
@@ -151,6 +156,133 @@ def granted(lock: Any) -> bool:
         return bool(lock.acquire(blocking=False))
     except NodesUnavailable:
         return False
+
+
+# ---- within the time of trust ----
+
+
+def test_a_connection_is_trusted_for_55_seconds(engine_of, clock) -> None:
+    with ScriptedNode(answer=by_name(SET=OK, PING=PONG)) as node:
+        engine = engine_of(node.url)
+        for pause in (0, 3, 50, 50):
+            clock(pause)
+            assert said(attempt(engine)) == [YES]
+        assert [one.name for one in node.received()] == ["SET"] * 4
+
+
+def close_connections(server: LocalNode) -> None:
+    assert raw(server, "CLIENT", "KILL", "TYPE", "NORMAL")
+
+
+@pytest.mark.every_case
+def test_a_connection_that_the_server_has_closed_fails_no_call(make: Make, valkey: LocalNode, clock) -> None:
+    lock = make(valkey.url, timeout=3600)
+    assert lock.acquire(blocking=False)
+    lock.release()
+    for call in (lambda: lock.acquire(blocking=False), lambda: lock.extend(3600)):
+        clock(5)
+        close_connections(valkey)
+        assert call()
+    clock(5)
+    close_connections(valkey)
+    lock.release()
+    assert raw(valkey, "EXISTS", NAME) == 0
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("confirm", [True, False], ids=["nothing unread", "a reply unread"])
+def test_a_close_that_the_loop_has_not_seen_fails_no_call(engine_kind, valkey, clock, confirm) -> None:
+    async def main() -> None:
+        for _ in range(3):
+            lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind, confirm_release=confirm)
+            assert await lock.acquire(blocking=False)
+            await lock.release()
+            eventually(lambda: not raw(valkey, "EXISTS", NAME))
+            close_connections(valkey)
+            clock(0.01)
+
+    asyncio.run(main())
+
+
+def test_a_close_behind_an_unread_reply_fails_no_call(engine_of, clock) -> None:
+    late = threading.Event()
+    script = [expect("SET"), send(OK), expect("SET"), wait(late), send(OK), hang_up()]
+    yes = by_name(SET=OK)
+    with ScriptedNode(answer=yes) as quick, ScriptedNode(script, answer=yes) as slow:
+        engine = engine_of(quick.url, slow.url)
+        attempt(engine, quorum=2, limit=30)
+        attempt(engine, quorum=1, limit=30)
+        late.set()
+        eventually(lambda: all(map(is_closed_by_peer, our_sockets(slow.port))))
+        clock(0.01)
+        assert said(attempt(engine, quorum=2, limit=30)) == [YES, YES]
+
+
+def is_closed_by_peer(one: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(one, getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poll.poll(0))
+
+
+def test_a_connection_that_the_server_has_closed_fails_no_renewal(make: Make, valkey, clock) -> None:
+    lock = make(valkey.url, timeout=60, renew=True)
+    assert lock.acquire(blocking=False)
+    renewal = lock.lease.renewal
+    for times in (1, 2, 3):
+        clock(21)
+        eventually(lambda times=times: renewal.renewed >= times)
+        close_connections(valkey)
+    assert renewal.failed == 0
+    clock(1)
+    lock.release()
+
+
+class Meeting:
+    """A node that answers no attempt until three are under way, so that each needs its own connection."""
+
+    def __init__(self) -> None:
+        self.barrier = threading.Barrier(3)
+
+    def answer(self, argv) -> bytes:
+        self.barrier.wait(10 * SLACK)
+        return OK
+
+    def hold(self, engine) -> None:
+        calls = [InBackground(lambda: attempt(engine, token=None, limit=30)) for _ in range(3)]
+        assert [said(call.result()) for call in calls] == [[YES]] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_the_connections_of_several_threads_stay_for_a_minute(engine_of, clock) -> None:
+    meeting = Meeting()
+    with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
+        engine = engine_of(node.url)
+        meeting.hold(engine)
+        engine.undo(KEY, TOKEN)  # starts the agent
+        eventually(lambda: not engine.pending(TOKEN))
+        for _ in range(10):
+            clock(4)
+            time.sleep(0.15)  # the agent would close them at one of its turns
+        meeting.hold(engine)
+        assert len(node.peers) == 3
+
+        clock(61)
+        eventually(lambda: len(list(our_sockets(node.port))) == 1)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
+def test_one_dropped_connection_has_the_others_checked(engine_of, clock, reset: bool) -> None:
+    meeting = Meeting()
+    with ScriptedNode(answer=by_name(SET=meeting.answer, PING=PONG)) as node, Middlebox(node) as middle:
+        engine = engine_of(middle.url)
+        meeting.hold(engine)
+        clock(5)
+        assert middle.forget(reset) == 3
+        assert said(attempt(engine, limit=0.05)) == [FAULT]
+        eventually(lambda: not engine.unavailable())
+        meeting.hold(engine)
 
 
 # ---- TCP keepalive ----

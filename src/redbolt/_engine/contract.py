@@ -90,11 +90,13 @@ Errors and idle connections
     server, not the command, ends the connection; the name of the node is looked up again, and the same round
     sends its command once more on a new connection. `test_every_command_that_has_variants`,
     `test_one_of_five_does_no_harm`
-16. A connection that was silent for two seconds answers a PING before a round relies on it. If it does not,
+16. A connection answers a PING before a round relies on it if it was idle for over `TRUSTED_NS`, or while
+    another one to its node timed out or was reset. If it does not, or the server has closed it meanwhile,
     the same round connects again. A descriptor that the program has closed is left alone.
-    `test_an_idle_connection_is_asked_first`
-17. The thread of the agent runs only while there is work. If it is needed and cannot be started,
-    `Engine.renew` raises RuntimeError, and the calling thread sends the undos itself.
+    `test_an_idle_connection_is_asked_first`, `test_one_dropped_connection_has_the_others_checked`,
+    `test_a_connection_that_the_server_has_closed_fails_no_call`
+17. The thread of the agent runs only while there is work, or a spare connection to close. If it is needed and
+    cannot be started, `Engine.renew` raises RuntimeError, and the calling thread sends the undos itself.
     `test_it_ends_a_second_after_the_last_lease`
 
 Further commands
@@ -131,6 +133,7 @@ __all__ = [
     "READABLE",
     "TOO_LONG",
     "TRACKING_LOST",
+    "TRUSTED_NS",
     "TTL_REPORTED",
     "UNANSWERED",
     "WRITABLE",
@@ -150,6 +153,8 @@ MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its 
 """Most bytes of a string that answers a further command; a longer one is skipped."""
 TOO_LONG: Final = "the value is too long"
 """The error that a further command gets in place of such a string."""
+TRUSTED_NS: Final = 55_000_000_000
+"""How long an idle connection is used without a check. Firewalls forget one after a minute or more."""
 
 
 # Events of a key tracker; see `LoopAdapter.notify`.

@@ -1,8 +1,8 @@
 """The agent: the one background thread of a process. It does the work that no request waits for.
 
 It sleeps until the earliest time that a job has set, or until a descriptor is ready. It ends after a second
-without work, and is started again when there is work. It is a real thread, also beside greenlets, and a
-daemon: it never keeps the interpreter from ending.
+without work and without spare connections, and is started again when there is work. It is a real thread, also
+beside greenlets, and a daemon: it never keeps the interpreter from ending.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Job(Protocol):
     due_ns: int
     """When `do_work` has to run next; NEVER if nothing is outstanding."""
     surplus_ns: int
-    """When to close unused connections; NEVER if there are none. This does not keep the agent running."""
+    """When to close unused connections; NEVER if there are none. A fork or `hurry` does so at once."""
     descriptors: dict[int, int]
     """Descriptors and events for which `do_work` has to run earlier."""
 
@@ -173,6 +173,9 @@ class Agent:
             self._rest_ns = now + _REST_NS
             return False
         if not self._hurried and now < self._rest_ns:
+            return False
+        if not self._hurried and any(job.surplus_ns != NEVER for job in list(self._jobs)):
+            self._rest_ns = now + _REST_NS
             return False
         for job in list(self._jobs):
             job.close_unused()

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
 from redbolt._engine import contract
+from redbolt._engine.contract import TRUSTED_NS
 from redbolt._pure import handshake
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.opening import (
@@ -84,7 +85,6 @@ __all__ = [
     "CONNECTING",
     "DEAD",
     "HANDSHAKE",
-    "IDLE_NS",
     "MAX_BACKLOG",
     "NO_SIGNAL",
     "READY",
@@ -94,8 +94,6 @@ __all__ = [
 ]  # fmt: skip
 
 MAX_BACKLOG: Final = 262_144  # bytes of unanswered commands
-IDLE_NS: Final = 2_000_000_000
-"""A connection that was idle for longer must answer a PING before a request uses it; see `handshake.ask`."""
 _MIN_SILENCE_NS = 1_000_000_000
 _DIAL_NS = 25_000_000_000  # the limit for a dial, which has its own timeouts
 _ASKING = b"*1\r\n$6\r\nASKING\r\n"
@@ -211,6 +209,7 @@ class Connection(Opening):
         self.node.connected()
         if self.conn_set.tracking is not None and not self.node.no_tracking:
             self.node.hang_ups = 0
+        self.node.connections.add(self)
         self.trusted = not self.node.unconfirmed
         self.send_pending_undos(now)
 
@@ -222,14 +221,23 @@ class Connection(Opening):
 
     def keep_fresh(self, now: int) -> None:
         """It is in use, so it needs no check for a while, unless it is in doubt."""
-        self.fresh_until_ns = now + IDLE_NS
+        self.fresh_until_ns = now + TRUSTED_NS
         if self.is_doubted:  # read last, since `doubt` may run in another thread
             self.fresh_until_ns = 0
+
+    def is_stale(self, now: int) -> bool:
+        """Whether it is idle, and has to be checked before its next use."""
+        return self.fresh_until_ns < now and not self.unanswered
 
     def doubt(self) -> None:
         """It may lead to the wrong server: have `make_sure` check it before its next use. Needs no lock."""
         self.is_doubted = True
         self.fresh_until_ns = 0
+
+    def _note_reset(self) -> None:
+        """It has ended unexpectedly. If it had worked, the node's other connections may be gone too."""
+        if self.is_used():
+            self.node.distrust_idle_connections()
 
     def make_sure(self, now: int, node_timeout_ns: int) -> None:
         """Check a ready connection that was idle: send a PING, or end it if the node has moved."""
@@ -433,6 +441,7 @@ class Connection(Opening):
         except (BlockingIOError, InterruptedError):
             pass
         except OSError as error:
+            self._note_reset()
             self.end(reason(error))
         else:
             self._process(data, current)
@@ -441,6 +450,8 @@ class Connection(Opening):
     def _process(self, data: bytes, current: Request | None) -> None:
         """Process the bytes that `receive` has read."""
         if not data:
+            if self.unanswered:  # a server that closes an idle connection says nothing about the others
+                self._note_reset()
             self.end("the server closed the connection")
             return
         if not self._take_replies(data, current):
@@ -450,7 +461,7 @@ class Connection(Opening):
         if not unanswered:
             self.backlog = 0  # another thread may have added to it at the same time
             if self.run is not None:
-                self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
+                self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - TRUSTED_NS)
         if self.reader.fault is not None:
             self.end(self.reader.fault, BROKEN)
         elif unanswered and isinstance(unanswered[0][0], Companion):
@@ -797,5 +808,6 @@ class Connection(Opening):
 
     def close(self) -> None:
         """Close the descriptor."""
+        self.node.connections.discard(self)
         self.shut_box()
         self.state = CLOSED

@@ -60,6 +60,7 @@ _MS: Final = 1_000_000
 _SLICE_MS = 50  # the longest poll: the main thread handles signals at least this often
 _SLICE_NS: Final = _SLICE_MS * _MS
 _STALE_NS = 2_000_000  # after this idle time, closed connections are looked for before sending
+_CATCH_UP_READS = 2  # the end of a connection may be behind unread replies
 
 
 class Engine:
@@ -431,8 +432,10 @@ class Engine:
                 return
             # An unresponsive node may answer again.
             conn = self._pool.open(conn_set, node, now, request.node_timeout_ns)
-        elif conn.state == READY and conn.fresh_until_ns < now and not node.unresponsive:
-            conn.make_sure(now, request.node_timeout_ns)
+        elif conn.state == READY and conn.fresh_until_ns < now:
+            is_idle_and_needed = request.command.deletes and not conn.unanswered
+            if not node.unresponsive or is_idle_and_needed:
+                conn.make_sure(now, request.node_timeout_ns)
         if conn.state == READY and request.waiting >> index & 1:
             self._send(conn_set, conn, request)
             conn_set.register(conn)
@@ -673,12 +676,13 @@ class Engine:
         self._pool.drop_stolen(conn_set)
         connections = None if conn_set.loop_connections is None else conn_set.loop_connections()
         if connections is not None:
-            connections.catch_up()
+            connections.catch_up(_CATCH_UP_READS)
             return
-        for fd, events in conn_set.poll.poll(0):
-            conn = conn_set.by_fd.get(fd)
-            if conn is not None:
-                self.on_events(conn_set, conn, request, events)
+        for _ in range(_CATCH_UP_READS):
+            ready = conn_set.poll.poll(0)
+            if not ready:
+                break
+            self._handle_events(conn_set, request, ready)
         for node in self._nodes:
             node.forget_old(now)
         for conn in conn_set.conns:

@@ -403,7 +403,7 @@ class LoopConnections:
                 conn = conn_set.by_fd.get(fd)
                 if conn is not None:
                     self._engine.on_events(conn_set, conn, self._placeholder, events)
-                    is_more |= conn.state == READY and bool(conn.unanswered) and not conn.reader.skips
+                    is_more |= conn.state == READY and not conn.reader.skips
             if not is_more:
                 break
         self._finish_decided(conn_set)

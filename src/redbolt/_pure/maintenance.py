@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Maintenance"]
 
-_SURPLUS_NS = 30_000_000_000
+_SURPLUS_NS = 60_000_000_000
 _LIMIT_NS = 1_000_000_000  # timeout of its own connections and deletes
 _CARES_NS = 5_000_000_000  # nodes of an engine that is unused for longer are not reconnected
 _AFTERMATH_NS = 1_000_000_000  # how long a closed engine still connects to send pending undos
@@ -132,6 +132,8 @@ class Maintenance:
                     self._service_set(conn_set, now)
             for node in pool.nodes:
                 self._run_by(node.repeat_undos(now))
+                if node.unresponsive and not node.no_ping:
+                    self._check_stale(node, now)
                 if node.unresponsive or node.pending_undos:
                     self._service_node(node, now)
             self._close_surplus(now)
@@ -400,6 +402,15 @@ class Maintenance:
             self._run_by(node.next_connect_ns)
         elif opened.awaits():
             self._check_silence(opened, now)
+
+    def _check_stale(self, node: NodeState, now: int) -> None:
+        """Check all stale connections at once, or each one that was dropped would cost a timeout."""
+        for conn_set in list(self._pool.idle):
+            conn = conn_set.conns[node.index]
+            if conn_set.owner is None and conn is not None and conn.state == READY and conn.is_stale(now):
+                conn_set.unfinished = True
+                conn.make_sure(now, _LIMIT_NS)
+                self._check_silence(conn, now)
 
     def _ask(self, conn: Connection, now: int) -> None:
         """Send a query on a connection that waits for no reply. Its node is unresponsive because of another

@@ -16,6 +16,7 @@ from redbolt._redis.commands import COMMANDS
 from redbolt.node import Node
 
 if TYPE_CHECKING:
+    from redbolt._pure.connection import Connection
     from redbolt._pure.dial import Dialing
 
 __all__ = ["NodeState"]
@@ -60,6 +61,7 @@ class NodeState:
 
     def reset(self) -> None:
         """Reset the state, as in a forked child."""
+        self.connections: set[Connection] = set()  # those that have become ready, and are not closed
         self.unresponsive = False
         self.unreachable = False  # a connect has failed since the last connection
         self.cause = ""
@@ -151,6 +153,13 @@ class NodeState:
         if not self.unresponsive:
             self.cause = cause
             self.unresponsive = True
+            self.distrust_idle_connections()
+
+    def distrust_idle_connections(self) -> None:
+        """Have idle connections checked before their next use, since another has timed out or was reset."""
+        for conn in self.connections.copy():
+            if not conn.unanswered:
+                conn.fresh_until_ns = 0
 
     def failed(self, cause: str, now: int) -> None:
         """A connect has failed: wait longer before the next one."""
