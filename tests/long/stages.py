@@ -35,6 +35,7 @@ STAGES = (
     Stage("simulation", "simulate", in_background=True),
     Stage("history", "history"),
     Stage("history-failover", "history ARGS='--seconds 30 --on cluster sentinel'"),
+    Stage("history-pauses", "history ARGS='--seconds 300 --on pauses'"),
     Stage("history-mutants", "history ARGS=--mutants"),
     Stage("history-zookeeper", "history HISTORY=tests.long.history.zookeeper"),
     Stage("history-sql", "history HISTORY=tests.long.history.sql"),

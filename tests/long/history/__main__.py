@@ -6,6 +6,7 @@ python -m tests.long.history --mutants drift quorum
 python -m tests.long.history --on cluster sentinel    # while slots move, and replicas become primaries
 python -m tests.long.history --on queue               # only the hot lock with default settings
 python -m tests.long.history --on turns               # only the turns of waiters, and a lock's unused time
+python -m tests.long.history --on pauses              # processes that pause for 3 to 50 seconds
 python -m tests.long.history --on limiter             # only the windows of rate limiters, and their use
 python -m tests.long.history --on stock               # only the counts, reservations and log of a Stock
 python -m tests.long.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 691c65a
@@ -37,6 +38,7 @@ from tests.long.history.mistakes import (
     STOCK_MISTAKES,
     TURN_MISTAKES,
 )
+from tests.long.history.pauses import play_pauses
 from tests.long.history.removals import play_removals
 from tests.long.history.stock import STOCKS, play_stock
 from tests.long.history.trouble import Trouble
@@ -62,7 +64,7 @@ NO_GRACE = "no-grace"  # not a mistake of the library: servers lose their data, 
 LEAST = {"acquired": 500, "contended": 20, "lost": 5}
 LEAST_OF_EACH_FAULT = 10
 MOST_HISTORIES = 4
-QUEUE, TURNS, STOCK, LIMITER = "queue", "turns", "stock", "limiter"
+QUEUE, TURNS, STOCK, LIMITER, PAUSES = "queue", "turns", "stock", "limiter", "pauses"
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
@@ -111,11 +113,13 @@ def play_enough(play_one: Callable[[], list[Found]]) -> bool:
 
 
 def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Found]:
-    """Record and check a history on servers that change, of one hot lock, of a stock, or of rate limiters."""
+    """Record and check one of the histories that ``--on`` selects."""
     if group in GROUPS:
         found = play_group(group, seconds)
     elif group in STOCKS:
         found = play_stock(group, seconds, mistake)
+    elif group == PAUSES:
+        found = play_pauses(seconds)
     elif group == LIMITER:
         found = play_limiter(mistake)
     else:
@@ -175,8 +179,8 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*GROUPS, QUEUE, TURNS, *STOCKS, LIMITER),
-        help="servers that change, one hot lock, a stock, or rate limiters, in place of the usual history",
+        choices=(*GROUPS, QUEUE, TURNS, *STOCKS, LIMITER, PAUSES),
+        help="the histories to record in place of the usual one",
     )
     wanted = parser.parse_args()
     if wanted.on:
