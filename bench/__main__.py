@@ -55,7 +55,7 @@ OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
 """Without a command, any other option asks for the detailed tables."""
 COMMANDS = """\
 commands:
-  overview      should I switch? One screen, in a minute. It is the default, and takes --nodes,
+  overview      should I switch? One screen, in 80 s. It is the default, and takes --nodes,
                 --engine, and if it is named also --json and --seconds (of a busy row; 4)
   tables        all detailed tables of single locks; the default with any other option
   usage         a new lock and name each time, as applications write it, and a rate limiter

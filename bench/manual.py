@@ -216,6 +216,7 @@ def headline(old: str) -> str:
         f"{factor('A free lock, 0.5', 'Lock'):.1f}",
         f"{factor('A free lock, 0.5', 'Lock, confirm_release=False'):.1f}",
         f"{factor('A free lock, on', 'Lock'):.1f}",
+        f"{factor('Workers that lock', 'Lock'):.1f}",
     )
     *words, end = FACTOR.split(old)
     return "".join(before + figure for before, figure in zip(words, factors, strict=True)) + end
@@ -240,8 +241,8 @@ def draw_overview() -> None:
     )
 
 
-def write(into: Path) -> None:
-    """Write the pages with their new tables, and the plots, below a folder."""
+def write_tables(into: Path) -> None:
+    """Write the manual's page with its new tables below a folder."""
     (into / "docs").mkdir(exist_ok=True)
     head, new = read("usage")["head"], [*tables()]
     machine = f"Measured on {head['date'][:10]}: {head['machine']}; {head['python']}; "
@@ -249,7 +250,13 @@ def write(into: Path) -> None:
     page = re.sub(r"(?m)^Measured on .*", machine, (ROOT / "docs/performance.md").read_text())
     *prose, end = TABLE.split(page)
     text = "".join(before + table for before, table in zip(prose, new, strict=True)) + end
-    (into / "docs/performance.md").write_text(SCREEN.sub(lambda _: screen(), text, 1))
+    (into / "docs/performance.md").write_text(text)
+
+
+def write_overview(into: Path) -> None:
+    """Put the results of ``make bench`` into the manual and the READMEs, and copy all new plots."""
+    page = into / "docs/performance.md"
+    page.write_text(SCREEN.sub(lambda _: screen(), page.read_text(), 1))
     for name in ("README.md", "README.zh-CN.md"):
         (into / name).write_text(HEADLINE.sub(lambda old: headline(old[0]), (ROOT / name).read_text(), 1))
     draw_overview()
@@ -259,19 +266,26 @@ def write(into: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.manual", description=__doc__)
-    add = parser.add_argument
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--overview", action="store_true", help="measure and rewrite only what `make bench` shows")
     add("--trial", action="store_true", help="install the peers, measure briefly, write to build/manual")
-    add("--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted")
+    parser.add_argument(
+        "--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted"
+    )
     args = parser.parse_args()
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    for name in RUNS:
+    for name in ["overview"] if args.overview else RUNS:
         if not (FOLDER / f"{name}.json").exists():
             started = time.monotonic()
             measure(name, args.trial)
             print(f"bench: {name} took {time.monotonic() - started:.0f} s", file=sys.stderr)
-    write(FOLDER if args.trial else ROOT)
+
+    into = FOLDER if args.trial else ROOT
+    if not args.overview:
+        write_tables(into)
+    write_overview(into)
 
 
 if __name__ == "__main__":

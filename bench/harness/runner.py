@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from time import perf_counter_ns, sleep
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 __all__ = [
     "LEASE",
@@ -38,6 +38,7 @@ LEASE = 10
 LEASE_MS = LEASE * 1000
 PAUSE = 0.01
 """Seconds of pause after a failed cycle."""
+_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
@@ -144,7 +145,7 @@ def quiet() -> Iterator[None]:
         gc.enable()
 
 
-def order(rows: Sequence[Row], number: int) -> list[Row]:
+def order(rows: Sequence[_Item], number: int) -> list[_Item]:
     """Return the order of the rows in a pass: rotated in every pass, and reversed in every second one."""
     first = number % len(rows)
     turned = [*rows[first:], *rows[:first]]

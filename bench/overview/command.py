@@ -37,7 +37,7 @@ def run(urls: Sequence[str], scale: float, json_to: str | None, argv: Sequence[s
         progress = stack.enter_context(
             Progress(console=errors, transient=True, disable=not errors.is_terminal, refresh_per_second=2)
         )
-        task = progress.add_task("measuring", total=Run.steps(1 if urls else 2, len(urls) != 1))
+        task = progress.add_task("measuring", total=Run.steps(len(urls)))
         measuring = Run(
             f"redbolt-bench:{os.urandom(6).hex()}:", _peer(), scale, lambda: progress.advance(task)
         )
@@ -68,7 +68,7 @@ def _peer() -> str:
 
 def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) -> list[Section]:
     urls = [node.url for node in nodes]
-    [distant] = delayed(stack, DELAY, [str(nodes[0].port)])
+    distant = delayed(stack, DELAY, [str(node.port) for node in nodes])
     away = f"{DELAY * 1000} ms away"
 
     with ExitStack() as pinned:  # waking an idle core can cost more than a round trip
@@ -77,17 +77,25 @@ def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) ->
         near = measuring.free_lock(urls[0], "on loopback", 0)
         quorum = measuring.quorum(urls, nodes[-1])
     quorum.title += ", on loopback"
-    far = measuring.free_lock(distant, away, WORK)
-    return [near, far, quorum, measuring.busy_lock(distant, away), measuring.sales(distant, away)]
+    return [
+        near,
+        measuring.free_lock(distant[0], away, WORK),
+        measuring.occasional_lock(distant[0], away),
+        quorum,
+        measuring.distant_quorum(distant, away),
+        measuring.busy_lock(distant[0], away),
+        measuring.sales(distant[0], away),
+    ]
 
 
 def _on_own_servers(measuring: Run, urls: Sequence[str]) -> list[Section]:
     where = "on your server"
     free = measuring.free_lock(urls[0], where, WORK)
+    occasional = measuring.occasional_lock(urls[0], where)
     quorum = (
         measuring.quorum(urls, None) if len(urls) > 1 else Section("A RedLock needs several URLs: not run")
     )
-    return [free, quorum, measuring.busy_lock(urls[0], where), measuring.sales(urls[0], where)]
+    return [free, occasional, quorum, measuring.busy_lock(urls[0], where), measuring.sales(urls[0], where)]
 
 
 @contextmanager

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from statistics import mean, stdev
 from typing import Literal
 
 from rich.bar import Bar
@@ -15,6 +17,8 @@ __all__ = ["Row", "Section", "draw", "verdict"]
 
 WIDTH = 100
 EVEN = 1.05  # a smaller ratio is within the noise
+STANDARD_ERRORS = 3  # so is a difference of fewer standard errors
+UNEVEN = 1.5  # a larger ratio is never called equal, however noisy the run was
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
@@ -26,6 +30,8 @@ class Row:
     kind: Literal["ours", "peer", "limit"]
     value: float | None
     text: str
+    per_pass: Sequence[float] = ()
+    """The same figure for each pass, or 0 for a pass without one. It shows how noisy the run was."""
 
 
 @dataclass
@@ -47,10 +53,26 @@ def verdict(section: Section, row: Row) -> str:
         assert row.value and peer.value  # noqa: PT018
         return row.value / peer.value if section.more_is_better else peer.value / row.value
 
-    best = min(peers, key=lead_over)
-    if lead_over(best) < 1 / EVEN:
-        return f"loses to {best.name}"
-    return f"{lead_over(peers[0]):.1f} x {peers[0].name}"
+    distinct = [peer for peer in peers if not _is_noise(row, peer)]
+    if better := [peer for peer in distinct if lead_over(peer) < 1]:
+        return f"loses to {min(better, key=lead_over).name}"
+
+    first, lead = peers[0], lead_over(peers[0])
+    if first in distinct:
+        return f"{lead:.1f} x {first.name}"
+    return f"about equal to {first.name}" if 1 / UNEVEN < lead < UNEVEN else "too noisy to compare"
+
+
+def _is_noise(row: Row, peer: Row) -> bool:
+    """Whether two rows differ only slightly, or their ratio varies too much between the passes to tell."""
+    assert row.value and peer.value  # noqa: PT018
+    larger, smaller = (row, peer) if row.value > peer.value else (peer, row)
+    if 1 / EVEN < row.value / peer.value < EVEN:
+        return True
+
+    pairs = zip(larger.per_pass, smaller.per_pass, strict=True)
+    gaps = [math.log(above / below) for above, below in pairs if above and below]
+    return len(gaps) > 1 and mean(gaps) <= STANDARD_ERRORS * stdev(gaps) / math.sqrt(len(gaps))
 
 
 def draw(console: Console, head: Sequence[str], sections: Sequence[Section], foot: str) -> None:

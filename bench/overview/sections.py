@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -15,11 +16,11 @@ import redis
 import redbolt
 from bench.baselines.baseline import Baseline
 from bench.harness import runner
-from bench.harness.runner import Plan, Slice, figures, interleave
+from bench.harness.runner import Plan, Slice, figures, interleave, order
 from bench.overview.screen import Row, Section
 from bench.peers.in_process import RedlockPy
-from bench.switch import busy
-from bench.switch.requests import LEASE, Requests, installed
+from bench.switch import busy, occasional
+from bench.switch.requests import LEASE, WORK, Requests, installed
 from bench.usage.sales import STOCK, audit
 from bench.workers import pools, shop, tables
 from redbolt.local import LocalNode
@@ -28,8 +29,10 @@ __all__ = ["Run"]
 
 UNCONFIRMED = "confirm_release=False"
 LOCKS = Plan(passes=6, seconds=0.07)
-BUSY_SECONDS = 4.0
-SALES = Plan(passes=2, seconds=0.8)
+OCCASIONAL_PASSES = 5
+BUSY_PASSES = 5
+BUSY_SECONDS = 4.0  # of each row, in all passes together
+SALES = Plan(passes=5, seconds=0.35)
 NO_PEER = "it could not be installed"
 
 
@@ -43,9 +46,11 @@ class Run:
     step: Callable[[], None]
 
     @staticmethod
-    def steps(free: int, has_quorum: bool) -> int:
-        """About how often `step` is called, with so many sections of a free lock."""
-        return (5 * free + 5 * has_quorum) * (LOCKS.passes + 1) + 5 * 8 + 5 * SALES.passes * 2
+    def steps(servers: int) -> int:
+        """About how often `step` is called, with so many servers of the user, or 0 for embedded ones."""
+        timed_rows = {0: 17, 1: 5}.get(servers, 9)
+        slices = 5 * (BUSY_PASSES + SALES.passes)
+        return timed_rows * (LOCKS.passes + 1) + 30 * OCCASIONAL_PASSES + 8 * slices
 
     def free_lock(self, url: str, where: str, pause: float) -> Section:
         with redis.Redis.from_url(url) as client:
@@ -58,6 +63,19 @@ class Run:
                 requests(f"Lock, {UNCONFIRMED}", partial(redbolt.Lock, client, confirm_release=False)),
             ]
             return Section(f"A free lock, {where}: time for a `with`", self._timed(rows, [url]))
+
+    def occasional_lock(self, url: str, where: str) -> Section:
+        """``scale`` changes the number of passes here, since the pause is what is measured."""
+        passes = max(round(OCCASIONAL_PASSES * self.scale), 1)
+        slices = occasional.measure(url, f"{self.prefix}occasional:", passes, partial(self._steps, 30))
+        title = f"Workers that lock every {occasional.PAUSE} seconds, {where}: time for a `with`"
+        return Section(title, _rows(slices))
+
+    def distant_quorum(self, urls: Sequence[str], where: str) -> Section:
+        with closing(RedlockPy(urls, f"{self.prefix}peer")) as peer:
+            ours = Requests("RedLock", partial(redbolt.RedLock, urls), self.prefix, pause=WORK)
+            slices = interleave([peer, ours], self._plan(LOCKS), self.step)
+        return Section(f"A free RedLock on {len(urls)} servers, {where}", _rows(slices))
 
     def quorum(self, urls: Sequence[str], spare: LocalNode | None) -> Section:
         """``spare`` is a server that may be stopped."""
@@ -97,9 +115,9 @@ class Run:
             busy.LOCK: "ours",
         }
         measured = [name for name in names if self.packages or name != busy.PEER]
-        seconds = BUSY_SECONDS * self.scale
+        seconds = BUSY_SECONDS * self.scale / BUSY_PASSES
         waits = busy.measure(
-            url, f"{self.prefix}busy", measured, 1, seconds, self.packages, partial(self._steps, 8)
+            url, f"{self.prefix}busy", measured, BUSY_PASSES, seconds, self.packages, partial(self._steps, 8)
         )
 
         section = Section(
@@ -109,7 +127,8 @@ class Run:
         for name, kind in names.items():
             wait = waits.get(name)
             text = NO_PEER if wait is None else f"{wait.median:.1f} / {wait.p99:,.0f} ms"
-            section.rows.append(Row(name.removeprefix("redbolt."), kind, wait and wait.p99, text))
+            per_pass = wait.p99_per_pass if wait else []
+            section.rows.append(Row(name.removeprefix("redbolt."), kind, wait and wait.p99, text, per_pass))
         return section
 
     def sales(self, url: str, where: str) -> Section:
@@ -120,35 +139,43 @@ class Run:
             "transaction": "ours",
             shop.TAKE: "ours",
         }
-        passes: dict[str, list[tables.Measured]] = {
+        passes: dict[str, list[Counter[int]]] = {
             name: [] for name in names if self.packages or name != shop.PEER
         }
         store = shop.Shop([url], f"{self.prefix}stock:chair", {}, self.packages)
         with ExitStack() as stack, redis.Redis.from_url(url) as client:
             sell = pools.processes(stack, store, tables.DISTANT)
-            for _ in range(SALES.passes):
-                for name, each in passes.items():
-                    each.append(self._sell(sell, name, store.stock, client))
-                    self._steps(2)
+            client.set(store.stock, STOCK, ex=3600)
+            for name in passes:
+                sell(name, 0)  # imports and connections
+            for number in range(SALES.passes):
+                for name in order(list(passes), number):
+                    passes[name].append(self._sell(sell, name, store.stock, client))
+                    self._steps(8)
 
         title = f"Sales a second of one article, {tables.DISTANT} processes, {where}; least / most of one"
         section = Section(title, more_is_better=True)
         kind: Any
         for name, kind in names.items():
-            each = passes.get(name, [])
-            rate = median(one.sales for one in each) if each else None
-            text = f"{rate:,.0f}; {median(one.share for one in each):.0%} fair" if each else NO_PEER
-            section.rows.append(Row(name.removesuffix(" lock"), kind, rate, text))
+            section.rows.append(self._sales_row(name.removesuffix(" lock"), kind, passes.get(name, [])))
         return section
 
-    def _sell(self, sell: pools.Sell, name: str, stock: str, client: Any) -> tables.Measured:
+    def _sales_row(self, name: str, kind: Any, passes: Sequence[Counter[int]]) -> Row:
+        if not passes:
+            return Row(name, kind, None, NO_PEER)
+        rates = [sold.total() / (SALES.seconds * self.scale) for sold in passes]
+        totals = sum(passes, Counter[int]()).values()
+        share = min(totals) / max(totals) if len(totals) == tables.DISTANT else 0
+        return Row(name, kind, median(rates), f"{median(rates):,.0f}; {share:.0%} fair", rates)
+
+    def _sell(self, sell: pools.Sell, name: str, stock: str, client: Any) -> Counter[int]:
+        """Run one slice, and count the sales of each worker."""
         client.set(stock, STOCK, ex=3600)
-        sales = sell(name, 0)  # imports and connections
         begin = time.monotonic() + tables.WARM_UP
         end = begin + SALES.seconds * self.scale
-        sales += sell(name, end)
+        sales = sell(name, end)
         audit([sale.left for sale in sales], int(client.get(stock)))
-        return tables.measured(sales, tables.DISTANT, begin, end, 0)
+        return Counter(worker for worker, _, at in sales if begin <= at < end)
 
     def _timed(self, rows: Sequence[runner.Row], urls: Sequence[str]) -> list[Row]:
         """Measure rows beside the C baseline."""
@@ -174,7 +201,8 @@ def _rows(slices: Mapping[str, Sequence[Slice]]) -> list[Row]:
         kind: Any = {Baseline.name: "limit", "redis-py": "peer", RedlockPy.title: "peer"}.get(name, "ours")
         if any(done.took_ns for done in each):
             took = figures(each)["p50_us"]
-            rows.append(Row(name, kind, took, f"{took:,.0f} us"))
+            per_pass = [median(done.took_ns or [0]) / 1e3 for done in each]
+            rows.append(Row(name, kind, took, f"{took:,.0f} us", per_pass))
         else:
             rows.append(Row(name, kind, None, each[0].cause))
     return rows

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import redis
 
 import redbolt
+from bench.harness.runner import order
 from bench.switch.requests import LEASE, installed
 from bench.workers import pools
 from redbolt.compat import redis_py
@@ -50,6 +51,7 @@ class Waits(NamedTuple):
     median: float
     p99: float
     requests: int
+    p99_per_pass: list[float]
 
 
 @dataclass
@@ -113,21 +115,26 @@ def measure(
     step: Callable[[], None],
 ) -> dict[str, Waits]:
     """Run the rows in turn, with the same arrivals for each row of a pass."""
-    waits: dict[str, list[float]] = {row: [] for row in rows}
+    waits: dict[str, list[list[float]]] = {row: [] for row in rows}
     with ExitStack() as stack:
         ask = pools.start(stack, [Worker(url, name, number, packages) for number in range(WORKERS)])
         ask(methodcaller("warm_up", rows), time.monotonic())
         for seed in range(passes):
-            for row in rows:
+            for row in order(rows, seed):
                 start = time.monotonic() + 0.1
-                for reply in ask(methodcaller("serve", row, start, seconds, seed), start + seconds):
-                    waits[row] += reply
+                replies = ask(methodcaller("serve", row, start, seconds, seed), start + seconds)
+                waits[row].append([wait for reply in replies for wait in reply])
                 step()
     return {row: _summed_up(each) for row, each in waits.items()}
 
 
-def _summed_up(waits: list[float]) -> Waits:
+def _summed_up(passes: list[list[float]]) -> Waits:
+    waits = [wait for each in passes for wait in each]
+    p99_per_pass = [_percentile_ms(each, 99) for each in passes]
+    return Waits(_percentile_ms(waits, 50), _percentile_ms(waits, 99), len(waits), p99_per_pass)
+
+
+def _percentile_ms(waits: list[float], percent: int) -> float:
     if len(waits) < 2:
-        return Waits(sum(waits) * 1000, sum(waits) * 1000, len(waits))
-    cuts = statistics.quantiles(waits, n=100, method="inclusive")
-    return Waits(cuts[49] * 1000, cuts[98] * 1000, len(waits))
+        return sum(waits) * 1000
+    return statistics.quantiles(waits, n=100, method="inclusive")[percent - 1] * 1000

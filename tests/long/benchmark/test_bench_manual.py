@@ -15,6 +15,7 @@ OVERVIEW = {
         section(
             "A free lock, 0.5 ms away", {"redis-py": 1800, "Lock": 1200, "Lock, confirm_release=False": 1000}
         ),
+        section("Workers that lock every 3 seconds", {"redis-py": 2600, "Lock": 2000}),
         section("A busy lock, 0.5 ms away", {"redis-py": 990, "Lock": 10}),
     ]
 }
@@ -27,7 +28,7 @@ def test_the_headline_of_a_readme_gets_the_factors_of_make_bench(page, monkeypat
 
     new = manual.headline(old)
 
-    assert manual.FACTOR.findall(new) == ["99", "1.5", "1.8", "3.4"]
+    assert manual.FACTOR.findall(new) == ["99", "1.5", "1.8", "3.4", "1.3"]
     assert manual.FACTOR.split(new) == manual.FACTOR.split(old)
 
 

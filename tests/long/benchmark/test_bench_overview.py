@@ -1,20 +1,37 @@
 """The screen of ``make bench``."""
 
 import json
+import subprocess
+import sys
 
+from bench.manual import ROOT
 from tests.long.benchmark.helpers import bench
 from tests.support.clients import raw
 from tests.support.ports import free_port
 
 SHORT = "overview --seconds 0.4"
+ONE_PASS = """
+import json, sys, redis
+from bench.switch import occasional
+occasional.ROWS = (occasional.LOCK,)
+client = redis.Redis.from_url(sys.argv[1])
+url = f"{sys.argv[1]}?client_name=worker"
+occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list())))
+"""
 
 
 def test_it_fits_on_one_screen():
     lines = bench(SHORT).stdout.splitlines()
 
-    assert 25 < len(lines) <= 45
+    assert 25 < len(lines) <= 50
     assert max(map(len, lines)) <= 100
     assert all(place in "".join(lines) for place in ("on loopback", "0.5 ms away"))
+    for title, names in {
+        "Workers that lock every 3 seconds, 0.5 ms away": ["redis-py", "after install()", "Lock"],
+        "A free RedLock on 5 servers, 0.5 ms away": ["redlock-py", "RedLock"],
+    }.items():
+        [section] = (each for each in "\n".join(lines).split("\n\n") if each.startswith(title))
+        assert [row[:32].strip() for row in section.splitlines() if " us" in row] == names
 
 
 def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
@@ -22,8 +39,15 @@ def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
 
     sections = json.loads(bench(f"{SHORT} --nodes {valkey.url} --json -").stdout)["sections"]
 
-    assert [bool(section["rows"]) for section in sections] == [True, False, True, True]
+    assert [bool(section["rows"]) for section in sections] == [True, True, False, True, True]
+    assert {len(row["per_pass"]) for each in sections[-2:] for row in each["rows"] if row["value"]} == {5}
     assert raw(valkey, "KEYS", "*") == [b"theirs"]
+
+
+def test_the_connections_of_occasional_workers_stay_open_and_idle(valkey):
+    output = subprocess.check_output([sys.executable, "-c", ONE_PASS, valkey.url], cwd=ROOT, timeout=120)
+
+    assert max(int(each["idle"]) for each in json.loads(output) if each["name"] == "worker") >= 2
 
 
 def test_a_server_that_cannot_be_reached_is_one_line():

@@ -1,0 +1,80 @@
+"""The time for a free lock in worker processes that lock only every few seconds, and are idle in between."""
+
+from __future__ import annotations
+
+import time
+from array import array
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import cached_property, partial
+from operator import methodcaller
+
+import redis
+
+import redbolt.compat
+from bench.harness.runner import Slice
+from bench.switch.busy import INSTALLED, REDIS_PY
+from bench.switch.requests import LEASE, Requests
+from bench.workers import pools
+
+__all__ = ["PAUSE", "measure"]
+
+PAUSE = 3  # seconds between two locks of a worker
+LOCK = "Lock"
+ROWS = (REDIS_PY, INSTALLED, LOCK)
+WORKERS_PER_ROW = 20
+WARM_UP = 20  # cycles
+
+
+@dataclass
+class Worker:
+    """One process. It serves only one row, so that nothing else uses its connections.
+
+    It locks ``offset`` seconds after the start of each pass.
+    """
+
+    url: str
+    prefix: str
+    row: str
+    offset: float
+
+    @cached_property
+    def _requests(self) -> Requests:
+        if self.row == INSTALLED:
+            redbolt.compat.install()
+        client = redis.Redis.from_url(self.url)
+        make = partial(redbolt.Lock, client) if self.row == LOCK else partial(client.lock, timeout=LEASE)
+        return Requests(self.row, make, self.prefix)
+
+    def lock(self, start: float, cycles: int) -> array[int]:
+        """Wait for this worker's moment in a pass, and return the nanoseconds that each cycle took."""
+        requests = self._requests
+        time.sleep(max(0.0, start + self.offset - time.monotonic()))
+        return requests.run(PAUSE, cycles).took_ns
+
+
+def measure(url: str, prefix: str, passes: int, step: Callable[[], None]) -> dict[str, list[Slice]]:
+    """Let each worker lock once per pass, after a pass that connects and warms up.
+
+    The workers are spread evenly over a pass, and their rows alternate.
+    """
+    rows = ROWS * WORKERS_PER_ROW
+    workers = [
+        Worker(url, f"{prefix}{number}:", row, PAUSE * (number + 0.5) / len(rows))
+        for number, row in enumerate(rows)
+    ]
+    slices: dict[str, list[Slice]] = {row: [] for row in ROWS}
+    with ExitStack() as stack:
+        ask = pools.start(stack, workers)
+        start = time.monotonic()
+        ask(methodcaller("lock", start, WARM_UP), start + PAUSE)
+
+        for _ in range(passes):
+            start = max(start + PAUSE, time.monotonic())
+            replies = ask(methodcaller("lock", start, 1), start + PAUSE)
+            for first, row in enumerate(ROWS):
+                took_ns = array("q", (took for [took] in replies[first :: len(ROWS)]))
+                slices[row].append(Slice(took_ns, len(took_ns) / PAUSE))
+            step()
+    return slices

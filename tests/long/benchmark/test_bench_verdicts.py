@@ -1,0 +1,45 @@
+"""``make bench`` names a winner only if the difference is larger than the noise of the run."""
+
+from statistics import median
+
+import pytest
+
+from bench.overview.screen import Row, Section, verdict
+
+STEADY = [100] * 5
+
+
+def said(ours, *, more_is_better=False, **peers):
+    row = Row("ours", "ours", median(ours), "", ours)
+    rows = [Row(name, "peer", median(each), "", each) for name, each in peers.items()]
+    return verdict(Section("title", [*rows, row], more_is_better), row)
+
+
+@pytest.mark.parametrize(
+    ("ours", "expected"),
+    [
+        ([50, 52, 48, 50, 51], "2.0 x first"),
+        ([50, 0, 48, 50, 51], "2.0 x first"),
+        ([110, 111, 109, 110, 112], "loses to first"),
+        ([103] * 5, "about equal to first"),
+        ([97] * 5, "about equal to first"),
+        ([120, 80, 130, 90, 125], "about equal to first"),
+        ([80, 120, 70, 110, 75], "about equal to first"),
+        ([30, 200, 40, 150, 20], "too noisy to compare"),
+    ],
+)
+def test_the_passes_decide_what_is_noise(ours, expected):
+    assert said(ours, first=STEADY) == expected
+
+
+def test_a_disturbance_of_both_rows_hides_no_difference():
+    assert said([100, 500, 100, 900, 100], first=[120, 600, 120, 1080, 120]) == "1.2 x first"
+
+
+def test_only_a_clear_loss_to_another_peer_is_reported():
+    assert said(STEADY, first=[900] * 5, other=[80, 120, 70, 110, 75]) == "9.0 x first"
+    assert said(STEADY, first=[900] * 5, other=[80] * 5) == "loses to other"
+
+
+def test_more_sales_are_better():
+    assert said([200] * 5, first=STEADY, more_is_better=True) == "2.0 x first"
