@@ -164,13 +164,6 @@ def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
     assert not lock.locked()
 
 
-def test_unused_connections_are_closed_so_that_a_test_database_can_be_dropped(database, clock):
-    with Lock(database.url, "job"):
-        pass
-    clock(3)
-    eventually(lambda: not database.sessions(), 20)
-
-
 def test_a_renewal_that_is_due_does_not_race_the_release(database):
     with Lock(database.url, "job") as lock:
         lease = lock._last_grant()

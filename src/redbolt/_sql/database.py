@@ -21,7 +21,7 @@ from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sessions.workers import Lane, Workers
 from redbolt._sql.address import Address
 from redbolt._sql.dialect import Conflict, Rows, Values
-from redbolt._sql.link import Link
+from redbolt._sql.link import Failures, Link
 from redbolt._sql.table import Table
 from redbolt._sql.turns import Purpose
 from redbolt.errors import SetupError
@@ -33,7 +33,11 @@ _SECOND: Final = 1_000_000_000
 _FEW: Final = 4  # fewer leases are renewed one by one
 _TOGETHER: Final = 200  # leases that one statement renews
 _SLICE_NS: Final = _SECOND // 10  # spent on single leases, before all are looked at again
-_IDLE_NS: Final = 3 * _SECOND  # until unused connections are closed; DROP DATABASE after tests waits for 5 s
+_IDLE_NS: Final = 60 * _SECOND  # until the unused connection of the callers is closed
+# Between two looks at whether it is in the way. DROP DATABASE waits for 5 s, and callers that come at whole
+# seconds should not meet a look.
+_LOOK_NS: Final = 3_300_000_000
+_MAX_IDLE: Final = 4  # for each server; a program may have a schema per tenant, or an engine per job
 
 
 class Place(Protocol):
@@ -87,9 +91,12 @@ class Database:
         self.workers = Workers(2)
         self.workers.acquires = Lane(1)  # so that tasks join a line in the order of their calls
 
-        self._for_callers = Link(address, self.table)
-        self._for_thread = Link(address, self.table)
+        failures = Failures()
+        self._for_callers = Link(address, self.table, failures)
+        self._for_thread = Link(address, self.table, failures)
+        self._server = address.shown.rpartition("/")[0]
         self._used_ns = 0
+        self._looked_ns = 0
 
         self._mutex = real_rlock()
         self._held: weakref.WeakSet[Duty] = weakref.WeakSet()  # renewed while somebody can release them
@@ -188,7 +195,7 @@ class Database:
                 self._thread.start()
 
     def _work(self, wake: Signal) -> None:
-        """Renew leases until there are none, or until another thread has taken over."""
+        """Renew leases until the database is no longer in use, or until another thread has taken over."""
         survivor = Survivor(f"the renewal of locks on {self.shown}")
         while self._thread is not None and self._wake is wake:
             with survivor:
@@ -196,16 +203,30 @@ class Database:
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
-                self._wake_ns = min([*dues, now + _SECOND])  # a wait does not count the time of a suspend
-                if not dues and not self.lines and now > self._used_ns + _IDLE_NS:
+                look_ns = NEVER if dues or self.lines else max(self._used_ns, self._looked_ns) + _LOOK_NS
+                self._wake_ns = min(*dues, look_ns, now + _SECOND)  # a wait does not count a suspend
+                if now >= look_ns and not self._may_stay_connected(now):
                     self._thread = None
                     break
-            wake.wait((self._wake_ns - now) / 1e9)
+
+            if now < look_ns:
+                wake.wait((self._wake_ns - now) / 1e9)
+            else:
+                with survivor:
+                    self._for_thread.close()  # no caller waits for its next login
+                    in_foreground(self._for_callers.close_if_in_the_way)
+                self._looked_ns = now
 
         in_foreground(self._for_callers.close)
         with survivor:
             self._tend(_SECOND)
         self._for_thread.close()
+
+    def _may_stay_connected(self, now: int) -> bool:
+        """Whether it was used lately, and is among the last few of its server that were."""
+        neighbours = [other for other in copy_values(_databases) if other._server == self._server]
+        used_later = sum(other._used_ns > self._used_ns for other in neighbours)
+        return now <= self._used_ns + _IDLE_NS and used_later < _MAX_IDLE
 
     def _tend(self, slice_ns: int) -> None:
         """Renew what is due, and then remove abandoned leases for a while."""

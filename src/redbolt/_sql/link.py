@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -18,13 +19,15 @@ from redbolt._sql.table import Table
 from redbolt._sql.turns import Purpose, Turns
 from redbolt.errors import SetupError
 
-__all__ = ["Link"]
+__all__ = ["Failures", "Link"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
 _MIN_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
 _CONNECT_NS: Final = 10_000 * _MS  # for a login to one server
 _IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
+_OUTDATED_NS: Final = 3000 * _MS  # after such a pause, a refusal only counts if a new connection gets it too
+_TRUSTED_NS: Final = 55_000 * _MS  # after a longer one, a connection has to answer before it is used
 _GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
 _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
 _ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
@@ -44,6 +47,12 @@ class Session(Connection, Protocol):
     id: int
     is_busy: bool
     gives_up_ns: int
+
+    def has_input(self) -> bool:
+        """Whether there is something to read. On an idle connection, the server has then closed it."""
+
+    def blocks_maintenance(self, until_ns: int) -> bool:
+        """Whether a statement such as DROP DATABASE waits for this connection to close."""
 
     def send(self, statement: str, values: Values) -> None: ...
 
@@ -114,6 +123,12 @@ class _Errand(Generic[T]):
             future.add_done_callback(lambda done: done.exception() or self._dispose(done.result()))
 
 
+class Failures:
+    """When any connection to a database has last timed out or was reset."""
+
+    latest_ns = 0
+
+
 class Link:
     """One connection, on which threads take turns.
 
@@ -121,12 +136,14 @@ class Link:
         replied_ns: when the database has last executed a statement of it.
     """
 
-    def __init__(self, address: Address, table: Table) -> None:
+    def __init__(self, address: Address, table: Table, failures: Failures) -> None:
         self.replied_ns = 0
+        self._failures = failures
         self._failed_ns = 0
         self._address = address
         self._table = table
         self._turns = Turns()
+        self._pid = os.getpid()
 
         self._idle: Session | None = None
         self._in_use: Session | None = None
@@ -167,29 +184,29 @@ class Link:
                 raise NoEffect("no reply in time")  # others have tried in the meantime
             until_ns = max(until_ns, now + _MIN_NS)
 
+            if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
+                self._failures.latest_ns = now
+                self.close()
+            may_be_outdated = self._idle is not None and now > self._used_ns + _OUTDATED_NS
+
             try:
                 session, self._idle = self._idle or self._connection(until_ns), None
                 self._in_use = session
                 if session is not self._checked:
                     self._check(session, until_ns)
+                elif self._used_ns < max(self._failures.latest_ns, now - _TRUSTED_NS):
+                    self._ping(session, until_ns)
 
                 sent_ns = self._sent_ns = now_ns()
                 if on_send is not None:
                     on_send(sent_ns)
-                try:
-                    session.send(statement, values)
-                    if sent_ns > self._used_ns + _IDLE_NS:
-                        self._replace_if_dropped(session, until_ns)
-                    rows = session.receive(until_ns)
-                except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
-                    self._table.create(session, until_ns)
-                    rows = session.run(statement, values, until_ns)
+                rows = self._execute(session, statement, values, until_ns, may_be_outdated)
             except (Conflict, NoTable) as error:
                 self.replied_ns = self._used_ns = now_ns()
                 self._idle, session = session, None
                 raise Conflict(str(error) or "the table is missing") from error
             except Unavailable as error:
-                self._failed_ns = self._used_ns = now_ns()
+                self._failures.latest_ns = self._failed_ns = self._used_ns = now_ns()
                 failed, session = session, None
                 if (failed is not None and self._put_away(failed, error)) or not sent_ns:
                     raise NoEffect(str(error)) from error
@@ -207,6 +224,22 @@ class Link:
                     turns.lock.release()
                 except RuntimeError:
                     pass
+
+    def _execute(
+        self, session: Session, statement: str, values: Values, until_ns: int, may_be_outdated: bool
+    ) -> Rows:
+        try:
+            session.send(statement, values)
+            if self._sent_ns > self._used_ns + _IDLE_NS:
+                self._replace_if_dropped(session, until_ns)
+            return session.receive(until_ns)
+        except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
+            self._table.create(session, until_ns)
+            return session.run(statement, values, until_ns)
+        except SetupError as error:
+            if may_be_outdated:  # the caller tries again, and may then reach a new primary
+                raise Unavailable(str(error)) from error
+            raise
 
     def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
         """The wait counts only as far as the database is silent during it."""
@@ -255,6 +288,13 @@ class Link:
 
         self._table.inspect(session, until_ns)
         self._checked = session
+        self._used_ns = now_ns()
+
+    def _ping(self, session: Session, until_ns: int) -> None:
+        """Try an idle connection with a statement whose loss leaves nothing in doubt."""
+        session.send("SELECT 1", {})
+        self._replace_if_dropped(session, until_ns)
+        session.receive(until_ns)
         self._used_ns = now_ns()
 
     def _replace_if_dropped(self, session: Session, until_ns: int) -> None:
@@ -330,6 +370,25 @@ class Link:
         session = self._in_use
         if session is not None and session.is_busy:
             session.cancel(until_ns)
+
+    # ---- closing ----
+
+    def close_if_in_the_way(self) -> None:
+        """Close an idle connection, unless the server confirms that nobody waits for that."""
+        is_inherited = os.getpid() != self._pid  # a greenlet that was about to run survives a fork
+        if is_inherited or not self._turns.lock.acquire(False):
+            return
+
+        may_stay = False
+        try:
+            with suppress(Unavailable, SetupError, NoTable):
+                may_stay = self._idle is not None and not self._idle.blocks_maintenance(now_ns() + _MIN_NS)
+        finally:
+            try:
+                if not may_stay:
+                    self.close()
+            finally:
+                self._turns.lock.release()
 
     def close(self) -> None:
         with self._turns.lock:

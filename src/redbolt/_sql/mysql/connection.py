@@ -152,6 +152,12 @@ class Connection:
     def end_statement(self, until_ns: int) -> None:
         self.receive(until_ns)
 
+    def has_input(self) -> bool:
+        return bool(self._poll.poll(0))
+
+    def blocks_maintenance(self, until_ns: int) -> bool:
+        return False  # no statement waits for an idle connection
+
     def is_running(self, session_id: int, until_ns: int) -> bool:
         return bool(self.run(_RUNNING, {"session": session_id}, until_ns))
 

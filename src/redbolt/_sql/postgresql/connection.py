@@ -43,6 +43,12 @@ _RUNNING: Final = (
     "FROM pg_catalog.pg_stat_activity WHERE pid = %(session)s AND pid <> pg_backend_pid()"
     " AND state = 'active' AND strpos(query, 'redbolt_locks') > 0"
 )
+# Whoever drops, renames, moves or copies a database locks it, and then waits 5 s for its sessions to end.
+_MAINTENANCE: Final = (
+    "SELECT 1 FROM pg_catalog.pg_locks JOIN pg_catalog.pg_database AS own"
+    " ON classid = own.tableoid AND objid = own.oid WHERE datname = current_database()"
+    " AND locktype = 'object' AND mode IN ('ShareLock', 'AccessExclusiveLock')"
+)
 
 
 @lru_cache(64)
@@ -136,6 +142,12 @@ class Connection:
             self._request_cancel(until_ns)  # if it fails, it may still hit a later statement
             self.wait(min(until_ns, now_ns() + _CANCEL_AGAIN_NS))
         self._receive(until_ns)
+
+    def has_input(self) -> bool:
+        return bool(self._poll.poll(0))
+
+    def blocks_maintenance(self, until_ns: int) -> bool:
+        return bool(self.run(_MAINTENANCE, {}, until_ns))
 
     def is_running(self, session_id: int, until_ns: int) -> bool:
         return bool(self.run(f"SELECT count(*) {_RUNNING}", {"session": session_id}, until_ns)[0][0])

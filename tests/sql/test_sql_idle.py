@@ -1,0 +1,151 @@
+"""An idle connection saves the next lock its login, fails no call, and is in nobody's way."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import redbolt
+from redbolt.sql import Lock
+from tests.sql.logins import WAIT, engine_for, listen
+from tests.sql.pauses import rest
+from tests.support.clients import eventually
+from tests.support.round_trips import Network
+from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
+
+pytestmark = [pytest.mark.optional, pytest.mark.gate]
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+
+@pytest.fixture
+def network(database):
+    with Network() as made:
+        made.url = database.url_of(port=made.port_for("127.0.0.1", database.port))
+        yield made
+        redbolt.close()
+
+
+def idle_lock(place):
+    with Lock(place, "job", blocking_timeout=WAIT):
+        return Lock(place, "job", blocking=False)
+
+
+def check_round_trips(server):
+    arguments = [server.kind, str(server.port), server.certificate.path]
+    command = [sys.executable, "-m", "tests.sql.count_round_trips", *arguments]
+    counts = json.loads(subprocess.check_output(command, cwd=Path(__file__).parents[2], timeout=200))
+    assert list(counts.values()) == [2] * 12, counts
+
+
+def test_a_lock_on_postgresql_takes_two_round_trips_after_a_pause(tls_postgresql):  # noqa: F811
+    check_round_trips(tls_postgresql)
+
+
+def test_a_lock_on_mariadb_takes_two_round_trips_after_a_pause(tls_mariadb):  # noqa: F811
+    check_round_trips(tls_mariadb)
+
+
+def test_it_is_closed_after_a_minute(database, clock):
+    lock = idle_lock(database.url)
+    rest(lock, clock, 50)
+    assert len(database.sessions()) == 1
+    rest(lock, clock, 10)
+    eventually(lambda: not database.sessions(), 20)
+
+
+def test_it_is_checked_after_55_seconds(network, clock):
+    with Lock(network.url, "job", 600) as lock:
+        clock(56)
+        with network.counting() as count:
+            assert lock.owned()
+    assert count.round_trips == 2
+
+
+def test_it_is_checked_once_after_the_other_one_was_reset(database, network, clock):
+    def renew():
+        clock(21)
+        eventually(lambda: lock.left() > 50, 20, "it is renewed")
+
+    with Lock(network.url, "job", 60) as lock:
+        for_calls = set(database.sessions())
+        renew()
+        [for_renewals] = set(database.sessions()) - for_calls
+        end = "KILL %s" if database.kind == "mysql" else "SELECT pg_terminate_backend(%s)"
+        database.admin(end, for_renewals)
+        eventually(lambda: for_renewals not in database.sessions(), 20)
+        renew()
+
+        with network.counting() as count:
+            assert lock.owned()
+            assert lock.owned()
+    assert count.round_trips == 3
+
+
+def test_no_statement_is_sent_on_one_that_the_server_has_closed(database, clock, monkeypatch):
+    lock = idle_lock(database.url)
+    monkeypatch.setattr("redbolt._sql.row._RETRY_NS", 60 * 10**9)  # leaves no time for a second try
+    for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
+        database.end_sessions()
+        eventually(lambda: not database.sessions(), 20)
+        clock(1)
+        assert call() is result
+    assert not lock.locked()
+
+
+@on_postgresql
+def test_one_to_a_former_primary_fails_no_call(database, clock):
+    opened = []
+    engine = engine_for(database.url, "psycopg")
+    listen(engine, "connect", lambda made, _: opened.append(made))
+    lock = idle_lock(engine)
+    opened[0].execute("SET default_transaction_read_only = on")
+    opened[0].commit()
+
+    rest(lock, clock, 10)
+    with lock:
+        assert len(opened) == 2
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DROP DATABASE tenant",
+        "CREATE DATABASE other TEMPLATE tenant",
+        "ALTER DATABASE tenant RENAME TO other",
+    ],
+)
+def test_it_gives_way_to_maintenance(database, clock, statement):
+    database.admin("CREATE DATABASE tenant OWNER shop")
+    try:
+        lock = idle_lock(database.url.removesuffix("shop") + "tenant")
+        rest(lock, clock, 10)
+        with ThreadPoolExecutor(1) as pool:
+            done = pool.submit(database.admin, statement)
+            eventually(lambda: database.admin("SELECT 1 FROM pg_locks WHERE locktype = 'object'"), 20)
+            rest(lock, clock, 3.3)
+            done.result()
+    finally:
+        for name in ("tenant", "other"):
+            database.admin(f"DROP DATABASE IF EXISTS {name} (FORCE)")
+
+
+@on_postgresql
+def test_it_is_closed_if_the_login_may_not_look_for_maintenance(database, clock):
+    database.admin("REVOKE SELECT ON pg_locks FROM PUBLIC")
+    try:
+        rest(idle_lock(database.url), clock, 4)
+        eventually(lambda: not database.sessions(), 20)
+    finally:
+        database.admin("GRANT SELECT ON pg_locks TO PUBLIC")
+
+
+@on_postgresql
+def test_few_stay_open_for_a_program_with_an_engine_per_job(database, clock):
+    for _ in range(7):
+        lock = idle_lock(engine_for(database.url, "psycopg"))
+    rest(lock, clock, 4)
+    eventually(lambda: len(database.sessions()) == 4, 20)
