@@ -327,11 +327,13 @@ def _enter(me: Contender, kind: str, data: bytes, keep_folder: bool, until_ns: i
     session, folder = me.session, me.folder
     create = Create if session.is_legacy else Create2
     node = create(f"{folder}/{me.mark}-{kind}-", data, session.acl, _EPHEMERAL_SEQUENTIAL)
-    if not keep_folder:
-        session.used(folder)
+    if not keep_folder and session.may_be_swept(folder):
+        session.tell(_CreateContainer(folder, b"", session.acl, _CONTAINER))
     while True:
         try:
             created, children = session.ask_all([node, GetChildren(folder, me.note_folder_change)], until_ns)
+            if not keep_folder:
+                session.used(folder)
             return created[1] if create is Create2 else None, children
         except NoNodeError:
             _make_folder(session, folder, keep_folder or session.is_legacy, until_ns)

@@ -21,7 +21,7 @@ from kazoo.protocol.serialization import CheckVersion, Delete, GetChildren, GetD
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import Survivor, warn_once
 from redbolt._sessions.backend import Unavailable
 from redbolt._sessions.workers import Workers, patient_from
@@ -46,6 +46,7 @@ _DOUBT_NS: Final = 600_000_000_000  # far longer than a leader keeps a silent fo
 _LOOK_NS: Final = 2_000_000_000
 _WORKERS: Final = 8  # for each kind of call; their requests are pipelined
 _KEPT: Final = 64  # folders that stay for their next use
+_RECENT_NS: Final = 1_000_000_000  # the servers have seldom deleted a folder so soon after its use
 
 
 class Session(Connection):
@@ -64,7 +65,7 @@ class Session(Connection):
         self._lapsed: deque[str] = deque()  # those whose watch has to be set again
         self._waiting: dict[str, set[threading.Event]] = {}  # by the node that they wait for
         self._strays: deque[tuple[str, str]] = deque()  # folders, and marks of nodes that must not stay there
-        self._folders: dict[str, None] = {}  # in the order of their last use
+        self._folders: dict[str, int] = {}  # with the time of their last use, and in that order
         # By folder and mark: until when a node may still appear.
         self._doubted: dict[str, dict[str, int]] = {}
         self._next_look_ns = 0
@@ -294,12 +295,17 @@ class Session(Connection):
                 with suppress(NoNodeError):
                     self.ask(Delete(f"{folder}/{child}", -1), until_ns)
 
+    def may_be_swept(self, folder: str) -> bool:
+        """Whether a folder was last used a while ago. The servers delete the empty ones once a minute."""
+        return not self.is_legacy and now_ns() > self._folders.get(folder, NEVER) + _RECENT_NS
+
     def used(self, folder: str) -> None:
         """Note the use of a folder, and delete an old one if it is empty. The servers do that, too, but by
         default only for 10,000 folders a minute.
         """
         with self._noting:
-            self._folders[folder] = self._folders.pop(folder, None)
+            self._folders.pop(folder, None)
+            self._folders[folder] = now_ns()
             if len(self._folders) <= _KEPT:
                 return
             oldest = next(iter(self._folders))
