@@ -28,6 +28,7 @@ _CONNECT_NS: Final = 10_000 * _MS  # for a login to one server
 _IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
 _OUTDATED_NS: Final = 3000 * _MS  # after such a pause, a refusal only counts if a new connection gets it too
 _TRUSTED_NS: Final = 55_000 * _MS  # after a longer one, a connection has to answer before it is used
+_ASK_NS: Final = 800 * _MS  # for a question while nobody uses it; a caller waits at least 1 s for its turn
 _GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
 _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
 _ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
@@ -382,7 +383,7 @@ class Link:
         may_stay = False
         try:
             with suppress(Unavailable, SetupError, NoTable):
-                may_stay = self._idle is not None and not self._idle.blocks_maintenance(now_ns() + _MIN_NS)
+                may_stay = self._idle is not None and not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
         finally:
             try:
                 if not may_stay:
