@@ -13,7 +13,7 @@ import redis
 from redis.credentials import UsernamePasswordCredentialProvider
 
 import redbolt
-from redbolt._engine import engine_for, engines
+from redbolt._engine import engine_for, engines, registry
 from redbolt.local import LocalCluster, LocalNode, LocalSentinels
 from tests.support.both_apis import WAYS, Make, making, use
 from tests.support.clients import eventually, raw
@@ -60,8 +60,8 @@ def logins() -> int:
 
 
 def in_time(clock: Callable[[float], None], predicate: Callable[[], object]) -> None:
-    """Let more than 30 seconds pass, and then some more until the predicate is true."""
-    clock(31)
+    """Let the time for idle logins pass, and then some more until the predicate is true."""
+    clock(registry._IDLE_NS / 1e9 + 1)
     eventually(lambda: predicate() or clock(2), 20)
 
 
@@ -125,7 +125,10 @@ def test_a_holder_and_a_waiter_are_not_harmed(make: Make, server: LocalNode, clo
     waiter.release()
 
 
-def test_an_engine_that_owes_an_undo_stays(make: Make, engine_kind: str, server: LocalNode, clock) -> None:
+def test_an_engine_that_owes_an_undo_stays(
+    make: Make, engine_kind: str, server: LocalNode, clock, monkeypatch
+) -> None:
+    monkeypatch.setattr(registry, "_IDLE_NS", 30_000_000_000)  # this undo is given up after a minute
     raw(server, "SET", "name", "token")
     with FaultProxy(server) as proxy:
         crowd(make, proxy.url)

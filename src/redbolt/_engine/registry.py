@@ -23,7 +23,7 @@ from redbolt.node import Node
 
 __all__ = ["close_engines", "engines", "get_or_create", "is_in_use", "on_close", "on_freed", "on_idle"]
 
-_IDLE_NS: Final = 30_000_000_000
+_IDLE_NS: Final = 60_000_000_000  # longer than an idle connection is trusted
 _CHECK_NS: Final = 2_000_000_000
 _FEW: Final = 3  # idle engines that stay connected for any time
 _MAX_CONNECTED: Final = 32  # those that stay connected for `_IDLE_NS`
