@@ -11,6 +11,7 @@ import redis
 from redis.crc import key_slot
 
 from redbolt._clients.cluster import ClusterSeeds, read_slots
+from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address
 from redbolt.node import Node, NodeLike, as_node
 
@@ -108,11 +109,8 @@ def _client(node: Node, place: Address | None) -> redis.Redis:
         settings |= {"host": node.host, "port": node.port}
     if place is not None:
         settings["host"], settings["port"] = place
-    # Servers before Redis 6, and some proxies, know no other protocol.
-    settings |= {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, "protocol": 2}
+    settings |= {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT}
     settings["decode_responses"] = False
-    # twemproxy closes the connection on CLIENT SETINFO.
-    settings |= dict.fromkeys(
-        ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
-    )
+    # Servers before Redis 6, and some proxies, lack HELLO. twemproxy closes the connection on CLIENT SETINFO.
+    settings |= PLAIN_HANDSHAKE
     return redis.Redis(connection_pool=redis.ConnectionPool(kind, **settings))

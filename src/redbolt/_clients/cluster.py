@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import redis
 from redis.exceptions import RedisError
 
-from redbolt._clients.discovery import Login
+from redbolt._clients.discovery import PLAIN_HANDSHAKE, Login
 from redbolt._clients.host_lists import Address, listed, read_host_list
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
@@ -142,7 +142,7 @@ def open_connection(node: Login, address: Address) -> Any:
             setattr(connection, name, _LIMIT if own is None else min(own, _LIMIT))
         return connection
     host, port = address
-    settings: dict[str, Any] = {"username": node.username, "password": node.password, "protocol": 2}
+    settings: dict[str, Any] = {"username": node.username, "password": node.password, **PLAIN_HANDSHAKE}
     settings |= {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT}
     return redis.Connection(host=host, port=port, **settings)  # type: ignore[no-untyped-call]
 

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Final, Protocol
+
+import redis
 
 from redbolt._clients.dialer import Dialer
 
-__all__ = ["Discovery", "Login"]
+__all__ = ["PLAIN_HANDSHAKE", "Discovery", "Login"]
+
+_LIBRARY_INFO: Final = ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
+PLAIN_HANDSHAKE: Final[dict[str, Any]] = {"protocol": 2, **dict.fromkeys(_LIBRARY_INFO)}
+"""Arguments with which redis-py sends neither HELLO nor CLIENT SETINFO, which cost round trips."""
 
 
 class Discovery(Protocol):

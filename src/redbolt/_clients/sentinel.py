@@ -17,6 +17,7 @@ from redis.exceptions import NoPermissionError, RedisError
 from redis.retry import Retry
 from redis.utils import str_if_bytes
 
+from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
 from redbolt._clients.key_names import is_for_asyncio
 from redbolt._clients.providers import with_borrowed_provider
@@ -162,15 +163,21 @@ class SentinelPrimary:
         return max(answers, key=lambda answer: (answer[0], -order.index(answer[1])))
 
     def _ask_one(self, sentinel: Address) -> _Answer:
-        options = {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, **self.settings()}
+        options = {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, **PLAIN_HANDSHAKE}
+        options |= self.settings()
         with redis.Redis(host=sentinel[0], port=sentinel[1], **options) as client:
-            known: Any = client.sentinel_masters()
-            if self.name not in known:
-                names = ", ".join(map(repr, sorted(known))) or "none"
-                raise LookupError(
-                    f"the sentinels know no primary with the name {self.name!r}; they know {names}"
-                )
-            found = self._address(client, known[self.name])
+            questions: Any = client.pipeline(transaction=False)
+            questions.sentinel_masters()
+            questions.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name)
+            known, named = questions.execute(raise_on_error=False)
+            client.connection_pool.disconnect()  # redis-py 5.0.0 leaves that to the garbage collector
+        if isinstance(known, Exception):
+            raise known
+        if self.name not in known:
+            names = ", ".join(map(repr, sorted(known))) or "none"
+            raise LookupError(f"the sentinels know no primary with the name {self.name!r}; they know {names}")
+
+        found = self._address(named, known[self.name])
         if found is None:
             raise LookupError(f"the sentinels report no primary of {self.name!r} that is up")
         return known[self.name]["config-epoch"], sentinel, found
@@ -182,18 +189,18 @@ class SentinelPrimary:
                 return error
         return LookupError(f"no sentinel answers: {max(map(self._cause, errors), key=is_setup_fault)}")
 
-    def _address(self, client: Any, state: Mapping[str, Any]) -> Address | None:
+    def _address(self, named: Any, state: Mapping[str, Any]) -> Address | None:
         """The primary according to one sentinel; None if it is down.
 
         ``state`` is from SENTINEL MASTERS. On the sentinel that leads a failover, it describes the old
-        primary until all replicas follow the new one.
+        primary until all replicas follow the new one. ``named`` is the reply to GET-MASTER-ADDR-BY-NAME.
         """
         described = str(state["ip"]), int(state["port"])
-        try:
-            named = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name)
-        except NoPermissionError as refusal:
-            self.lacks_right(refusal.with_traceback(None))
+        if isinstance(named, NoPermissionError):
+            self.lacks_right(named.with_traceback(None))
             named = described
+        elif isinstance(named, Exception):
+            raise named
         if not named:
             return None
         found = str_if_bytes(named[0]), int(named[1])

@@ -122,7 +122,7 @@ class Cluster:
             shard = same[0] if same else self.shard_at(group.primary)
             if same:
                 left.remove(shard)
-            shard.address, shard.servers = group.primary, group.servers
+            shard.update(group.primary, group.servers)
             for first, last in group.slots:
                 self._by_slot[first : last + 1] = [shard] * (last - first + 1)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
+from redbolt._base.clock import now_ns
 from redbolt._clients.host_lists import listed
 from redbolt._engine.contract import (
     Engine,
@@ -18,6 +19,8 @@ __all__ = ["Address", "MakeEngine", "Shard", "SlotRouter", "Topology"]
 
 Address: TypeAlias = tuple[str, int]
 MakeEngine: TypeAlias = Callable[[Node], Engine]
+
+_FRESH_NS: Final = 2_000_000_000  # outlasts a connect and a redirection on a slow link
 
 
 class Topology(Protocol):
@@ -60,6 +63,8 @@ class Shard:
         self.address = address
         self.servers = frozenset((address,))
         self.node = replace(cluster.node, host=address[0], port=address[1], discovery=self)
+        self._fresh_until_ns = 0
+        self._was_looked_up = False
 
     def __reduce__(self) -> Any:
         raise TypeError("a part of a cluster belongs to its process")
@@ -69,7 +74,17 @@ class Shard:
         """The address of the primary."""
         return listed([self.address])
 
+    def update(self, primary: Address, servers: frozenset[Address]) -> None:
+        """Record the addresses that the cluster has just reported."""
+        self.address, self.servers = primary, servers
+        self._fresh_until_ns = now_ns() + _FRESH_NS
+
     def find(self) -> Address:
-        """Ask the cluster for the address of the primary."""
-        self._cluster.refresh(self.address)
+        """Ask the cluster for the address of the primary. The first lookup can use an answer that another
+        shard has just got. A later one may be due to a fault, so it always asks.
+        """
+        is_known = not self._was_looked_up and now_ns() < self._fresh_until_ns
+        self._was_looked_up = True
+        if not is_known:
+            self._cluster.refresh(self.address)
         return self.address
