@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import re
 import select
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,7 +20,7 @@ from redbolt import Lock, NodesUnavailable
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import Make
-from tests.support.clients import SLACK, eventually, open_sockets, raw
+from tests.support.clients import SLACK, agents, eventually, open_sockets, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
@@ -252,18 +254,33 @@ class Meeting:
         assert [said(call.result()) for call in calls] == [[YES]] * 3
 
 
+def agent_sleeps(engine_kind: str) -> int | None:
+    """How often the agent has gone to sleep. None if it has ended, or if the system does not tell."""
+    for thread in agents(engine_kind):
+        with suppress(OSError):
+            status = Path(f"/proc/self/task/{thread}/status").read_text()
+            if found := re.search(r"\bvoluntary_ctxt_switches:\s*(\d+)", status):
+                return int(found[1])
+    return None
+
+
+def wait_for_turn_of_agent(engine_kind: str) -> None:
+    if sleeps := agent_sleeps(engine_kind):
+        eventually(lambda: agent_sleeps(engine_kind) != sleeps, 20, "the agent has had a turn")
+
+
 @pytest.mark.slow
 @pytest.mark.gate
-def test_the_connections_of_several_threads_stay_for_a_minute(engine_of, clock) -> None:
+def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engine_of, clock) -> None:
     meeting = Meeting()
     with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
         engine = engine_of(node.url)
         meeting.hold(engine)
         engine.undo(KEY, TOKEN)  # starts the agent
         eventually(lambda: not engine.pending(TOKEN))
-        for _ in range(10):
-            clock(4)
-            time.sleep(0.15)  # the agent would close them at one of its turns
+        for _ in range(4):
+            clock(11)
+            wait_for_turn_of_agent(engine_kind)
         meeting.hold(engine)
         assert len(node.peers) == 3
 
@@ -291,12 +308,9 @@ def test_one_dropped_connection_has_the_others_checked(engine_of, clock, reset: 
 def our_sockets(port: int) -> Iterator[socket.socket]:
     """Copies of all sockets of this process that are connected to a port."""
     for fd in open_sockets():
-        with socket.socket(fileno=os.dup(fd)) as one:
-            try:
-                is_ours = one.family == socket.AF_INET and one.getpeername()[1] == port
-            except OSError:
-                continue
-            if is_ours:
+        # The descriptor may have been closed since it was listed, or have no peer.
+        with suppress(OSError), socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as one:
+            if one.getpeername() == ("127.0.0.1", port):
                 yield one
 
 

@@ -1,6 +1,10 @@
 """The simulation with an event loop that is blocked, and with callers that never wait."""
 
+import asyncio
+
 from tests.simulation import play_blocked_loop
+from tests.simulation.blocked_loop import BlockedLoop
+from tests.simulation.play import NAME
 
 
 def test_nobody_enters_without_a_valid_lease():
@@ -9,5 +13,33 @@ def test_nobody_enters_without_a_valid_lease():
     assert seen["grants without waiting"]
 
 
+class StoppedServer(BlockedLoop):
+    """A run with one fault: a server stops with a write in its backlog, and the undo never reaches it."""
+
+    node_counts = (3,)
+    leases_ms = (500,)
+
+    async def run(self):
+        self.forgets = False
+        self.tasks = self.trying = []
+        server, *_ = self.world.servers.values()
+        lock = self.lock(0)
+        self.calls += 4
+        async with lock:
+            await asyncio.sleep(0.02)  # all connections are made
+        await asyncio.sleep(0.02)
+
+        server.pause()
+        async with lock:
+            token = lock.lease.token
+            await asyncio.sleep(0.02)
+            server.up_ns = lambda: 3600 * 10**9
+        await asyncio.sleep(600)  # the client gives up the connection
+        self.heal(server)
+        assert server.get(NAME) == token
+
+        await self.finish(clients=1)
+
+
 def test_a_server_that_is_stopped_for_longer_than_the_lease_may_keep_a_token():
-    assert play_blocked_loop(1357).seen["writes past their undo"]
+    assert StoppedServer(seed=1, events=0).result(1, mutant=None).seen["writes past their undo"]
