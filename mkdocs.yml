@@ -117,6 +117,7 @@ nav:
       - guarantees.md
       - compatibility.md
       - performance.md
+      - round-trips.md
       - how-it-works.md
       - CHANGELOG.md
   - Contributing:

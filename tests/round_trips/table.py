@@ -1,0 +1,12 @@
+"""The table of ``docs/round-trips.md``: the number of round trips, by call."""
+
+import re
+
+from tests.support.docs import ROOT
+
+_PAGE = (ROOT / "docs/round-trips.md").read_text(encoding="utf-8")
+PROMISED = {call: int(number) for call, number in re.findall(r"^\| (.+) \| (\d+) \|$", _PAGE, re.MULTILINE)}
+
+# These rows are counted in tests/sql and tests/zookeeper.
+ON_DATABASES = "`with` on a lock on PostgreSQL or MySQL"
+ON_ZOOKEEPER = "`with` on a lock on ZooKeeper"
