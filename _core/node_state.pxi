@@ -89,8 +89,12 @@ cdef rb_tls_settings* tls_settings(object given) except NULL:
     cdef rb_tls_settings* settings
     cdef bytes text
     cdef int i
-    if given is None or not has_tls():
+    if given is None or why_no_tls():
         raise ValueError("the native engine cannot connect to this node by TLS")
+    from redbolt._clients.tls_library import python_rules  # imported here: it loads ssl
+
+    rules = python_rules()
+    given = given._replace(ciphers=given.ciphers or rules.ciphers)
     settings = <rb_tls_settings*>calloc(1, sizeof(rb_tls_settings))
     if settings == NULL:
         raise MemoryError()
@@ -102,23 +106,22 @@ cdef rb_tls_settings* tls_settings(object given) except NULL:
     settings.verifies = given.verifies
     settings.checks_name = given.checks_name
     settings.least_version = given.least_version
-    settings.verify_flags = given.verify_flags
+    settings.verify_flags = rules.verify_flags
+    settings.security_level = rules.security_level
     return settings
 
 
-cdef int tls_found = -1     # -1: not looked for yet
+def _load_tls_library(bytes library, bint is_system):
+    return os.fsdecode(<bytes>rb_tls_load(library, is_system))
 
 
-def has_tls():
-    """Whether the OpenSSL of Python's ssl module can be used, and its headers were there when this was compiled."""
-    global tls_found
-    cdef bytes path
-    if tls_found < 0:
-        import _ssl
+def why_no_tls():
+    """Why this engine cannot connect by TLS; empty if it can. The first call loads OpenSSL."""
+    if not RB_HAS_OPENSSL_HEADERS:
+        return "it was built without OpenSSL's headers; install them (Debian: libssl-dev), and build redbolt again"
+    from redbolt._clients.tls_library import load_openssl
 
-        path = os.fsencode(getattr(_ssl, "__file__", None) or "")
-        tls_found = rb_tls_load(path)
-    return tls_found > 0
+    return load_openssl(_load_tls_library)
 
 
 cdef pthread_mutex_t runs_mutex     # a leaf

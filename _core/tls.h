@@ -1,5 +1,5 @@
-/* TLS for one connection, by the OpenSSL that Python's own ssl module has loaded: it is kept up to date with Python, and
- * trusts the same authorities. Only its headers are needed, when this is compiled.
+/* TLS for one connection, by an OpenSSL that is loaded at run time: `redbolt._clients.tls_library` chooses it.
+ * Only its headers are needed, when this is compiled.
  *
  * A session stands between the socket and the reader: it enciphers what is to be sent and deciphers what has arrived, and
  * never uses the socket itself. */
@@ -25,7 +25,7 @@ enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 typedef struct rb_tls rb_tls;
 typedef struct {
     char *text[RB_TLS_TEXTS]; /* NULL: not given */
-    int verifies, checks_name, least_version, verify_flags;
+    int verifies, checks_name, least_version, verify_flags, security_level;
     pthread_mutex_t mutex;    /* protects the rest */
     void *context;
     uint64_t files;           /* identifies the files that the context was made from */
@@ -37,6 +37,8 @@ typedef struct {
 #include <openssl/ssl.h>
 #include <openssl/x509v3.h>
 
+#define RB_HAS_OPENSSL_HEADERS 1
+
 /* The functions that are used, all of them in every version since 1.1.1. */
 #define RB_OPENSSL(X)                                                                                            \
     X(BIO_ctrl) X(BIO_free) X(BIO_new) X(BIO_new_mem_buf) X(BIO_s_mem) X(BIO_write) X(ERR_clear_error)            \
@@ -47,18 +49,36 @@ typedef struct {
     X(SSL_CTX_use_certificate_chain_file) X(SSL_ctrl) X(SSL_do_handshake) X(SSL_free) X(SSL_get0_param)           \
     X(SSL_get_error) X(SSL_get_verify_result) X(SSL_is_init_finished) X(SSL_new) X(SSL_read) X(SSL_set1_host)     \
     X(SSL_set_bio) X(SSL_set_connect_state) X(SSL_write) X(TLS_client_method) X(X509_STORE_add_cert) X(X509_free) \
+    X(SSL_CTX_get_security_level) X(SSL_CTX_set_security_level) X(X509_VERIFY_PARAM_set_hostflags)                \
     X(X509_STORE_set_flags) X(X509_VERIFY_PARAM_set1_ip) X(X509_VERIFY_PARAM_set1_ip_asc) X(X509_verify_cert_error_string)
 
 #define RB_DECLARE(name) __typeof__(name) *name;
-static struct { RB_OPENSSL(RB_DECLARE) } openssl;
+typedef struct { RB_OPENSSL(RB_DECLARE) } rb_openssl;
+static rb_openssl openssl;
 
-/* Find the functions through a module that is linked with OpenSSL; without a name through the program. */
-static int rb_tls_load(const char *module) {
-    void *handle = dlopen(*module ? module : NULL, RTLD_LAZY | RTLD_LOCAL);
-    int complete = handle != NULL;
-#define RB_FIND(name) complete = complete && (*(void **)&openssl.name = dlsym(handle, #name)) != NULL;
+/* Whether the program exports another OpenSSL, to which the linker would direct some of this library's own calls. */
+static int rb_tls_is_shadowed(void *handle) {
+#if defined(__APPLE__) /* binds each symbol to its library */
+    return (void)handle, 0;
+#else
+    void *exported = dlsym(RTLD_DEFAULT, "CRYPTO_malloc");
+    return exported && exported != dlsym(handle, "CRYPTO_malloc");
+#endif
+}
+
+/* Find the functions in a library or in those that it is linked with; without a name in the program. Returns why that
+ * has failed, or an empty text. The first success is final, because sessions may be using it. The GIL is held. */
+static const char *rb_tls_load(const char *library, int is_system) {
+    rb_openssl found;
+    void *handle;
+    if (openssl.SSL_new) return "";
+    handle = dlopen(*library ? library : NULL, RTLD_LAZY | RTLD_LOCAL);
+    if (!handle) return dlerror();
+#define RB_FIND(name) if (!(*(void **)&found.name = dlsym(handle, #name))) return "it lacks " #name;
     RB_OPENSSL(RB_FIND)
-    return complete;
+    if (is_system && rb_tls_is_shadowed(handle)) return "it conflicts with another OpenSSL in this process";
+    openssl = found;
+    return "";
 }
 
 struct rb_tls {
@@ -141,13 +161,16 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     openssl.X509_STORE_set_flags(openssl.SSL_CTX_get_cert_store(context), (unsigned long)s->verify_flags);
     openssl.SSL_CTX_set_default_passwd_cb(context, rb_tls_password);
     openssl.SSL_CTX_set_default_passwd_cb_userdata(context, s);
+    if (openssl.SSL_CTX_get_security_level(context) < s->security_level) /* first: ssl_ciphers may name a level */
+        openssl.SSL_CTX_set_security_level(context, s->security_level);
     what = "ssl_min_version: ";
     if (!openssl.SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, s->least_version, NULL)) goto failed;
     what = "ssl_ciphers: ";
     if (text[RB_CIPHERS] && !openssl.SSL_CTX_set_cipher_list(context, text[RB_CIPHERS])) goto failed;
     if (s->verifies) {
-        if (text[RB_SYSTEM_FILE] || text[RB_SYSTEM_PATH])
-            openssl.SSL_CTX_load_verify_locations(context, text[RB_SYSTEM_FILE], text[RB_SYSTEM_PATH]);
+        /* One by one: as in Python, the directory counts even if the file is unusable. */
+        if (text[RB_SYSTEM_FILE]) openssl.SSL_CTX_load_verify_locations(context, text[RB_SYSTEM_FILE], NULL);
+        if (text[RB_SYSTEM_PATH]) openssl.SSL_CTX_load_verify_locations(context, NULL, text[RB_SYSTEM_PATH]);
         openssl.ERR_clear_error();
         errno = 0;
     }
@@ -214,6 +237,7 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
         X509_VERIFY_PARAM *rules = openssl.SSL_get0_param(t->ssl);
         int is_address = openssl.X509_VERIFY_PARAM_set1_ip_asc(rules, host);
         if (!is_address) openssl.SSL_ctrl(t->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name, (void *)host);
+        openssl.X509_VERIFY_PARAM_set_hostflags(rules, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
         if (!s->checks_name) openssl.X509_VERIFY_PARAM_set1_ip(rules, NULL, 0);
         else if (!is_address) openssl.SSL_set1_host(t->ssl, host);
         openssl.ERR_clear_error();
@@ -303,7 +327,11 @@ static void rb_tls_free_context(rb_tls_settings *s) { openssl.SSL_CTX_free(s->co
 
 #else
 
-static inline int rb_tls_load(const char *module) { return (void)module, 0; }
+#define RB_HAS_OPENSSL_HEADERS 0
+
+static inline const char *rb_tls_load(const char *library, int is_system) {
+    return (void)library, (void)is_system, "built without OpenSSL";
+}
 static inline rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, size_t size) {
     (void)s, (void)host;
     snprintf(cause, size, "built without OpenSSL");

@@ -3,7 +3,7 @@ from libc.stdint cimport uint64_t
 from system cimport pthread_mutex_t, sockaddr, socklen_t
 
 cdef extern from "tls.h" nogil:
-    enum: RB_TLS_TEXTS, RB_TLS_ERROR, RB_TLS_CLOSED
+    enum: RB_TLS_TEXTS, RB_TLS_ERROR, RB_TLS_CLOSED, RB_HAS_OPENSSL_HEADERS
     ctypedef struct rb_tls:
         pass
     ctypedef struct rb_tls_settings:
@@ -12,8 +12,9 @@ cdef extern from "tls.h" nogil:
         int checks_name
         int least_version
         int verify_flags
+        int security_level
         pthread_mutex_t mutex
-    int rb_tls_load(const char*)
+    const char* rb_tls_load(const char*, int)
     rb_tls* rb_tls_open(rb_tls_settings*, const char*, char*, size_t)
     void rb_tls_close(rb_tls*)
     void rb_tls_seal(rb_tls*, const char**, size_t*)

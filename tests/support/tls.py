@@ -93,6 +93,7 @@ class TlsFront:
         certificate: the certificate of the TLS server.
         port: its port. Default: a free one.
         newest: the newest version of TLS that it speaks. Default: all.
+        ciphers: what it accepts below TLS 1.3. Default: the ciphers of Python.
     """
 
     def __init__(
@@ -101,11 +102,14 @@ class TlsFront:
         certificate: Certificate,
         port: int = 0,
         newest: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED,
+        ciphers: str = "",
     ) -> None:
         self.ca = certificate.path
         self._target = target
         self._context = certificate.context()
         self._context.maximum_version = newest
+        if ciphers:
+            self._context.set_ciphers(ciphers)
         self._listener = socket.create_server(("127.0.0.1", port), backlog=64)
         self.host, self.port = self._listener.getsockname()
         self._closing = threading.Event()

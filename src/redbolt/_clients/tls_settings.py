@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import ssl
-import sys
 from typing import Any, NamedTuple
 
 import redis
 
 from redbolt._clients.pinned import PinnedConnection
+from redbolt._clients.tls_library import python_rules
 
 __all__ = ["TlsSettings", "with_name_check"]
 
@@ -24,9 +24,9 @@ class TlsSettings(NamedTuple):
 
     Attributes:
         ca_file, ca_path, ca_data: certificates to trust, the data as PEM.
-        system_file, system_path: those that the system trusts.
+        system_file, system_path: those that Python trusts by default; the path may list several directories.
         certificate, key, password: the client's own certificate.
-        ciphers: what may be used below TLS 1.3.
+        ciphers: what may be used below TLS 1.3; None: as in Python's default context.
         verifies: whether the server's certificate is checked.
         checks_name: whether it has to be for the host of the node.
         least_version: the number of the oldest version permitted; 0: any.
@@ -45,11 +45,6 @@ class TlsSettings(NamedTuple):
     checks_name: bool
     least_version: int
 
-    @property
-    def verify_flags(self) -> int:
-        """OpenSSL's flags. From Python 3.13 on, `ssl` accepts a trusted authority that is not a root."""
-        return ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else 0
-
     @classmethod
     def of(cls, connection: Any, names: set[str]) -> TlsSettings | None:
         """The settings of a TLS connection of redis-py, created with arguments of these names; None if the
@@ -58,15 +53,19 @@ class TlsSettings(NamedTuple):
         password = getattr(connection, "certificate_password", None)
         if any(name.startswith("ssl_") for name in names - _HONOURED) or callable(password):
             return None
+        try:
+            rules = python_rules()
+        except OSError:  # SSLKEYLOGFILE cannot be opened, which the client's own class will report
+            return None
         system = None if isinstance(connection, PinnedConnection) else ssl.get_default_verify_paths()
         least = getattr(connection, "ssl_min_version", None)
-        least = ssl.TLSVersion.TLSv1_2 if least is None else ssl.TLSVersion(least)
+        least = rules.least_version if least is None else ssl.TLSVersion(least)
         return cls(
             ca_file=_path(connection.ca_certs),
             ca_path=_path(getattr(connection, "ca_path", None)),
             ca_data=_pem(getattr(connection, "ca_data", None)),
             system_file=_path(system and system.cafile),
-            system_path=_path(system and system.capath),
+            system_path=_path(system and os.environ.get(system.openssl_capath_env, system.capath)),
             certificate=_path(connection.certfile),
             key=_path(connection.keyfile),
             password=_text(password),

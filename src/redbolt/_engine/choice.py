@@ -76,10 +76,10 @@ def _why_pure(node: Node) -> str:
     if node.dialer.tls is None:
         return node.dialer.why
     try:
-        has_tls = load("native").has_tls()
+        cause = load("native").why_no_tls()
     except ImportError:
         return ""  # the native engine is not installed at all
-    return "" if has_tls else "the native engine has no TLS: it was built without OpenSSL's headers"
+    return f"the native engine has no TLS: {cause}" if cause else ""
 
 
 def _unfit() -> str:

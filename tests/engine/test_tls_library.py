@@ -1,0 +1,133 @@
+"""Both engines accept the servers that Python's default context accepts, whichever OpenSSL they use."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import ssl
+import subprocess
+import sys
+
+import pytest
+import redis
+
+import redbolt
+from tests.support.programs import finish, program
+from tests.support.tls import Certificate, TlsFront
+
+pytestmark = pytest.mark.optional  # openssl
+
+
+def python_accepts(front, host="127.0.0.1"):
+    context = ssl.create_default_context(cafile=front.ca)
+    with socket.create_connection((front.host, front.port)) as plain:
+        try:
+            context.wrap_socket(plain, server_hostname=host).close()
+        except ssl.SSLError:
+            return False
+    return True
+
+
+def lock_accepts(front, engine_kind, host="127.0.0.1", **options):
+    client = redis.Redis(
+        host, front.port, ssl=True, ssl_ca_certs=front.ca, ssl_check_hostname=True, **options
+    )
+    try:
+        with redbolt.Lock(client, "name", engine=engine_kind, node_timeout=10):
+            return True
+    except redbolt.SetupError as error:
+        if "[SSL: " not in str(error):
+            raise
+        return False
+    finally:
+        redbolt.close()
+
+
+def issue(folder, name, options):
+    make = f"openssl req -x509 -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
+    subprocess.run(make.split(), cwd=folder, check=True, capture_output=True)
+
+
+def signed_by(folder, authority_options):
+    """A server's certificate from an authority, whose own is ``root.crt``."""
+    served = Certificate(folder)  # its files are replaced
+    extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    issue(folder, "root", authority_options)
+    issue(folder, "server", f"-newkey ed25519 {extensions} -CA root.crt -CAkey root.key")
+    return served
+
+
+@pytest.mark.parametrize("cipher", ["ECDHE-ECDSA-AES128-SHA", "ECDHE-ECDSA-AES128-GCM-SHA256"])
+def test_the_ciphers_are_those_of_python_unless_others_are_given(engine_kind, valkeys, tmp_path, cipher):
+    with TlsFront(valkeys[0], Certificate(tmp_path), newest=ssl.TLSVersion.TLSv1_2, ciphers=cipher) as front:
+        assert lock_accepts(front, engine_kind) == python_accepts(front)
+        assert lock_accepts(front, engine_kind, ssl_ciphers=cipher)
+
+
+@pytest.mark.parametrize(("name", "accepted"), [("*.0.1", True), ("12*.0.1", False)])
+def test_a_wildcard_must_be_a_whole_label(engine_kind, valkeys, tmp_path, name, accepted):
+    host = "127.0.1"  # 127.0.0.1 for the resolver, but a name with three labels for OpenSSL
+    with TlsFront(valkeys[0], Certificate(tmp_path, valid_for=f"DNS:{name}")) as front:
+        assert python_accepts(front, host) == accepted
+        assert lock_accepts(front, engine_kind, host) == accepted
+
+
+def test_an_authority_without_a_key_usage_is_judged_as_by_python(engine_kind, valkeys, tmp_path):
+    with TlsFront(valkeys[0], signed_by(tmp_path, "-newkey ed25519")) as front:
+        front.ca = str(tmp_path / "root.crt")
+        assert lock_accepts(front, engine_kind) == python_accepts(front) == (sys.version_info < (3, 13))
+        if redis.VERSION >= (7,):
+            assert lock_accepts(front, None, ssl_exclude_verify_flags=[ssl.VERIFY_X509_STRICT])
+
+
+# ---- a Python that hides its OpenSSL ----
+
+
+def with_hidden_openssl(url, libraries=None, **environment):
+    environment["REDBOLT_ENGINE"] = ""
+    with program("hidden_openssl", "lock_once", environment=environment, url=url, libraries=libraries) as run:
+        return json.loads(finish(run))
+
+
+@pytest.mark.gate
+def test_the_openssl_of_the_system_trusts_what_python_trusts(valkeys, tmp_path):
+    with TlsFront(valkeys[0], Certificate(tmp_path)) as front:
+        url = f"rediss://{front.host}:{front.port}"
+        assert with_hidden_openssl(url, SSL_CERT_FILE=front.ca) == ["native (the default)", "held"]
+        assert "certificate verify failed" in with_hidden_openssl(url)[1]
+
+
+def test_several_directories_of_authorities_beside_an_empty_file(valkeys, tmp_path):
+    empty = tmp_path / "empty"
+    empty.touch()
+    directories = f"{tmp_path / 'missing'}{os.pathsep}{tmp_path}"
+    with TlsFront(valkeys[0], Certificate(tmp_path)) as front:
+        subprocess.run(["openssl", "rehash", tmp_path], check=True, capture_output=True)
+        url = f"rediss://{front.host}:{front.port}"
+        result = with_hidden_openssl(url, SSL_CERT_FILE=str(empty), SSL_CERT_DIR=directories)
+    assert result == ["native (the default)", "held"]
+
+
+def test_a_lax_configuration_of_the_system_admits_no_key_that_python_refuses(valkeys, tmp_path):
+    config = tmp_path / "lax.cnf"
+    config.write_text(
+        "openssl_conf=init\n[init]\nssl_conf=ssl\n[ssl]\nsystem_default=lax\n"
+        "[lax]\nCipherString=DEFAULT:@SECLEVEL=0\n"
+    )
+    served = signed_by(tmp_path, "-newkey rsa:1024 -addext keyUsage=critical,keyCertSign")
+    with TlsFront(valkeys[0], served) as front:
+        front.ca = str(tmp_path / "root.crt")
+        _, native = with_hidden_openssl(front.url, OPENSSL_CONF=str(config))
+        _, pure = with_hidden_openssl(front.url, libraries=[], OPENSSL_CONF=str(config))
+    assert ("too weak" in native) == ("too weak" in pure)  # some Pythons follow the system
+    assert "too weak" in native or native == "held"
+
+
+def test_without_any_openssl_the_pure_engine_serves_and_says_why(valkeys, tmp_path):
+    missing = str(tmp_path / "libssl.so.3")
+    with TlsFront(valkeys[0], Certificate(tmp_path)) as front:
+        engine, outcome = with_hidden_openssl(front.url, libraries=[missing])
+    assert outcome == "held"
+    assert engine.startswith("pure (the native engine has no TLS: this Python hides its OpenSSL")
+    assert missing in engine
