@@ -42,7 +42,7 @@ cdef inline bint is_proven(const Connection* conn, int command, int variant) noe
 cdef inline bint is_unproven_delete(const Connection* conn, const PendingReply* reply_slot) noexcept nogil:
     """Whether the command is a delete in a variant that the node may not know."""
     cdef int command = reply_slot.command
-    if command < 0 or not prepared[command].deletes:
+    if command < 0 or reply_slot.is_trial or not prepared[command].deletes:
         return False
     return reply_slot.variant + 1 < prepared[command].variants and not is_proven(conn, command, reply_slot.variant)
 
@@ -209,9 +209,9 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.first = conn.slots = 0
     conn.backlog = conn.fed = conn.skips = 0
     memset(conn.proven, 0, sizeof(conn.proven))
-    memset(conn.unloaded, 0, sizeof(conn.unloaded))
+    memset(conn.loaded, 0, sizeof(conn.loaded))
     conn.shaking = conn.extended = 0
-    conn.has_replied = conn.has_unproven = 0
+    conn.has_replied = conn.has_unproven = conn.has_trial = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0
     conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channel = 0
     conn.again_ns = conn.held_ns = conn.grants_ns = conn.step_ns = 0
@@ -263,6 +263,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             if conn.kind and reply_slot.command in (HANDSHAKE_HELLO, HANDSHAKE_TRACKING):
                 note_hang_up(node, now)
             do_without(node, conn, reply_slot.command)
+        elif reply_slot.is_trial:
+            node.no_trials = 1
         elif reply_slot.command >= 0 and not is_proven(conn, reply_slot.command, reply_slot.variant):
             distrust_form(node, reply_slot.command, reply_slot.variant)
     node_drop_late_undos(node)
@@ -564,7 +566,7 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
     if conn.kind and not node.no_tracking:
         node.hang_ups = 0
     if node.unreachable:  # it may be another server by now
-        node.unreachable = 0
+        node.unreachable = node.no_trials = 0
         memset(node.answered, 0, sizeof(node.answered))
         node_knows_all(node)
     pthread_mutex_unlock(&node.mutex)

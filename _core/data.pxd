@@ -146,6 +146,7 @@ cdef struct PendingReply:       # a reply that is expected, and what it is for
     uint32_t size               # of the command
     int8_t command              # below 0: a handshake command
     uint8_t variant
+    uint8_t is_trial            # it only finds out whether the node has the variant
     uint8_t is_first_undo       # no repetition, so its reply tells whether the token was there
     uint8_t shares              # the reply, that of a WAIT, also belongs to the next pending reply
     PackedCommand* undo         # for an attempt its undo, for other writes the command itself: sent if necessary
@@ -201,7 +202,8 @@ cdef struct Connection:
     RetiredConnection* left     # or this connection is retired, if it is not NULL
     uint64_t channel            # hash of the channel that it subscribed to last; 0: none
     uint8_t[MAX_COMMANDS] proven  # a bit per variant: answered on this connection
-    uint8_t[MAX_COMMANDS] unloaded  # the node lacks the script, and said so too late for an EVAL to follow
+    uint8_t[MAX_COMMANDS] loaded  # the script was sent whole
+    int has_trial               # one is unanswered
     size_t fed                  # bytes since the last complete reply
     uint64_t skips              # bytes still to come of a value that is too long
     rb_tls* tls                 # its TLS session, or NULL
@@ -264,6 +266,8 @@ cdef struct NodeState:
     int64_t back_off_ns
     uint8_t variant[MAX_COMMANDS]
     uint8_t answered[MAX_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
+    uint8_t stood_in[MAX_COMMANDS]  # it was sent in place of an unproven plain variant
+    int no_trials               # it has hung up on one
     int hang_ups                # handshakes of key trackers in a row on which it closed the connection
     int64_t track_again_ns      # when `no_push` and `no_tracking` end if a hang-up has set them; else 0
     int64_t lacks_ns            # since when it is known to lack a feature, 0: it lacks none
@@ -370,6 +374,7 @@ cdef struct Request:
     int quorum
     uint64_t maybe_written      # a bit per node that may have the token; the others are not asked
     uint64_t asked              # a bit per node that takes part
+    uint64_t stood_in           # a bit per node that got another variant than its best
     uint64_t rejected           # a bit per node whose error proves that it was not executed
     uint64_t doubted            # a bit per node that may have executed it in spite of an error
     uint64_t reached            # when it has ended: a bit per node that may have executed it

@@ -36,8 +36,8 @@ cdef void run_fast_path(Request* r) noexcept nogil:
     cdef uint32_t held
     cdef bint is_sent
     pthread_mutex_lock(&conn.mutex)
-    held = conn.slots
     send_if_ready(r, conn)
+    held = conn.slots - (r.sent != 0)
     is_sent = r.sent and conn.out.length == 0
     pthread_mutex_unlock(&conn.mutex)
 
@@ -65,7 +65,7 @@ cdef bint take_expected_reply(Request* r, Connection* conn, uint32_t held, const
     if held > 1 or conn.slots != held + 1:  # another thread has queued a write
         return False
     if held:
-        if size <= FLAG_SIZE or not is_flag(chunk) or slot_at(conn, 0).undo != NULL:
+        if conn.has_trial or size <= FLAG_SIZE or not is_flag(chunk) or slot_at(conn, 0).undo != NULL:
             return False
         chunk += FLAG_SIZE
         size -= FLAG_SIZE

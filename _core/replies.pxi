@@ -302,6 +302,9 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     if reply_slot.command == SUBSCRIPTION:
         on_refused_subscription(e, cs, conn, text)
         return
+    if reply_slot.is_trial:
+        learn_from_trial(node, conn, &reply_slot)
+        return
     r = request_of(cs, &reply_slot)
     if reply_slot.command == COMPANION:
         on_companion(r, conn, &reply_slot, text)
@@ -352,23 +355,30 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     lacks = vote == FALL_BACK and meaning != VARIANT_NOW
     if vote == FALL_BACK:
         if reply_slot.variant + 1 < prepared[reply_slot.command].variants:
-            if node.variant[reply_slot.command] <= reply_slot.variant and lacks:
-                node.variant[reply_slot.command] = reply_slot.variant + 1
-                note_lack(node)
+            if lacks:
+                note_lacking_variant(node, conn, reply_slot.command, reply_slot.variant)
             if r != NULL:
                 packed_free(reply_slot.undo)
                 request_send(r, conn, reply_slot.variant + 1)
             elif reply_slot.lease != NULL:
                 renew_again(e, conn, &reply_slot)
             elif reply_slot.undo != NULL:
-                if not lacks and promises(reply_slot.command):
-                    conn.unloaded[reply_slot.command] = 1
+                if not lacks and promises(reply_slot.command):  # or a slow node would never get the script
+                    conn.loaded[reply_slot.command] = 0
+                    conn.proven[reply_slot.command] &= <uint8_t>~(1 << reply_slot.variant)
                 # The request has ended. A delete can always be sent again, another write only if no later write of
                 # its token was sent.
                 if prepared[reply_slot.undo.command].deletes or not conn_writes(conn, reply_slot.tag):
                     void_votes(e, cs, conn, reply_slot.undo)
                     conn_put_undo(conn, reply_slot.undo, reply_slot.due_ns)
                 packed_free(reply_slot.undo)
+            if reply_slot.loop_request != NULL:
+                loop_request_free(reply_slot.loop_request)
+            return
+        if meaning == VARIANT and r != NULL and r.stood_in >> conn.node & 1:  # the node has refused EVAL
+            r.stood_in &= ~bit_of(conn.node)
+            packed_free(reply_slot.undo)
+            request_send(r, conn, node.variant[reply_slot.command])
             if reply_slot.loop_request != NULL:
                 loop_request_free(reply_slot.loop_request)
             return

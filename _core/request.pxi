@@ -73,6 +73,10 @@ cdef inline bint promises(int command) noexcept nogil:
     return prepared[command].writes and not prepared[command].deletes
 
 
+cdef inline int64_t request_due_ns(const Request* r) noexcept nogil:
+    return r.started_ns + r.node_timeout_ns if r.loop_request == NULL else r.loop_request.due_ns
+
+
 cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil:
     """Send the command to one node. The connection's mutex is held."""
     cdef NodeState* node = r.engine.node[conn.node]
@@ -83,7 +87,7 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     reply_slot.loop_request = r.loop_request
     reply_slot.tag = r.tag
     reply_slot.replaces = r.follows if prepared[r.command].after else 0
-    reply_slot.due_ns = r.started_ns + r.node_timeout_ns if r.loop_request == NULL else r.loop_request.due_ns
+    reply_slot.due_ns = request_due_ns(r)
     reply_slot.sent_ns = reply_slot.due_ns - r.node_timeout_ns
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
@@ -169,16 +173,6 @@ cdef bint put_with_companions(Request* r, Connection* conn, int variant, Pending
 cdef inline bint is_sendable(const Request* r, const Connection* conn) noexcept nogil:
     """Whether the request has still to be sent on this connection, and that is ready."""
     return conn.state == READY and not conn.drains and r.vote[conn.node] == OPEN and not r.sent >> conn.node & 1
-
-
-cdef inline int take_variant(const Request* r, Connection* conn) noexcept nogil:
-    """The variant for a request that waits for the reply. After a late NOSCRIPT it is EVAL once, or a node that is
-    always slower than the quorum would never get the script. The mutex is held.
-    """
-    if conn.unloaded[r.command]:
-        conn.unloaded[r.command] = 0
-        return prepared[r.command].variants - 1
-    return r.engine.node[conn.node].variant[r.command]
 
 
 cdef inline void send_if_ready(Request* r, Connection* conn) noexcept nogil:

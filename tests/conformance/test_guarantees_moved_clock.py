@@ -74,11 +74,11 @@ def test_t_includes_the_replica_timeout(make, clock):
 
 
 def test_a_release_that_too_few_servers_answer_is_unconfirmed_after_t(make, valkeys, clock):
-    with ScriptedNode(answer=by_name(SET=OK, PING=PONG, DELIFEQ=None)) as silent:
+    with ScriptedNode(answer=by_name(SET=OK, PING=PONG, EVAL=None)) as silent:
         lock = make([valkeys[0].url, silent.url], timeout=LEASE, node_timeout=T)
         assert lock.acquire()
         call = InBackground(lock.release)
-        eventually(lambda: silent.received("DELIFEQ"), PATIENCE)
+        eventually(lambda: silent.received("EVAL"), PATIENCE)
 
         clock(T)
         with pytest.raises(ReleaseUnconfirmed):

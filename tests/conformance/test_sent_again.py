@@ -68,7 +68,7 @@ def assert_sent_again(refuser):
 
 @contextmanager
 def behind_refuser(case, valkey):
-    """A scene whose locks ask for all that they can, on connections that are open and know the scripts."""
+    """A scene whose locks ask for all that they can, on connections that are open and know the variants."""
     deployment, lock_type, callers = case
     with (
         Refuser(valkey) as refuser,
@@ -76,7 +76,11 @@ def behind_refuser(case, valkey):
         closing(Scene(lock_type, servers, deployment.offers, callers)) as scene,
     ):
         scene.use(**options_of(lock_type))
-        assert scene.enter(STATEMENT, kept=True).leave() is None
+        for _ in range(2):
+            visit = scene.enter(STATEMENT, kept=True)
+            if "extend" in lock_type.features:
+                visit.do(lambda lock: lock.extend(1))
+            assert visit.leave() is None
         yield scene, refuser
     redbolt.close()
 

@@ -31,7 +31,7 @@ from redbolt._redis.commands import (
 from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.requests import KEY, LIMIT, anew, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, LIMIT, anew, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import Received, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, send, serve, split
@@ -157,17 +157,18 @@ AWKWARD = {
 def test_every_command_is_sent_with_the_expected_bytes(
     engine_of, words: tuple[bytes, bytes, bytes, bytes]
 ) -> None:
-    """A script is sent by its digest, as text if the digest is unknown, and by its digest the next time."""
+    """A script is sent as text at first and if its digest is unknown, and otherwise by its digest."""
     script: list[Step] = []
     for use in uses(*words):
         *digest, whole = use.forms
+        script += [expect(whole), send(yes_to(use.program))]
         for form in digest:
             script += [expect(form), send(NO_SCRIPT)]
         script += [expect(whole), send(yes_to(use.program)), expect(use.forms[0]), send(yes_to(use.program))]
     with ScriptedNode(script) as node:
         engine = engine_of(node.url)
         for use in uses(*words):
-            for _ in range(2):
+            for _ in range(3):
                 votes = perform(engine, use, words[0])
                 assert said(votes) == [YES], use
                 assert not use.program.writes or votes.token == use.args[0], use
@@ -183,7 +184,7 @@ def test_a_script_begins_with_code(use: Use) -> None:
 
 def test_every_acquire_command_can_generate_a_new_token(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, EVALSHA=b":1\r\n")) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
         for program, extra in ((ACQUIRE_FOREVER, ()), (REENTRANT_ACQUIRE, (CHANNEL,))) * 3:
             votes = try_once(engine, program, None, *extra)
             assert len(votes.token) == 32
@@ -281,7 +282,7 @@ def test_a_reply_is_read_alike_wherever_it_is_cut(engine_of, case: Case) -> None
         **{name_of(case.program): lambda argv: b":0\r\n" if is_undo(argv, case.program) else next(pieces)}
     )
     with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), case.program)
         for cut in cuts(case.reply):
             check(case, perform(engine, USED[case.program]), cut)
         assert len(node.peers) == 1, "the connection was given up although the reply was in order"
@@ -297,7 +298,7 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
     for cut in anew(cuts(case.reply)):
         script = [expect(name_of(case.program)), split(case.reply, *cut, pause=0.0003), ignore_rest()]
         with ScriptedNode(script, answer=by_name()) as node:
-            engine = engine_of(node.url)
+            engine = warmed_up(engine_of(node.url), case.program)
             check(case, perform(engine, USED[case.program]), cut)
             eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
 
@@ -406,7 +407,7 @@ def test_a_try_that_is_not_granted_is_undone_by_its_own_delete(engine_of, use: U
         ScriptedNode(answer=by_name(**{word: error("BUSY no time")})) as fails,
         ScriptedNode(answer=by_name(**{word: no})) as refuses,
     ):
-        engine = engine_of(agrees.url, fails.url, refuses.url)
+        engine = warmed_up(engine_of(agrees.url, fails.url, refuses.url), use.program)
         for _ in range(3):
             assert perform(engine, use).verdict == UNDECIDED
         eventually(lambda: [len(undos(node, use)) for node in (agrees, fails)] == [3, 3])
@@ -427,7 +428,7 @@ def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of, use: Us
         serve(by_name()),
     ]
     with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), use.program)
         assert perform(engine, use, limit=SOON).verdict == UNDECIDED
         eventually(lambda: undos(node, use))
         eventually(lambda: not engine.pending(OWNER))
@@ -440,7 +441,7 @@ def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(en
     with ScriptedNode(
         [expect("EVALSHA"), expect("EVAL"), send(NO_SCRIPT + b":0\r\n"), serve(by_name(EVAL=b":0\r\n"))]
     ) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
         assert perform(engine, USED[REENTRANT_ACQUIRE], limit=SOON).verdict == UNDECIDED
         eventually(lambda: node.received("EVALSHA"))
         eventually(lambda: not engine.pending(OWNER))
@@ -459,7 +460,7 @@ def test_an_unanswered_write_is_undone_first_on_the_next_connection(
     dying = [expect(name_of(use.program)), send(replied), hang_up()]
     owed = [expect(lambda argv: is_undo_of(use, argv)), send(b":1\r\n"), serve(by_name())]
     with ScriptedNode(dying, owed) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), use.program)
         assert said(perform(engine, use)) == [FAULT]
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
         assert [one.name for one in node.received()][1:3] == ["EVAL", "EXISTS"]
@@ -471,7 +472,7 @@ def test_an_unanswered_write_is_undone_first_on_the_next_connection(
 def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, use: Use) -> None:
     dying = [expect(name_of(use.program)), hang_up()]
     with ScriptedNode(dying, answer=by_name()) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), use.program)
         assert said(perform(engine, use)) == [FAULT]
         assert not engine.pending(OWNER)
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
@@ -483,7 +484,7 @@ def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, use: Use) -
 def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
     """It is pending until the node has answered it, and the undo that followed it."""
     with ScriptedNode(answer=by_name(**{name_of(use.program): None, "EVAL": None, "EXISTS": None})) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), use.program)
         assert not engine.pending(OWNER)
         assert said(perform(engine, use, limit=SOON)) == [FAULT]
         with check_of_time():
@@ -504,7 +505,7 @@ def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
 )
 def test_what_writes_no_token_is_not_pending(engine_of, use: Use) -> None:
     with ScriptedNode(answer=by_name(**{name_of(use.program): None})) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), use.program)
         assert said(perform(engine, use, limit=SOON)) == [FAULT]
         eventually(lambda: node.received())
         assert not engine.pending(OWNER)

@@ -333,7 +333,9 @@ def test_what_was_read_and_not_used_is_noticed(valkey: LocalNode) -> None:
 def answers(argv: Argv) -> bytes | Step | None:
     if argv[0] == b"HELLO":
         return reply({"server": "redis", "proto": 3})
-    return by_name(SET=push("invalidate", ["x"]) + OK, DELIFEQ=b":1\r\n", CLIENT=OK, PING=OK)(argv)
+    return by_name(SET=push("invalidate", ["x"]) + OK, EVAL=b":1\r\n", DELIFEQ=b":1\r\n", CLIENT=OK, PING=OK)(
+        argv
+    )
 
 
 class Plain(redis.connection.Connection):

@@ -140,7 +140,7 @@ def test_a_late_reply_is_no_vote(
 def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
     """The undo of an attempt is answered during the next request, which also sends a delete to the node."""
     with ScriptedNode(
-        [expect("SET"), expect("EVAL"), expect("DELIFEQ"), send(OK + b":1\r\n:0\r\n"), serve(by_name())]
+        [expect("SET"), expect("EVAL"), expect("EVAL"), send(OK + b":1\r\n:0\r\n"), serve(by_name())]
     ) as node:
         engine = engine_of(node.url)
         assert attempt(engine, limit=0.02).verdict == UNDECIDED
@@ -171,15 +171,15 @@ def test_an_attempt_reports_which_nodes_may_have_executed_it(engine_of) -> None:
 
 def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(DELIFEQ=b":1\r\n"))) for _ in range(3)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
         engine = engine_of(*(node.url for node in nodes))
         votes = engine.votes()
         engine.round(votes, RELEASE, b"name", (TOKEN,), 3, 2_000_000_000, 0b101)
         assert (votes.verdict, votes.deleted) == (GRANTED, 2)  # the node that is not asked counts as a yes
         engine.undo(b"name", TOKEN, 0b011)
         eventually(lambda: len(nodes[0].received()) == 2 and len(nodes[1].received()) == 1)
-        assert [one.name for one in nodes[1].received()] in (["EVAL"], ["DELIFEQ"])
-        assert [one.name for one in nodes[2].received()] == ["DELIFEQ"]
+        assert [one.name for one in nodes[1].received()] == ["EVAL"]
+        assert [one.name for one in nodes[2].received()] == ["EVAL"]
 
 
 # ---- threads ----

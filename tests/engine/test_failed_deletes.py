@@ -21,7 +21,7 @@ from redbolt.local import LocalNode
 from tests.support.both_apis import LIMIT, WAYS
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.leases import settled
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said, warmed_up
 from tests.support.resp import command, error, reply_length
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
@@ -214,12 +214,12 @@ def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, va
 
     class Once(Gate):
         def _pass_on(self, argv: Argv) -> bytes:
-            self.error = "ERR the words of some proxy" if self.executes else ""
+            self.error = "ERR the words of some proxy" if self.executes and KEY in argv else ""
             return super()._pass_on(argv)
 
-    with redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind, node_timeout=LIMIT):
-        pass  # the script is in the cache
     with Once(valkey) as gate:
+        with redbolt.ReentrantLock(gate.url, "name", engine=engine_kind, node_timeout=LIMIT):
+            pass  # from now on, the connection sends the script's digest
         gate.executes = 1
         assert not redbolt.ReentrantLock(gate.url, "name", engine=engine_kind, node_timeout=LIMIT).acquire(
             blocking=False
@@ -229,7 +229,7 @@ def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, va
 
 def test_a_timeout_of_a_proxy_is_no_missing_command(engine_of, gate) -> None:
     """The next variant would execute the command a second time."""
-    engine = engine_of(gate.url)
+    engine = warmed_up(engine_of(gate.url), EXTEND)
     gate.error = TIMED_OUT
     assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
     assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]

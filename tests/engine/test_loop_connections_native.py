@@ -18,7 +18,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNode
 from tests.support.clients import raw
 from tests.support.event_loops import Asker, gone, names, on_loop, soon, turns
-from tests.support.requests import KEY, TOKEN, by_name
+from tests.support.requests import KEY, TOKEN, by_name, warmed_up
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, send, serve, unknown_command, wait
@@ -100,8 +100,8 @@ async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt(
         send(unknown_command((b"DELIFEQ",)), NIL), expect("DELEX"), send(unknown_command((b"DELEX",))),
         expect("EVALSHA"), send(error("NOSCRIPT none")), expect("EVAL"), send(b":1\r\n"),
     ]  # fmt: skip
-    with ScriptedNode(script) as node:
-        asker = Asker(engine_of(node.url))
+    with ScriptedNode([serve(by_name())], script) as node:
+        asker = Asker(warmed_up(engine_of(node.url), RELEASE))
         assert (await asker.attempt(limit=LONG)).verdict == GRANTED
         release = asker.ask(RELEASE, TOKEN, limit=LONG)
         other = asker.attempt(token=b"other", limit=LONG)

@@ -15,7 +15,7 @@ from redbolt._redis.server_errors import Meaning, meaning_of
 from tests.engine.test_commands import Case, check, name_of
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish
-from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, ignore_rest, send, split
@@ -141,9 +141,10 @@ def run(engine, program: Command) -> Votes:
 @pytest.mark.parametrize("case", [*VOTES, *BESIDE], ids=str)
 def test_a_reply_is_read_alike_wherever_it_is_cut(engine_of, case: Case) -> None:
     cut: tuple[int, ...] = ()
-    answer = by_name(**{name_of(case.program): lambda argv: split(case.reply, *cut, pause=PAUSE)})
+    variants = [variant[0].decode() for variant in case.program.variants]
+    answer = by_name(**dict.fromkeys(variants, lambda argv: split(case.reply, *cut, pause=PAUSE)))
     with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), case.program)
         for cut in cuts(case.reply):
             check(case, run(engine, case.program), cut)
         if not speaks_of_server(case):
@@ -168,7 +169,7 @@ def test_replies_that_come_together_go_to_their_own_commands(engine_of, case: Ca
         return next(pieces) if argv[0].decode() == name_of(case.program) else b":0\r\n"
 
     with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), case.program)
         run(engine, case.program)  # opens the connection
         done: list[Votes] = []
         for cut in cuts(case.reply):
@@ -187,7 +188,7 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
             script = [expect(name_of(case.program)), split(case.reply, *cut, pause=PAUSE), ignore_rest()]
             # A script ends only when the client disconnects. All nodes stay, so that each has its own port.
             node = stack.enter_context(ScriptedNode(script, answer=by_name()))
-            engines.append(engine_of(node.url))
+            engines.append(warmed_up(engine_of(node.url), case.program))
             check(case, run(engines[-1], case.program), cut)
         eventually(lambda: not any(engine.pending(TOKEN) for engine in engines), what="it is undone")
 
@@ -223,7 +224,7 @@ def test_every_command_is_sent_byte_for_byte(engine_of, key: bytes, token: bytes
         expect(command(b"DELIFEQ", key, token)), send(b":1\r\n"),
     ]  # fmt: skip
     with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), EXTEND, RELEASE)
         rounds = [attempt(engine, key, token)]
         for program, args in (
             (EXTEND, (token, b"777")),

@@ -18,7 +18,7 @@ from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import Peer, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, wait
@@ -264,7 +264,7 @@ def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, cl
 
 def test_a_delete_follows_a_posted_write(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n")) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         attempt(engine, b"first", b"first")
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         assert engine.pending(TOKEN)

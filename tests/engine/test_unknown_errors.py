@@ -16,7 +16,7 @@ from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import Make, use
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.requests import TOKEN, ask, by_name, causes, said
+from tests.support.requests import TOKEN, ask, by_name, causes, said, warmed_up
 from tests.support.resp import OK, command, error, reply_length
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
@@ -112,7 +112,7 @@ VARIANTS = [command for command in COMMANDS if len(command.variants) > 1]
 @pytest.mark.parametrize("words", WORDS)
 @pytest.mark.parametrize("command", VARIANTS, ids=lambda command: command.name)
 def test_every_command_that_has_variants(engine_of: Callable[..., Any], command: Command, words: str) -> None:
-    """The last variant works, and later requests use it at once."""
+    """The last variant works, and each of the others is tried once."""
     last = b"EVAL"
 
     def answer(argv: Argv) -> bytes:
@@ -121,7 +121,7 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
 
     with ScriptedNode(answer=answer) as node:
         engine = engine_of(node.url)
-        for _ in range(2):
+        for _ in range(6):
             votes = engine.votes()
             arguments = [b"%d" % number for number in range(1, command.argument_count)]
             if command.packed_argument:
@@ -140,14 +140,14 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
                 engine.round(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)
             assert votes.verdict == GRANTED
         names = [one.name for one in node.received() if one.name != "PING"]
-        assert len(names) == len(command.variants) + 1
+        assert len(names) == len(command.variants) - 1 + 6
 
 
 def test_an_error_to_a_variant_that_was_answered_is_no_missing_command(engine_of: Callable[..., Any]) -> None:
     """The error is reported, and the next request uses the same variant."""
     answers = iter([b":1\r\n", error("ERR something went wrong"), b":1\r\n"])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
         votes = ask(engine, RELEASE, TOKEN)
         assert (said(votes), causes(votes)) == ([FAULT], ["ERR something went wrong"])
@@ -159,7 +159,7 @@ def test_an_error_to_a_variant_that_was_answered_is_no_missing_command(engine_of
 def test_an_error_that_passes_is_no_missing_command(engine_of: Callable[..., Any], words: str) -> None:
     answers = iter([error(words), b":1\r\n"])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         votes = ask(engine, RELEASE, TOKEN)
         assert (said(votes), causes(votes)) == ([FAULT], [words])
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
@@ -183,11 +183,12 @@ def test_what_a_node_lacks_is_found_out_anew(
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
             return [one.name for one in node.received()[before:] if one.name != "PING"]
 
-        assert names() == ["DELIFEQ", "DELEX", "EVALSHA"]
+        assert [names() for _ in range(4)] == [["EVAL"], ["DELIFEQ", "EVAL"], ["DELEX", "EVAL"], ["EVAL"]]
         knows.append("it")
         clock(200)
         assert names() == ["EVALSHA"]
         clock(101)
+        assert names() == ["DELIFEQ", "EVAL"]
         assert names() == ["DELIFEQ"]
         ask(engine, EXISTS)
 

@@ -7,11 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
-from redbolt._engine import Engine
-from redbolt._redis.commands import EXTEND, IS_OWNER, RELEASE, Command
+from redbolt._engine import Engine, Settings
+from redbolt._engine.contract import TRIAL_TOKEN
+from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TIME, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
@@ -62,7 +63,7 @@ def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_
     refusals = {name: error(text.replace("delifeq", name.lower())) for name in ("DELIFEQ", "DELEX")}
     answer = by_name(**refusals, EVALSHA=error(no_script), EVAL=b":1\r\n")
     with ScriptedNode(answer=answer) as node:
-        votes = ask(engine_of(node.url), RELEASE, TOKEN)
+        votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
         assert (said(votes), votes.deleted) == ([YES], 1)
         first, second, third, fourth = (one.argv for one in node.received())
         assert first == (b"DELIFEQ", KEY, TOKEN)
@@ -82,7 +83,7 @@ def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_
 def test_an_extend_tries_each_command_variant_in_order(engine_of, text: str, no_script: str) -> None:
     answer = by_name(SET=error(text), EVALSHA=error(no_script), EVAL=b":1\r\n")
     with ScriptedNode(answer=answer) as node:
-        votes = ask(engine_of(node.url), EXTEND, TOKEN, b"777")
+        votes = ask(warmed_up(engine_of(node.url), EXTEND), EXTEND, TOKEN, b"777")
         assert (said(votes), votes.token) == ([YES], TOKEN)
         native, by_digest, by_text = (one.argv for one in node.received())
         assert native == (b"SET", KEY, TOKEN, b"IFEQ", TOKEN, b"PX", b"777")
@@ -101,7 +102,7 @@ def test_fallbacks_may_be_cut_anywhere(engine_of) -> None:
             for name, text in replies.items()
         }
         with ScriptedNode(answer=by_name(**pieces)) as node:
-            votes = ask(engine_of(node.url), RELEASE, TOKEN)
+            votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
             assert (said(votes), votes.deleted) == ([YES], 1), f"cut at {position}"
 
 
@@ -114,7 +115,7 @@ def test_the_variant_that_worked_is_remembered(engine_of, known: str) -> None:
         return b":1\r\n" if argv[0].decode() == known else unknown_command(argv)
 
     with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         for _ in range(3):
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
         assert names(node) == [*tried, known, known]
@@ -131,13 +132,13 @@ def test_a_forgotten_script_is_asked_for_by_its_digest_again(engine_of) -> None:
         return error("NOSCRIPT No matching script.") if argv[0] == b"EVALSHA" else unknown_command(argv)
 
     with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
-        for _ in range(2):
+        engine = warmed_up(engine_of(node.url), RELEASE)
+        for _ in range(3):
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
         scripts.clear()
         for _ in range(2):
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        first = ["DELIFEQ", "DELEX", "EVALSHA", "EVAL", "EVALSHA"]
+        first = ["DELIFEQ", "DELEX", "EVALSHA", "EVAL", "EVAL", "EVALSHA"]
         assert names(node) == [*first, "EVALSHA", "EVAL", "EVALSHA"]
 
 
@@ -146,7 +147,7 @@ def test_the_working_variant_is_remembered_per_node(engine_of) -> None:
     redis = by_name(SET=OK, DELIFEQ=unknown_command, DELEX=b":1\r\n")
     old = by_name(SET=OK, DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=b":1\r\n")
     with ScriptedNode(answer=new) as a, ScriptedNode(answer=redis) as b, ScriptedNode(answer=old) as c:
-        engine = engine_of(a.url, b.url, c.url)
+        engine = warmed_up(engine_of(a.url, b.url, c.url), RELEASE)
         for _ in range(2):
             votes = ask(engine, RELEASE, TOKEN, quorum=3)
             assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 3)
@@ -158,7 +159,7 @@ def test_the_working_variant_is_remembered_per_node(engine_of) -> None:
 def test_a_command_falls_back_when_its_permission_is_revoked(engine_of) -> None:
     answers = iter([b":1\r\n", error("NOPERM User worker has no permissions to run the 'delifeq' command")])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda argv: next(answers), DELEX=b":1\r\n")) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         assert [said(ask(engine, RELEASE, TOKEN)) for _ in range(3)] == [[YES]] * 3
         assert names(node) == ["DELIFEQ", "DELIFEQ", "DELEX", "DELEX"]
 
@@ -168,7 +169,7 @@ def test_if_every_variant_fails_the_last_error_is_the_cause(engine_of) -> None:
     with ScriptedNode(
         answer=by_name(DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=denied, EVAL=denied)
     ) as node:
-        votes = ask(engine_of(node.url), RELEASE, TOKEN)
+        votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
         assert (said(votes), causes(votes)) == ([FAULT], [denied[1:-2].decode()])
         assert len(node.received()) == 4
 
@@ -181,23 +182,59 @@ def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
             assert "unknown command" in causes(votes)[0]
 
 
-@pytest.mark.parametrize("known", ["DELEX", "EVALSHA"])
-def test_a_proxy_that_hangs_up_on_unknown_commands(engine_of, known: str) -> None:
-    """Each unknown variant costs one connection, and is not tried again."""
+def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
+    """The node answers a trial only with the command behind it, so a round that waited for one would fail."""
+    held_back = []
 
-    def answer(argv: Argv) -> bytes | Step:
-        name = argv[0].decode()
-        if name in ("DELIFEQ", "DELEX") and name != known:
-            return hang_up()
-        return {"EVAL": b":0\r\n", "SET": OK}.get(name, b":1\r\n")
+    def answer(argv):
+        if TRIAL_TOKEN in argv:
+            held_back.append(b":0\r\n" if argv[0] == b"DELEX" else unknown_command(argv))
+            return None
+        return (held_back.pop() if held_back else b"") + b":1\r\n"
 
     with ScriptedNode(answer=answer) as node:
         engine = engine_of(node.url)
-        assert said(attempt(engine)) == [YES]
-        eventually(lambda: said(ask(engine, RELEASE, TOKEN)) == [YES])
+        assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(4)] == [1] * 4
+        assert names(node) == ["EVAL", "DELIFEQ", "EVAL", "DELEX", "EVAL", "DELEX"]
+
+
+def test_a_trial_changes_nothing(engine_of, valkey) -> None:
+    engine = engine_of(valkey.url)
+    hand_off = Settings(60_000, 1, 0, 30_000_000_000, HAND_OFF)
+    for _ in range(3):
+        raw(valkey, "SET", KEY, "old")
+        assert engine.attempt(engine.votes(), KEY, TOKEN, hand_off, (b"old",))
+        assert said(ask(engine, EXTEND, TOKEN, b"60000")) == [YES]
+        assert ask(engine, RELEASE, TOKEN).deleted == 1
+
+
+def test_a_script_is_sent_whole_on_each_connection(engine_of) -> None:
+    with ScriptedNode(answer=by_name()) as node:
+        engine = engine_of(node.url)
+        for _ in range(2):
+            ask(engine, SET_TIME, TOKEN, b"1000")
+            ask(engine, SET_TIME, TOKEN, b"1000")
+            engine.close()
+        assert names(node) == ["EVAL", "EVALSHA"] * 2
+
+
+def test_a_user_who_may_run_no_script_can_release(engine_of) -> None:
+    denied = error("NOPERM User worker has no permissions to run the 'eval' command")
+    with ScriptedNode(answer=by_name(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
+        engine = engine_of(node.url)
+        assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(2)] == [1, 1]
+        assert names(node) == ["EVAL", "DELIFEQ", "DELIFEQ"]
+
+
+def test_a_proxy_that_hangs_up_on_a_trial_gets_no_other(engine_of, clock) -> None:
+    with ScriptedNode(answer=by_name(DELIFEQ=hang_up(), DELEX=hang_up())) as node:
+        engine = engine_of(node.url)
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        tried = [name for name in names(node) if name in ("DELIFEQ", "DELEX", "EVALSHA")]
-        assert tried == [*(["DELIFEQ"] if known == "DELEX" else ["DELIFEQ", "DELEX"]), known, known]
+        eventually(lambda: said(ask(engine, RELEASE, TOKEN)) == [YES])
+        eventually(lambda: not engine.pending(TOKEN))
+        clock(301)
+        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        assert [name for name in names(node) if name.startswith("DEL")] == ["DELIFEQ"]
 
 
 def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -> None:
@@ -209,7 +246,7 @@ def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -
         expect_end(),
     ]
     with ScriptedNode(first, owed) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         assert said(attempt(engine)) == [YES]
         votes = ask(engine, RELEASE, TOKEN)
         assert said(votes) == [FAULT]
@@ -227,7 +264,7 @@ def test_a_late_node_falls_back_at_once_after_the_round_has_ended(
     """The quorum is reached before one node replies that it does not know the command."""
     late, repeated = threading.Event(), threading.Event()
     script = [
-        expect("SET"),
+        expect("TYPE"),
         send(OK),
         expect(lambda argv: argv[0] == command.variants[0][0]),
         wait(late),
@@ -237,10 +274,16 @@ def test_a_late_node_falls_back_at_once_after_the_round_has_ended(
         send(b":1\r\n"),
         expect_end(),
     ]
-    yes = by_name(SET=OK, DELIFEQ=b":1\r\n")
-    with ScriptedNode(answer=yes) as one, ScriptedNode(answer=yes) as two, ScriptedNode(script) as slow:
-        engine = engine_of(one.url, two.url, slow.url)
-        attempt(engine, quorum=3)
+    yes = by_name(SET=OK, TYPE=OK, DELIFEQ=b":1\r\n")
+    with (
+        ScriptedNode(answer=yes) as one,
+        ScriptedNode(answer=yes) as two,
+        ScriptedNode([expect("EXISTS"), send(b":0\r\n"), hang_up()], script) as slow,
+    ):
+        engine = warmed_up(engine_of(one.url, two.url, slow.url), command)
+        ask(engine, EXISTS, quorum=3)  # the next connection leads to a server that knows less
+        eventually(lambda: not slow.peers[0].open)
+        eventually(lambda: ask(engine, TYPE, quorum=3).verdict == GRANTED)
         assert ask(engine, command, *args, limit=30).verdict == GRANTED
         late.set()
         assert repeated.wait(5 * SLACK)
@@ -269,7 +312,7 @@ def test_what_was_proven_on_one_connection_is_not_relied_on_on_another(engine_of
     with ScriptedNode(
         [expect("SET"), send(OK), expect("DELIFEQ"), send(b":0\r\n"), hang_up()], answer=by_name(SET=OK)
     ) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), RELEASE)
         attempt(engine)
         ask(engine, RELEASE, TOKEN)
         eventually(lambda: said(attempt(engine)) == [YES] and len(node.peers) == 2)

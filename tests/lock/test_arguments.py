@@ -70,7 +70,7 @@ def untouched(engine_kind: str) -> Iterator[Lock]:
     """A held lock whose node must not get any command during the test."""
 
     def agree(argv: Argv) -> bytes | None:
-        return {b"SET": OK, b"DELIFEQ": reply(1)}.get(argv[0]) or handshake(argv)
+        return {b"SET": OK, b"EVAL": reply(1)}.get(argv[0]) or handshake(argv)
 
     with ScriptedNode(answer=agree) as node:
         lock = Lock(node.url, "name", 10, engine=engine_kind)

@@ -118,7 +118,7 @@ def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_ki
         with Monitor(forgetful) as monitor:
             releasing = holder.let_go()
             eventually(
-                lambda: any("IFEQ" in words for words in monitor.seen()), what="the exchange is refused"
+                lambda: any(words[0] == ".GET" for words in monitor.seen()), what="the exchange is refused"
             )
         for proxy in proxies:
             proxy.heal()

@@ -142,7 +142,7 @@ def test_a_call_of_two_requests_may_lose_the_second_reply(new_stock, proxy, valk
     stock = new_stock(proxy.url)
     fill(stock)
 
-    proxy.drop_reply("EVALSHA", "reset", after=1)
+    proxy.drop_reply(then="reset", after=1)
     assert call(stock) == answer
     assert proxy.replies_lost == 1
     assert contents(valkey, "stock:") == expected

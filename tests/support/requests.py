@@ -19,6 +19,7 @@ T = TypeVar("T")
 
 KEY = b"name"
 TOKEN = b"token"
+WARM_UP_KEY = b"warm-up"  # a ScriptedNode answers its commands, and neither records nor shows them
 LIMIT = 2.0  # seconds; for requests that get replies, so long that it never matters
 
 Reply = bytes | Step | Callable[[Argv], bytes | Step | None] | None
@@ -64,6 +65,16 @@ def ask(
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     engine.round(votes, command, key, args, needed, int(limit * SLACK * 1e9))
     return votes
+
+
+def warmed_up(engine: Engine, *commands: Command) -> Engine:
+    """Return the engine, which now sends these commands in their best variants."""
+    for command in commands:
+        if len(command.variants) > 1:
+            arguments = [b"1"] * (command.argument_count - 1)
+            for _ in range(2):
+                ask(engine, command, *arguments, key=WARM_UP_KEY, quorum=len(engine.nodes))
+    return engine
 
 
 def causes(votes: Votes) -> list[str]:

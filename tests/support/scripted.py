@@ -22,6 +22,7 @@ from types import TracebackType
 
 from .clients import SLACK
 from .ports import ports
+from .requests import WARM_UP_KEY
 from .resp import ProtocolError, parse_command
 from .steps import Answer, Argv, ScriptError, Step, serve
 
@@ -92,6 +93,9 @@ class Peer:
             argv, length = found
             data = bytes(self._buffer[:length])
             del self._buffer[:length]
+            if WARM_UP_KEY in argv:
+                self.send(b":0\r\n")
+                continue
             self.node._record(Received(argv, time.monotonic(), self.number))
             done = self.node.background(argv) if self.node.background else None
             if done is None:

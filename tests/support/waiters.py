@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from redbolt import Lock, ReentrantLock
+from redbolt._engine.contract import TRIAL_TOKEN
 from redbolt._redis.commands import (
     ACQUIRE,
     HAND_OFF,
@@ -161,7 +162,8 @@ def nothing_left(servers: Iterable[HasAddress], timeout: float = 1.0) -> None:
 
 def writes(seen: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
     """The commands from a `Monitor` that may write. A script counts as one command."""
-    return [argv for argv in seen if argv[0] not in READS and not argv[0].startswith(".")]
+    commands = [argv for argv in seen if TRIAL_TOKEN.decode() not in argv]
+    return [argv for argv in commands if argv[0] not in READS and not argv[0].startswith(".")]
 
 
 def _shown(body: bytes) -> str:

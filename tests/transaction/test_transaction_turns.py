@@ -146,6 +146,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
         nonlocal ending
         async with data.lock().transaction("key") as tx:
             tx["key"] = 1
+            data.ask("CLIENT", "PAUSE", 60_000, "WRITE")
             ending = True
 
     async def until(reached: Callable[[], object]) -> None:
@@ -162,6 +163,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
         task = loop.create_task(use())
         loop.run_until_complete(until(lambda: ending))
         loop.close()
+        data.ask("CLIENT", "UNPAUSE")
     assert not task.done()
     data.ask("DEL", NAME)
 

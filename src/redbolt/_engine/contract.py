@@ -103,7 +103,17 @@ Further commands
 
 18. The further commands of `Engine.votes` are sent right behind the request's own command, in the same
     packet. A yes counts when all their replies have arrived; an attempt is undone if some are missing.
-    `test_an_attempt_whose_further_replies_are_missing_is_undone`"""
+    `test_an_attempt_whose_further_replies_are_missing_is_undone`
+
+Variants
+
+19. No round waits to learn which variant a node has. Each connection sends a script whole before it sends
+    its digest. A variant that is sure to work stands in for a plain command that the node has not answered
+    yet. From the second time on, a trial goes ahead of it in the same packet: the plain command with
+    `TRIAL_TOKEN`, which changes nothing. A node that hangs up on a trial gets no other until it was
+    unreachable. `test_a_script_stands_in_until_a_trial_has_succeeded`,
+    `test_a_script_is_sent_whole_on_each_connection`, `test_a_proxy_that_hangs_up_on_a_trial_gets_no_other`
+"""
 
 from __future__ import annotations
 
@@ -133,6 +143,7 @@ __all__ = [
     "READABLE",
     "TOO_LONG",
     "TRACKING_LOST",
+    "TRIAL_TOKEN",
     "TRUSTED_NS",
     "TTL_REPORTED",
     "UNANSWERED",
@@ -153,6 +164,8 @@ MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its 
 """Most bytes of a string that answers a further command; a longer one is skipped."""
 TOO_LONG: Final = "the value is too long"
 """The error that a further command gets in place of such a string."""
+TRIAL_TOKEN: Final = b"redbolt-trial-5f1c9e2ab7d04c38"
+"""A token that no lock has."""
 TRUSTED_NS: Final = 55_000_000_000
 """How long an idle connection is used without a check. Firewalls forget one after a minute or more."""
 

@@ -45,6 +45,7 @@ from redbolt._pure.request import (
     PendingUndo,
     Request,
     Subscription,
+    Trial,
     TtlQuery,
     delete_request,
     key_id_of,
@@ -128,7 +129,8 @@ class Connection(Opening):
         self.room_ns = 0  # when a reply last arrived while it was full
         self.proven = 0  # variants that were answered here, see `PreparedCommand.proofs`
         self.has_unproven = False  # an unanswered write may have a variant that the node does not know
-        self.unloaded: set[int] = set()  # commands whose NOSCRIPT came too late for an EVAL to follow
+        self.loaded: set[int] = set()  # commands whose script was sent whole
+        self.has_trial = False  # one is unanswered
         self.reader = Reader()
         self.fresh_until_ns = 0  # after this time, it must answer a PING before it is used
         self.is_doubted = False  # it may lead to the wrong server: see `doubt`
@@ -392,14 +394,31 @@ class Connection(Opening):
         self.lost = False
         self.put(ttl_query, 0, ttl_query.data)
 
-    def take_variant(self, prepared: PreparedCommand) -> int:
-        """The variant for a request that waits for the reply. After a late NOSCRIPT it is EVAL once, or a
-        node that is always slower than the quorum would never get the script.
-        """
-        if prepared.index in self.unloaded:
-            self.unloaded.remove(prepared.index)
+    def take_variant(self, request: Request) -> int:
+        """Choose the variant for a request that waits for the reply, and queue a trial if one is due."""
+        prepared, node = request.command, self.node
+        best = node.variants[prepared.index]
+        proof = prepared.proofs[best]
+        if not proof or proof & self.proven:
+            return best
+
+        if best >= prepared.native:
+            if prepared.index in self.loaded:
+                return best
+            self.loaded.add(prepared.index)
+            request.stood_in |= 1 << node.index
             return prepared.last
-        return self.node.variants[prepared.index]
+
+        if proof & node.proven:
+            return best
+        if prepared.index in node.stood_in and not (node.no_trials or self.has_trial or request.asking):
+            trial = Trial(request, best)
+            self.has_trial = True
+            self.unanswered.append((trial, 0, 0))
+            self.out += trial.data
+        node.stood_in.add(prepared.index)
+        request.stood_in |= 1 << node.index
+        return prepared.safe_variant(self.proven)
 
     def put_safely(self, request: Request) -> None:
         """Queue a command whose reply is not awaited, in a variant that was answered here, or the last."""
@@ -564,6 +583,9 @@ class Connection(Opening):
         """Return the answer of an uncommon reply; None if it has none (the connection may be BROKEN then)."""
         if isinstance(request, Ignored):
             return None
+        if isinstance(request, Trial):
+            self._learn_from(request, reply)
+            return None
         if isinstance(request, (Companion, Confirmation)):
             request.take(self.node.index, reply, current)
             return None
@@ -585,6 +607,26 @@ class Connection(Opening):
             self._notify(request, reply)
         return answer
 
+    def _learn_from(self, trial: Trial, reply: Reply) -> None:
+        """Note whether the node has the variant of a trial. The command behind it reports other errors."""
+        self.has_trial = False
+        kind, value = reply
+        if reply in trial.tried.answers:
+            self.proven |= trial.tried.proofs[trial.variant]
+            self.node.proven |= trial.tried.proofs[trial.variant]
+        elif kind == ERROR:
+            assert isinstance(value, bytes)
+            if meaning_of(value) in (Meaning.VARIANT, Meaning.UNKNOWN):
+                self._note_lack(trial.tried, trial.variant)
+
+    def _note_lack(self, prepared: PreparedCommand, variant: int) -> None:
+        """The node does not know or permit a variant: later requests use the next one."""
+        node = self.node
+        self.proven &= ~prepared.proofs[variant]
+        node.proven &= ~prepared.proofs[variant]
+        node.variants[prepared.index] = max(node.variants[prepared.index], variant + 1)
+        node.lacks_something()
+
     def _take_error(self, request: Request, variant: int, error: bytes, current: Request | None) -> bool:
         """Act on an error reply. Return whether it counts as the command's answer."""
         meaning = meaning_of(error)
@@ -601,11 +643,23 @@ class Connection(Opening):
         if variant < prepared.last and wants_next_variant(meaning, answered):
             self._fall_back(request, variant, meaning, current)
             return False
+        if meaning == Meaning.VARIANT and self._replace_stand_in(request, current):
+            return False
         if isinstance(request, Subscription) and passes(meaning):
             self.end(text_of(error), BROKEN)
             return False
         if prepared.deletes:
             self._after_failed_delete(request, error, current)
+        return True
+
+    def _replace_stand_in(self, request: Request, current: Request | None) -> bool:
+        """The node has refused EVAL. If that stood in for another variant, send that and return True."""
+        node = self.node
+        if not request.stood_in >> node.index & 1 or not (request is current or request.kept):
+            return False
+        request.stood_in &= ~(1 << node.index)
+        with self.lock:
+            request.repeat(self, node.variants[request.command.index])
         return True
 
     def _after_failed_delete(self, request: Request, error: bytes, current: Request | None) -> None:
@@ -629,16 +683,16 @@ class Connection(Opening):
 
     def _fall_back(self, request: Request, variant: int, meaning: Meaning, current: Request | None) -> None:
         """The node does not know or permit this variant: send the next one if the command is still needed."""
-        prepared, node = request.command, self.node
+        prepared = request.command
         if meaning != Meaning.VARIANT_NOW:
-            node.variants[prepared.index] = max(node.variants[prepared.index], variant + 1)
-            node.lacks_something()
+            self._note_lack(prepared, variant)
         with self.lock:
             if request is current or request.kept:
                 request.repeat(self, variant + 1)
             elif prepared.after:  # another token may have replaced it by now
-                if meaning == Meaning.VARIANT_NOW:
-                    self.unloaded.add(prepared.index)
+                if meaning == Meaning.VARIANT_NOW:  # or a slow node would never get the script
+                    self.loaded.discard(prepared.index)
+                    self.proven &= ~prepared.proofs[variant]
                 self._void_votes(request.pending_undo(), current)
                 self.put_safely(request.delete(now_ns()))
             elif prepared.deletes or not self._is_outdated(request):
@@ -754,6 +808,9 @@ class Connection(Opening):
         if not self.unanswered or self.answer_by_ns:
             return False
         request, variant, _ = self.unanswered[0]
+        if isinstance(request, Trial):
+            node.no_trials = True
+            return True
         outcome = handshake.conclude(self, request)
         if outcome is not None:
             return outcome

@@ -391,8 +391,11 @@ class Engine:
                     or conn.fresh_until_ns < now
                     or (conn.backlog and conn.backlog > conn.full_backlog)
                     or conn.has_unproven
-                    or (conn.unloaded and prepared.index in conn.unloaded)
                     or (node := conn.node).unresponsive
+                    or (
+                        (proof := prepared.proofs[wanted := node.variants[prepared.index]])
+                        and not proof & conn.proven
+                    )
                     or node.pending_undos
                     or node.failed_undos
                     or request.answers[at] is not None
@@ -400,7 +403,6 @@ class Engine:
                 ):
                     rest += (at,)
                     continue
-                wanted = node.variants[prepared.index]
                 if wanted != variant:
                     variant = wanted
                     data = prepared.packers[variant](request.arguments)
@@ -483,8 +485,6 @@ class Engine:
             conn.send_pending_undos(now)
             if conn.has_unproven and prepared.tries:
                 conn.resend_unproven()
-            variant = conn.take_variant(prepared)
-            data = prepared.packers[variant](request.arguments)
             if conn.backlog > conn.most_backlog and not isinstance(request, LoopRequest):
                 request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
             elif (prepared.tries or prepared.extends) and self._pool.has_late_undo(conn, request):
@@ -495,7 +495,8 @@ class Engine:
                 request.maybe_written |= 1 << node.index
                 request.written[node.index] = conn
                 conn.keep_fresh(now)
-                conn.put(request, variant, data)
+                variant = conn.take_variant(request)
+                conn.put(request, variant, prepared.packers[variant](request.arguments))
             conn.busy = False
         request.waiting &= ~(1 << node.index)
 

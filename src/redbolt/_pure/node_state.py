@@ -73,6 +73,8 @@ class NodeState:
         self.moved_ns = 0  # connections that were opened earlier lead to another server
         self._turned_ns = 0  # when `moved_ns` was last set to a time
         self.forget()
+        self.stood_in: set[int] = set()  # commands that were sent in place of an unproven plain variant
+        self.no_trials = False  # it has hung up on one
         self.pending_undos: dict[PendingUndo, int] = {}
         self.unsent_undos: set[PendingUndo] = set()  # new ones that no connection has got yet
         self.misses: deque[tuple[int, int, int, int]] = deque(maxlen=_MAX_MISSES)  # see `Engine.missed_undos`
@@ -216,7 +218,7 @@ class NodeState:
         """A connection is ready."""
         self.unresponsive = False
         if self.unreachable:  # it may be another server by now
-            self.unreachable = False
+            self.unreachable = self.no_trials = False
             self.forget()
 
     def lacks(self, tracking: bool, now: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeAlias
 
 from redbolt._base import process
-from redbolt._engine.contract import MAX_KEY
+from redbolt._engine.contract import MAX_KEY, TRIAL_TOKEN
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PREPARED, STATUS, Answer, PreparedCommand, Reply, text_of
 from redbolt._redis.commands import TTL
 from redbolt._redis.packing import MAX_PACKED, pack_command
@@ -30,6 +30,7 @@ __all__ = [
     "Placeholder",
     "Request",
     "Subscription",
+    "Trial",
     "TtlQuery",
     "check",
     "check_names",
@@ -59,6 +60,7 @@ class Request:
         0  # for an undo that is no repetition, and whose reply so tells whether the token was there
     )
     rejected = 0  # a bit for each node whose error proves that it was not executed
+    stood_in = 0  # a bit for each node that got another variant than its best
     grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
     is_hurried = False  # that has shortened its timeout
     left_out = 0  # a bit for each node that is not asked
@@ -259,6 +261,22 @@ class Ignored(Request):
     """A pending reply that does not matter."""
 
     __slots__ = ()
+
+
+class Trial(Request):
+    """Finds out whether a node has a plain variant of a request's command. It writes nothing."""
+
+    def __init__(self, request: Request, variant: int) -> None:
+        super().__init__(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
+        self.begun_ns = request.begun_ns
+        self.due_ns = request.due_ns
+        self.tried = request.command
+        self.variant = variant
+        arguments = list(request.arguments)
+        arguments[1] = TRIAL_TOKEN
+        if self.tried.after:
+            arguments[self.tried.after] = TRIAL_TOKEN
+        self.data = self.tried.packers[variant](tuple(arguments))
 
 
 class Placeholder(Request):

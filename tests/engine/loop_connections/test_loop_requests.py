@@ -53,7 +53,7 @@ from tests.support.event_loops import (
     thread_try,
     turns,
 )
-from tests.support.requests import KEY, TOKEN, ask, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, ask, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
@@ -273,7 +273,7 @@ async def test_a_late_reply_is_not_counted_or_matched_to_another_request(engine_
 @on_loop
 async def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(DELIFEQ=b":1\r\n"))) for _ in range(3)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
         asker = Asker(engine_of(*urls_of(nodes)))
         votes = await asker.ask(RELEASE, TOKEN, quorum=3, maybe_written=0b101)
         assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 2)
@@ -315,8 +315,8 @@ async def test_a_cancelled_release_still_falls_back_to_the_next_variant(engine_o
         expect("DELIFEQ"), tell(arrived), wait(go), send(unknown_command((b"DELIFEQ",))),
         serve(by_name(DELEX=unknown_command, EVALSHA=error("NOSCRIPT none"), SET=OK)),
     ]  # fmt: skip
-    with ScriptedNode(script) as node:
-        asker = Asker(engine_of(node.url))
+    with ScriptedNode([serve(by_name())], script) as node:
+        asker = Asker(warmed_up(engine_of(node.url), RELEASE))
         asked = asker.ask(RELEASE, TOKEN)
         await soon(arrived.is_set)
         asker.cancel(asked)

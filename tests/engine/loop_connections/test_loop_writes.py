@@ -41,7 +41,7 @@ from tests.support.event_loops import (
     turns,
 )
 from tests.support.faults import paused
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
@@ -325,8 +325,8 @@ async def test_what_was_replaced_is_not_extended_late(engine_of) -> None:
         expect(["SET", ANY, TOKEN, "IFEQ", TOKEN, "PX", ANY]),
         wait(go), send(error("ERR syntax error")), serve(by_name(SET=OK, EVALSHA=b":1\r\n", EVAL=b":1\r\n")),
     ]  # fmt: skip
-    with ScriptedNode(first, answer=by_name()) as node:
-        engine = engine_of(node.url)
+    with ScriptedNode([serve(by_name())], first, answer=by_name()) as node:
+        engine = warmed_up(engine_of(node.url), EXTEND)
         asker = Asker(engine)
         assert (await asker.attempt()).verdict == GRANTED
         extending = asker.ask(EXTEND, TOKEN, b"10000")

@@ -12,7 +12,7 @@ from redbolt._redis.commands import ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of, now
 from tests.support.clients import raw
-from tests.support.requests import KEY, TOKEN, ask, attempt, causes, said
+from tests.support.requests import KEY, TOKEN, ask, attempt, causes, said, warmed_up
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import handshake
@@ -22,7 +22,7 @@ UNDO = undo_for(PREPARED[RELEASE.index], (KEY, TOKEN))
 
 def connected(url):
     """Return an engine whose node has answered an attempt and a release, and its connection."""
-    engine = engine_of(url)
+    engine = warmed_up(engine_of(url), RELEASE)
     attempt(engine)
     ask(engine, RELEASE, TOKEN)
     (conn,) = engine._pool.connections
@@ -59,6 +59,8 @@ def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
         attempt(engine)
         (conn,) = engine._pool.connections
 
+        ask(engine, RELEASE, TOKEN)
+        assert not conn.proven
         ask(engine, RELEASE, TOKEN)
 
         assert conn.proven & PREPARED[RELEASE.index].proofs[0]

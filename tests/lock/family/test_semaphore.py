@@ -284,7 +284,7 @@ def test_waiting_without_a_key_costs_little(engine_kind: str, valkey: LocalNode)
     raw(valkey, "CONFIG", "RESETSTAT")
     assert not sem.acquire(blocking_timeout=0.5)
     stats = raw(valkey, "INFO", "commandstats")
-    assert stats["cmdstat_evalsha"]["calls"] < 20
+    assert 0 < sum(row["calls"] for name, row in stats.items() if name.startswith("cmdstat_eval")) < 20
 
 
 def test_permits_come_back_after_their_holders_were_evicted(actors: Actors) -> None:

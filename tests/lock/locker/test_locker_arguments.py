@@ -12,6 +12,7 @@ import redis
 
 import redbolt
 from redbolt import Locker, NodesUnavailable
+from redbolt._engine.contract import TRIAL_TOKEN
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
     LIMIT,
@@ -245,17 +246,17 @@ def test_the_engine_argument_selects_the_engine(engine_kind: str, valkey: LocalN
 
 
 def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
         locker = Locker(node.url, engine=engine_kind)
         assert locker.acquire("key") is not None
         assert locker.acquire("key", 0.7) is not None
         assert locker.acquire("key", timeout=1.0001) is not None
         assert locker.extend("key", "token", 0.29) is True
         assert locker.extend("key", "token", seconds=5) is True
-        sent = [one.argv for one in node.received("SET")]
+        sent = [one.argv for one in node.received() if TRIAL_TOKEN not in one.argv]
     assert [argv[-1] for argv in sent] == [b"30000", b"700", b"1001", b"290", b"5000"]
     assert sent[0] == (b"SET", b"key", sent[0][2], b"NX", b"PX", b"30000")
-    assert sent[4] == (b"SET", b"key", b"token", b"IFEQ", b"token", b"PX", b"5000")
+    assert sent[4][2:] == (b"1", b"key", b"token", b"5000")
 
 
 def test_a_repr_names_the_nodes_and_no_secret(silent: ScriptedNode) -> None:

@@ -18,7 +18,7 @@ from tests.lock.test_interrupts import Instruction, Interrupt, interrupted, no_t
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
-from tests.support.requests import by_name
+from tests.support.requests import WARM_UP_KEY, by_name
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
@@ -155,6 +155,8 @@ def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_k
 
     with ScriptedNode(answer=by_name(SET=late, EVAL=b":1\r\n")) as node:
         locks = style([node.url], engine_kind, node_timeout=60.0)
+        for _ in range(2):
+            locks.prolong(WARM_UP_KEY.decode(), "token", 1_000)
         assert locks.prolong("key", "token", 1_000) is False
         eventually(lambda: node.received("EVAL"), what="it is taken back")
         assert node.received("EVAL")[0].argv[2:] == (b"1", b"key", b"token")

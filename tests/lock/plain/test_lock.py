@@ -29,7 +29,8 @@ from tests.support.time_checks import check_of_time
 
 def agreeable(argv: Argv) -> bytes | None:
     """A node that grants and confirms everything."""
-    return {b"SET": OK, b"DELIFEQ": reply(1), b"EXISTS": reply(1)}.get(argv[0]) or handshake(argv)
+    replies = {b"SET": OK, b"DELIFEQ": reply(1), b"EVAL": reply(1), b"EXISTS": reply(1)}
+    return replies.get(argv[0]) or handshake(argv)
 
 
 # ---- acquire and release ----
@@ -86,7 +87,7 @@ def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, second
         lock = redbolt.Lock(node.url, "name", seconds, engine=engine_kind)
         lock.acquire()
         lock.extend(seconds, replace_ttl=True)
-        sent = [one.argv for one in node.received("SET")]
+        sent = [one.argv for one in node.received()]
         lock.release()
     assert [argv[-1] for argv in sent] == [b"%d" % ms] * 2
 

@@ -213,7 +213,11 @@ def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
             return sender.round(votes, EXTEND, key, (TOKEN, b"45000"), 3, limit_ns)
 
         assert await hand_off(b"first", TOKEN, 3) == GRANTED
-        assert (await done(extend)).verdict == GRANTED
+        for _ in range(3):  # until the node gets digests
+            assert await hand_off(TOKEN, b"first", 3) == GRANTED
+            assert await hand_off(b"first", TOKEN, 3) == GRANTED
+            assert (await done(extend)).verdict == GRANTED
+        scripts = len(node.received("EVAL"))
         if late.startswith("NOSCRIPT"):
             assert await hand_off(TOKEN, b"second", 3) == GRANTED
             slow.late = late
@@ -221,7 +225,7 @@ def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
         else:
             slow.late = late
             sender.undo(KEY, TOKEN, 0b100)
-            eventually(lambda: node.received("EVAL"))
+            eventually(lambda: node.received("EVAL")[scripts:])
         votes = await done(extend)
         assert (votes.verdict, said(votes)[2]) == (UNDECIDED, FAULT)
         eventually(lambda: node.received()[-1].name == "EVAL", what="the delete has followed")

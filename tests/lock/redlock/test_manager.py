@@ -198,7 +198,7 @@ def test_retry_count_and_retry_delay_are_those_of_lock_alone(engine_kind: str, p
 
 
 def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
         manager = RedLock([node.url], engine=engine_kind, node_timeout=LIMIT)
         for ttl_ms in (3, 700, 12_345, 86_400_000):
             if ttl_ms > 3:
@@ -208,9 +208,7 @@ def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
                     manager.lock("order:1", ttl_ms)
             assert node.received("SET")[-1].argv[3:] == (b"NX", b"PX", b"%d" % ttl_ms)
         manager.extend("order:1", "token", 777)
-        assert node.received("SET")[-1].argv == (
-            b"SET", b"order:1", b"token", b"IFEQ", b"token", b"PX", b"777",
-        )  # fmt: skip
+        assert node.received("EVAL")[-1].argv[2:] == (b"1", b"order:1", b"token", b"777")
 
 
 @each_way
@@ -429,7 +427,7 @@ def test_arguments_of_extend_that_are_mixed_up(
     engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
 ) -> None:
     """Each is a TypeError that names the argument, before anything is sent."""
-    with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
         lock: Any = RedLock([node.url], "name", 10, engine=engine_kind, node_timeout=LIMIT)
         lock.acquire()
         assert told in refused(TypeError, lock.extend, *args, **options)

@@ -75,7 +75,7 @@ def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, second
         lock.acquire()
         lock.extend(seconds, replace_ttl=True)
         lock.release()
-        sent = [one.argv for one in node.received("EVALSHA")]
+        sent = [one.argv for one in node.received()]
         lock.release()
         redbolt.close()
     assert [argv[2:5] for argv in sent] == [(b"1", b"name", sent[0][4])] * 4

@@ -26,7 +26,7 @@ from tests.support.time_checks import check_of_time
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment
 
-ENTER_SHA = REENTRANT_ACQUIRE.variants[0][1]
+ENTER_LUA = REENTRANT_ACQUIRE.variants[-1][1]
 
 
 MINORITY = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned", "refused"]
@@ -210,7 +210,7 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
     def answer(argv: Argv) -> bytes | None:
         if argv[0] == b"EXISTS":
             asked.set()
-        return OK if argv[0] == b"SET" and b"NX" in argv else (b":1\r\n" if ENTER_SHA in argv else None)
+        return OK if argv[0] == b"SET" and b"NX" in argv else (b":1\r\n" if ENTER_LUA in argv else None)
 
     take, extra = (ACQUIRE, ()) if swap is HAND_OFF else (REENTRANT_ACQUIRE, (b"channel",))
     with ScriptedNode(answer=answer, background=handshake) as slow:

@@ -1,0 +1,71 @@
+# The variant of a command that a node gets: rule 19 of `redbolt._engine.contract`. The connection's mutex is held.
+
+cdef bytes _trial_token = contract.TRIAL_TOKEN
+cdef const char* TRIAL_TOKEN = _trial_token
+
+
+cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
+    """Choose the variant for a request that waits for the reply, and queue a trial if one is due."""
+    cdef NodeState* node = r.engine.node[conn.node]
+    cdef int best = node.variant[r.command]
+    cdef int last = prepared[r.command].variants - 1
+    if best == last or is_proven(conn, r.command, best):
+        return best
+
+    if best >= prepared[r.command].native:
+        if conn.loaded[r.command]:
+            return best
+        conn.loaded[r.command] = 1
+        r.stood_in |= bit_of(conn.node)
+        return last
+
+    if node.answered[r.command] >> best & 1:
+        return best
+    if node.stood_in[r.command] and not (node.no_trials or conn.has_trial or r.asking):
+        queue_trial(r, conn, best)
+    node.stood_in[r.command] = 1
+    r.stood_in |= bit_of(conn.node)
+    return safe_variant(conn, r.command)
+
+
+cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept nogil:
+    """Queue a plain variant of the request's command with a token that no lock has."""
+    cdef Bytes[MAX_ARGS] arg
+    cdef Text text = Text(NULL, 0, 0)
+    cdef PendingReply reply_slot
+    memcpy(arg, r.arg, sizeof(arg))
+    arg[1].bytes = TRIAL_TOKEN
+    arg[1].length = strlen(TRIAL_TOKEN)
+    if prepared[r.command].after:
+        arg[prepared[r.command].after] = arg[1]
+
+    memset(&reply_slot, 0, sizeof(reply_slot))
+    reply_slot.command = <int8_t>r.command
+    reply_slot.variant = <uint8_t>variant
+    reply_slot.is_trial = 1
+    reply_slot.due_ns = request_due_ns(r)
+    reply_slot.sent_ns = reply_slot.due_ns - r.node_timeout_ns
+    if pack(&text, r.command, variant, arg) and conn_hold(conn, text.bytes, text.length, &reply_slot):
+        conn.has_trial = 1
+    free(text.bytes)
+
+
+cdef void learn_from_trial(NodeState* node, Connection* conn, const PendingReply* trial) noexcept nogil:
+    """Note whether the node has the variant of a trial. The command behind it reports other errors."""
+    cdef int deleted = 0
+    conn.has_trial = 0
+    if is_error(&conn.reply):
+        if error_meaning(&conn.reply) in (VARIANT, UNKNOWN):
+            note_lacking_variant(node, conn, trial.command, trial.variant)
+    elif decode(&conn.reply, prepared[trial.command].decoder, NULL, &deleted) != BROKEN:
+        conn.proven[trial.command] |= <uint8_t>(1 << trial.variant)
+        node.answered[trial.command] |= <uint8_t>(1 << trial.variant)
+
+
+cdef void note_lacking_variant(NodeState* node, Connection* conn, int command, int variant) noexcept nogil:
+    """The node does not know or permit a variant: later requests use the next one."""
+    conn.proven[command] &= <uint8_t>~(1 << variant)
+    node.answered[command] &= <uint8_t>~(1 << variant)
+    if node.variant[command] <= variant:
+        node.variant[command] = <uint8_t>(variant + 1)
+        note_lack(node)
