@@ -10,6 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from functools import partial
+from time import time
 from typing import Final, TypeAlias
 
 from redbolt._base.clock import NEVER, now_ns
@@ -186,6 +187,13 @@ def _join_and_try(
     if not ticket.apply_reply(queue, join.votes):
         return join.votes
 
+    # The exchange is prepared before the wait: once the lock is reserved, all processes wait for such work.
+    spec = waiter.spec
+    piggyback = waiter.piggyback
+    votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
+    label_expires = int(time()) + 1.0  # a token's label tells in which second the lock was acquired
+    attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
+
     if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
         yield Wait(listener, min(ticket.confirm_ns, until_ns))
         _read_message(queue, ticket, listener)
@@ -200,16 +208,15 @@ def _join_and_try(
     if not is_its_turn or listener.events or waiter.dismissed or not is_first:
         return None
 
-    spec = waiter.spec
-    piggyback = waiter.piggyback
-    token = waiter.new_token()
-    arguments = ticket.exchange(token) if ticket.state is RESERVED else spec.arguments(token)
-    votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
+    if ticket.state is FIRST:
+        attempt = Attempt(votes, spec.arguments(waiter.new_token()))
+    elif time() >= label_expires:
+        attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
     queue.tries += 1
     try:
-        if (yield Attempt(votes, arguments)):
+        if (yield attempt):
             if piggyback is not None:
-                piggyback.receive(token, votes)
+                piggyback.receive(votes.token, votes)
             hold_if_valid(acquisition.lock, acquisition.lease, votes)
             ticket.hold(engine, queue)
             return None
@@ -220,6 +227,8 @@ def _join_and_try(
 
     if ticket.state is FIRST:
         ticket.note_refusal()
+    else:
+        ticket.rejoin()  # the reservation has expired
     return votes
 
 

@@ -216,8 +216,6 @@ class Ticket(Piggyback):
 
     def exchange(self, token: bytes) -> Arguments:
         """Return the arguments of the attempt that exchanges the ticket's reservation for a full lease."""
-        self.state = BEHIND  # as `rejoin`, in case the reservation has expired
-        self.confirm_ns = 0
         return self._template.key, token, self._template.exchanging, (self.value,)
 
     def note_failed_join(self, may_be_listed: bool) -> None:
@@ -254,7 +252,7 @@ class Ticket(Piggyback):
 
     def rejoin(self) -> None:
         """Assume that others are ahead, and ask the script at once."""
-        self.state = TicketState.BEHIND
+        self.state = BEHIND
         self.confirm_ns = 0
 
     def confirm_now(self) -> None:

@@ -477,6 +477,7 @@ class WaitLoop:
         arguments: Arguments = spec.key, token, spec, spec.extra
         if ticket is not None and state is TicketState.RESERVED:
             arguments = ticket.exchange(token)
+            ticket.rejoin()  # in case the reservation has expired
 
         # Other tries are often refused, and would read in vain.
         piggyback = self._waiter.piggyback if state in (TicketState.RESERVED, TicketState.FIRST) else None

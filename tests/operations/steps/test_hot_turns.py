@@ -136,6 +136,27 @@ def test_each_turn_has_the_label_of_its_caller(scene, monkeypatch):
         assert not scene.turns
 
 
+@pytest.mark.parametrize(("reserved_at", "is_used"), [(100.9, True), (101.0, False)])
+def test_a_token_from_before_the_wait_is_used_within_its_second(scene, monkeypatch, reserved_at, is_used):
+    times = [100.5]
+    prepared = []
+    exchange = Ticket.exchange
+
+    def record_exchange(ticket, token):
+        if ticket.state is server_queue.BEHIND:
+            prepared.append(token)
+        return exchange(ticket, token)
+
+    monkeypatch.setattr(Ticket, "exchange", record_exchange)
+    monkeypatch.setattr(hot_turn, "time", lambda: times[-1])
+    scene.on_word(b"reserved", lambda: times.append(reserved_at))
+    scene.rival.release_when_waited_for()
+    with scene.lock():
+        (token,) = prepared
+        assert (scene.ask("GET", scene.name) == token) is is_used
+    assert not scene.turns
+
+
 def test_a_free_turn_is_waited_for(scene):
     scene.ask("HSET", scene.rival.keys[1], "turn", "0 0 0 rival")
     scene.rival.release_when_waited_for()
