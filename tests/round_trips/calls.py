@@ -7,6 +7,7 @@ from tests.support.clients import eventually
 from .worker import LEASE, new_name
 
 CALLS = {}
+INSTALLED = "`with` on a lock of redis-py after `install()`"
 ON_A_QUORUM = "`with` on a `RedLock` or `ReentrantRedLock`"
 OF_A_LOCKER = "a call of a `Locker`"
 
@@ -52,7 +53,7 @@ def multi_lock(worker):
     worker.count_block(worker.module.MultiLock(*(worker.lock() for _ in range(6))))
 
 
-@row("`with` on a lock of redis-py after `install()`")
+@row(INSTALLED)
 def installed(worker):
     lock = worker.client.lock(new_name(), timeout=LEASE)
     worker.count_block(lock)

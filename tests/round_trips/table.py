@@ -7,6 +7,8 @@ from tests.support.docs import ROOT
 _PAGE = (ROOT / "docs/round-trips.md").read_text(encoding="utf-8")
 PROMISED = {call: int(number) for call, number in re.findall(r"^\| (.+) \| (\d+) \|$", _PAGE, re.MULTILINE)}
 
+FIRST_LOCK = "the first `with` of a process or a forked child, on Redis with a password"
+
 # These rows are counted in tests/sql and tests/zookeeper.
 ON_DATABASES = "`with` on a lock on PostgreSQL or MySQL"
 ON_ZOOKEEPER = "`with` on a lock on ZooKeeper"

@@ -8,13 +8,14 @@ import redbolt.compat
 from tests.conftest import KINDS
 from tests.support.actors import WAYS
 
-from .calls import CALLS, calls_on
+from .calls import CALLS, INSTALLED, ON_A_QUORUM, calls_on
 from .servers import CountedServers
-from .table import ON_DATABASES, ON_ZOOKEEPER, PROMISED
-from .worker import Worker
+from .table import FIRST_LOCK, ON_DATABASES, ON_ZOOKEEPER, PROMISED
+from .worker import Worker, new_name
 
 IN_THE_GATE = {
     "valkey": ("pure", "threads"),
+    "redis": ("native", "threads"),
     "sentinel": ("pure", "tasks"),
     "cluster": ("native", "tasks"),
 }
@@ -51,10 +52,19 @@ def worker(servers, server, clock, actors, monkeypatch):
     made.do(client.aclose if made.is_task else client.close)
 
 
-def counts_of(worker, calls):
-    """Make the calls in a loop, every 3 seconds, and then every 50 seconds for over five minutes."""
+def connect(worker, row):
+    """Open the connections with a query, so that the first call of each kind counts too."""
     worker.pause = 0
-    calls(worker)  # connects
+    if row == INSTALLED:
+        lock = worker.client.lock(new_name())
+    else:
+        lock = worker.lock("RedLock" if row == ON_A_QUORUM else "Lock")
+    worker.count(lock.locked)
+
+
+def counts_of(worker, row, calls):
+    """Make the calls without a pause, every 3 seconds, and then every 50 seconds for over five minutes."""
+    connect(worker, row)
     worker.counts = []
     for worker.pause in 0, 3:
         calls(worker)
@@ -67,7 +77,7 @@ def counts_of(worker, calls):
 
 
 def test_each_row_is_counted():
-    assert set(PROMISED) == {*CALLS, ON_DATABASES, ON_ZOOKEEPER}
+    assert set(PROMISED) == {*CALLS, FIRST_LOCK, ON_DATABASES, ON_ZOOKEEPER}
 
 
 @each_case
@@ -75,7 +85,7 @@ def test_each_call_takes_the_promised_round_trips(worker, server):
     wrong = [
         f"{row}, call {number}: {count}"
         for row, calls in calls_on(server).items()
-        for number, count in enumerate(counts_of(worker, calls))
+        for number, count in enumerate(counts_of(worker, row, calls))
         if count.round_trips != PROMISED[row]
     ]
     assert not wrong, "\n".join(wrong)
