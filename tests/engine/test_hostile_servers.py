@@ -297,11 +297,11 @@ def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
     answers = iter([NIL] * 4 + [OK])
 
     def first_in_queue(argv):
-        return b"+0 1 30000 ticket\r\n" if b"join" in argv else b":0\r\n"
+        return b"+0 1 30000 ticket\r\n" if b"join" in argv else b":1\r\n"
 
     held = by_name(
         SET=lambda argv: next(answers),
-        DELIFEQ=b":1\r\n",
+        EVAL=first_in_queue,
         PTTL=b":30000\r\n",
         TYPE=b"+string\r\n",
         EVALSHA=first_in_queue,

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._engine import Engine
+from redbolt._engine.contract import TRIAL_TOKEN
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_connections.helpers import is_delete
@@ -86,7 +87,7 @@ def test_a_later_write_finds_the_connection_of_an_unanswered_one(engine_of, last
         expect("SET"),
         tell(opened[0]),
         expect("EVAL"),
-        expect("DELIFEQ"),  # the node replies only after this
+        expect("EVAL"),  # the node replies only after this
         send(OK, b":1\r\n", b":0\r\n"),
         expect_end(),
     ]
@@ -113,7 +114,7 @@ def test_a_later_write_finds_the_connection_of_an_unanswered_one(engine_of, last
             assert len(node.peers) == 2  # the silent connection has not been replaced yet
         of_token = [one for one in node.received() if TOKEN in one.argv]
         assert [one.connection for one in of_token] == [0, 0, 0]
-        assert [one.name for one in of_token] == ["SET", "EVAL", "DELIFEQ"]
+        assert [one.name for one in of_token] == ["SET", "EVAL", "EVAL"]
         engine.close()
 
 
@@ -184,7 +185,7 @@ def test_order_holds_for_many_threads_and_tokens(engine_of) -> None:
         assert not broken
         assert all("SET" not in of_one[1:] for of_one in names.values())
         with check_of_time():
-            assert len(names) == 160
+            assert len(names.keys() - {TRIAL_TOKEN}) == 160
         engine.close()
 
 

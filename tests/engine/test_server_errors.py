@@ -14,6 +14,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import NodesUnavailable, ReleaseUnconfirmed
+from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.async_in_thread import LoopThread, LoopThreadLock
 from tests.support.clients import SLACK, Client, eventually, raw
@@ -232,6 +233,7 @@ def test_a_holder(make, bad: LocalNode, word: str) -> None:
             cannot_go_on(lock, word)
     if word in DELETES:  # the native command is tried again, and works
         assert lock.acquire()
+        assert lock.extend(20)
         scripts = calls(bad, "EVAL", "EVALSHA")
         assert lock.extend(20)
         assert calls(bad, "EVAL", "EVALSHA") == scripts
@@ -266,13 +268,16 @@ def cannot_go_on(lock: Any, word: str) -> None:
 def test_they_pass(engine_kind: str, text: str, lock_type: str) -> None:
     """A waiter tries again, also if a script engine wraps the error."""
     left = 3
+    acquire_scripts = [variant[1] for variant in REENTRANT_ACQUIRE.variants]
 
     def answer(argv: Any) -> bytes:
         nonlocal left
+        if argv[0] != b"SET" and argv[1] not in acquire_scripts:
+            return b":1\r\n"
         left -= 1
         return error(text) if left >= 0 else b":1\r\n" if lock_type == "ReentrantLock" else b"+OK\r\n"
 
-    replies = by_name(SET=answer, EVALSHA=answer, EVAL=b":1\r\n", DELIFEQ=b":1\r\n")
+    replies = by_name(SET=answer, EVALSHA=answer, EVAL=answer, DELIFEQ=b":1\r\n")
     with ScriptedNode(answer=replies) as node:
         lock = getattr(redbolt, lock_type)(node.url, NAME, 10, engine=engine_kind, sleep=0.01)
         with pytest.raises(NodesUnavailable) as caught:

@@ -18,7 +18,7 @@ from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said, warmed_up
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, expect_end, send, wait
@@ -114,7 +114,7 @@ def test_an_extension_is_not_repeated_after_a_release() -> None:
         expect_end(),
     ]
     with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
+        engine = warmed_up(engine_of(node.url), EXTEND)
         assert said(ask(engine, EXTEND, TOKEN, b"5000", limit=0.02)) == [FAULT]
         eventually(lambda: node.received("SET"))
         engine.undo(KEY, TOKEN)

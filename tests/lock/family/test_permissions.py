@@ -168,6 +168,8 @@ def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]
             use(url, lock_type, engine_kind, waiting, node)
             used |= {name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats")}
         redbolt.close()
+    if "eval" in used:
+        used.add("evalsha")  # for the later calls of that script on a connection
     return used
 
 

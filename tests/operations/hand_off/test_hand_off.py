@@ -78,8 +78,8 @@ def test_it_is_one_write(
         assert told == [["hand off"]] * len(deployment.servers)
         if deployment.lock_type != "ReentrantLock":
             old, new = holder.token.decode(), lease.token.decode()
-            assert [writes(of_one) for of_one in seen] == [
-                [("SET", NAME, new, "IFEQ", old, "PX", "20000")] for _ in deployment.servers
+            assert [[argv[3:] for argv in writes(of_one)] for of_one in seen] == [
+                [(NAME, new, old, "20000")] for _ in deployment.servers
             ]
     for server in deployment.servers:
         life = raw(server, "PTTL", NAME)
