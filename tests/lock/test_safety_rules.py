@@ -46,12 +46,14 @@ def one(engine_kind, valkeys):
 
 
 def test_a_release_does_not_delete_the_token_of_another_client(one):
-    lock = one.lock()
-    assert lock.acquire()
-    one.take()
-    with pytest.raises(redbolt.LockLost):
-        lock.release()
-    assert token_on(one.servers[0]) == FOREIGN.encode()
+    for _ in range(3):  # a script, a trial, and the plain command
+        lock = one.lock()
+        assert lock.acquire()
+        one.take()
+        with pytest.raises(redbolt.LockLost):
+            lock.release()
+        assert token_on(one.servers[0]) == FOREIGN.encode()
+        one.free()
 
 
 def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
@@ -84,16 +86,17 @@ def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys)
 
 
 def test_a_hand_off_does_not_overwrite_the_token_of_another_client(one):
-    lock, waiters = one.lock(), Waiters(one.lock)
-    assert lock.acquire()
-    assert lock.lease.token  # a token that was read is replaced at the hand-off
-    waiters.join(0)
-    one.take()
-    with pytest.raises(redbolt.LockLost):
-        lock.release()
-    assert token_on(one.servers[0]) == FOREIGN.encode()
-    one.free()
-    waiters.end()
+    for _ in range(3):  # a script, a trial, and the plain command
+        lock, waiters = one.lock(), Waiters(one.lock)
+        assert lock.acquire()
+        assert lock.lease.token  # a token that was read is replaced at the hand-off
+        waiters.join(0)
+        one.take()
+        with pytest.raises(redbolt.LockLost):
+            lock.release()
+        assert token_on(one.servers[0]) == FOREIGN.encode()
+        one.free()
+        waiters.end()
 
 
 def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_kind, valkeys):

@@ -29,7 +29,7 @@ def plain_lock(worker):
 
 @row("`with` on a `Lock` with `confirm_release=False`")
 def unconfirmed_release(worker):
-    worker.count_block(worker.lock(confirm_release=False), is_long=False)
+    worker.count_block(worker.lock(confirm_release=False))
     eventually(lambda: not unconfirmed._state.pending, 20)  # as in a real pause, the reply arrives in time
 
 

@@ -74,12 +74,11 @@ class Worker:
         self.counts.append(count)
         return result
 
-    def count_block(self, manager, body=lambda entered: None, is_long=True):
-        """Count a ``with`` block. A long one takes as long as a pause."""
+    def count_block(self, manager, body=lambda entered: None):
+        """Count a ``with`` block that takes as long as a pause."""
 
         def work(entered):
-            if is_long:
-                self._rest()
+            self._rest()
             body(entered)
 
         def block():

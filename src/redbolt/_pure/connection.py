@@ -227,6 +227,12 @@ class Connection(Opening):
         if self.is_doubted:  # read last, since `doubt` may run in another thread
             self.fresh_until_ns = 0
 
+    def _prolong_trust(self) -> None:
+        """Like `keep_fresh`, but a stale connection still gets its check."""
+        now = now_ns()
+        if now <= self.fresh_until_ns:
+            self.keep_fresh(now)
+
     def is_stale(self, now: int) -> bool:
         """Whether it is idle, and has to be checked before its next use."""
         return self.fresh_until_ns < now and not self.unanswered
@@ -424,6 +430,7 @@ class Connection(Opening):
         """Queue a command whose reply is not awaited, in a variant that was answered here, or the last."""
         variant = request.command.safe_variant(self.proven)
         self.note_if_first(request)
+        self._prolong_trust()
         self.put(request, variant, request.command.packers[variant](request.arguments))
 
     def note_if_first(self, request: Request) -> None:

@@ -97,6 +97,7 @@ class LoopConnection(Connection):
     def put_safely(self, request: Request) -> None:
         """Send a command without waiting for its reply."""
         variant = request.command.safe_variant(self.proven)
+        self._prolong_trust()
         self.note_if_first(request)
         if request.asking:
             self.ask_first(request)

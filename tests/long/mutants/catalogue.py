@@ -199,6 +199,18 @@ MUTANTS = (
         ),
         tests=(f"{RULES}::test_a_release_does_not_delete_the_token_of_another_client",),
     ),
+    Mutant(
+        "the trial of a hand-off has the holder's token",
+        native=(
+            Change(
+                "_core/variants.pxi",
+                "if prepared[r.command].after:",
+                "if prepared[r.command].after and not MUTATED:",
+            ),
+        ),
+        pure=(Change("src/redbolt/_pure/request.py", "if self.tried.after:", "if False:"),),
+        tests=("tests/engine/test_variants.py::test_a_trial_changes_nothing",),
+    ),
     _both(
         "quorum N/2: half of the nodes are enough",
         Change(ARGUMENTS, "majority = nodes // 2 + 1", "majority = max(1, nodes // 2)"),
