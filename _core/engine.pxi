@@ -323,6 +323,12 @@ cdef class Engine:
                 if self.e.node[i].discovery != NULL:
                     node_follow_change(self.e.node[i])
 
+    def has_deleted(self, bytes key not None, bytes token not None, int64_t since_ns):
+        """Whether a delete has found this token since then, although no caller waited for it."""
+        if delegate is not None:
+            return delegate(self.nodes).has_deleted(key, token, since_ns)
+        return has_late_delete(rb_hash(key, len(key)), rb_hash(token, len(token)), since_ns)
+
     def missed_undos(self):
         """Return and forget the latest undos that have not found their token."""
         cdef Text taken

@@ -400,6 +400,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             node_repeat_later(node, reply_slot.undo)
     elif reply_slot.is_first_undo and vote == YES and not deletes_one and reply_slot.undo != NULL:
         note_miss(node, &reply_slot)
+    elif deletes_one and r == NULL and reply_slot.undo != NULL and e.nodes == 1:
+        note_late_delete(reply_slot.undo)
     packed_free(reply_slot.undo)
     if reply_slot.lease != NULL:
         take_vote(e, conn.node, &reply_slot, vote)

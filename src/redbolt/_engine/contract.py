@@ -504,6 +504,11 @@ class Engine(Protocol):
     def unavailable(self) -> int:
         """A bit for each node that is unresponsive, or backs off after a failed connect."""
 
+    def has_deleted(self, key: bytes, token: bytes, since_ns: int) -> bool:
+        """Whether a delete has found this token since then, although no caller waited for it. The engines
+        with a single node remember the latest thousand.
+        """
+
     def missed_undos(self) -> list[tuple[int, int, int, int]]:
         """Return and forget the latest undos that a node has answered, at the first try, with "no such
         token". Each has the `key_id` of its key and of its token, the index of the node, and the time of its

@@ -23,6 +23,7 @@ from redbolt._base.system import select
 from redbolt._engine import contract
 from redbolt._engine.contract import TRUSTED_NS
 from redbolt._pure import handshake
+from redbolt._pure.late_deletes import note_late_delete
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.opening import (
     BROKEN,
@@ -512,9 +513,10 @@ class Connection(Opening):
                 if proof and not proof & self.proven and answer[0] != FAULT:
                     self.proven |= proof
                     node.proven |= proof
-                if (node.failed_undos or request.first_sent_ns) and prepared.deletes and answer[0] == YES:
-                    self._note_delete(request, answer)
-                if request is current or request.kept:
+                is_awaited = request is current or request.kept
+                if (node.failed_undos or not is_awaited) and prepared.deletes and answer[0] == YES:
+                    self._note_delete(request, answer, is_awaited)
+                if is_awaited:
                     too_young = request.begun_ns < self.grants_ns and prepared.begins and answer[0] == YES
                     request.count_vote(node.index, _TOO_YOUNG if too_young else answer)
             elif self.state == BROKEN:
@@ -530,12 +532,14 @@ class Connection(Opening):
                 return False
         return True
 
-    def _note_delete(self, request: Request, answer: Answer) -> None:
+    def _note_delete(self, request: Request, answer: Answer, is_awaited: bool) -> None:
         """A node has executed a delete, which so needs no repetition."""
         if self.node.failed_undos:
             self.node.cancel_repeat(request.pending_undo())
         if request.first_sent_ns and not answer[1]:
             self.node.note_miss(request.key, request.arguments[1], request.first_sent_ns)
+        elif answer[1] and not is_awaited and len(self.conn_set.conns) == 1:
+            note_late_delete(request.key, request.arguments[1])
 
     def _note_node_is_back(self) -> None:
         """A node that was in doubt has replied."""

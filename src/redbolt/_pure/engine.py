@@ -27,6 +27,7 @@ from redbolt._pure.connection import (
     Connection,
 )
 from redbolt._pure.connection_set import ConnectionSet
+from redbolt._pure.late_deletes import has_late_delete
 from redbolt._pure.loop_connections import LoopConnections
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.pool import Pool
@@ -266,6 +267,10 @@ class Engine:
         """Return a bit for each node that would not be asked now, or cannot grant a lock yet."""
         now = now_ns()
         return sum(1 << node.index for node in self._nodes if not node.grants(now))
+
+    def has_deleted(self, key: bytes, token: bytes, since_ns: int) -> bool:
+        """Whether a delete has found this token since then, although no caller waited for it."""
+        return has_late_delete(key, token, since_ns)
 
     def missed_undos(self) -> list[tuple[int, int, int, int]]:
         """Return and forget the latest undos that have not found their token."""

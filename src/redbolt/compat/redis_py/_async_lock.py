@@ -107,7 +107,7 @@ class AsyncLock(Common[Redis], TaskSender):
         engine = loop_engine(self._lock_engine)  # now: a discarded coroutine may end outside its loop
         needs_undo = token is None
         if not needs_undo:
-            self._rejected_error = None
+            self._failed_release = None
             await run_async(self._settle_writes(value, engine), engine)
 
         try:
@@ -144,7 +144,7 @@ class AsyncLock(Common[Redis], TaskSender):
         """
         votes = await self._send_attempt(token)
         if votes is None or votes.verdict == UNDECIDED:
-            return await self._finish_attempt(token, votes)
+            return bool(await await_calls(self._finish_attempt(token, votes)))
         if votes.verdict != GRANTED:
             note_refusal(self)
         return votes.verdict == GRANTED
@@ -183,9 +183,8 @@ class AsyncLock(Common[Redis], TaskSender):
             done = await script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
             token = self._encode_value(expected_token)
-            votes = await self._send_question((RELEASE, (token,)))
-            done = votes is None or votes.deleted or token == self._rejected_error
-            done = done or await await_calls(self._check_key_type())
+            votes = await self._send_once((RELEASE, (token,)))
+            done = votes.deleted or await await_calls(self._release_plan(token, votes))
         if not done:
             raise self._lock_error(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 

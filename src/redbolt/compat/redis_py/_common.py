@@ -17,6 +17,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.client_types import client_behind, is_client
+from redbolt._engine import Votes
 from redbolt._redis.commands import (
     ADD_TIME,
     IS_OWNER,
@@ -25,7 +26,6 @@ from redbolt._redis.commands import (
     TYPE,
     Command,
 )
-from redbolt._redis.quorum import GRANTED
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS
 from redbolt.compat.redis_py._own_lock import hand_to_own_lock, init_as_own_lock
 from redbolt.compat.redis_py._route import route_for, why_patched
@@ -72,7 +72,6 @@ class Common(LockSender, ABC, Generic[C]):
     LUA_REACQUIRE_SCRIPT: str = _REACQUIRE
 
     _for_asyncio: ClassVar[bool]
-    _send_question: Callable[..., Any]
     _own_acquire: Callable[..., Any]  # the library's method, after `hand_to_own_lock`
 
     def __init__(
@@ -187,6 +186,9 @@ class Common(LockSender, ABC, Generic[C]):
 
     # ---- plans ----
 
+    def _release_plan(self, token: bytes, votes: Votes) -> Plan[bool]:
+        return bool((yield from self._finish_release(token, votes))) or (yield from self._check_key_type())
+
     def _extend_plan(self, additional_time: float, replace_ttl: bool) -> Plan[Literal[True]]:
         token = self.local.token
         ms = int(additional_time * 1000)
@@ -216,10 +218,10 @@ class Common(LockSender, ABC, Generic[C]):
         return True
 
     def _renew_plan(self, command: Command, token: bytes, *args: bytes) -> Plan[bool]:
-        votes = yield partial(self._send_question, (command, (token, *args)))
-        if votes is None:
+        done: bool | None = yield from self._ask((command, (token, *args)))
+        if done is None:
             return (yield from self._has_token(token))
-        return votes.verdict == GRANTED or (yield from self._check_key_type())
+        return done or (yield from self._check_key_type())
 
     def _is_there(self) -> Plan[bool]:
         return (yield from self._key_type()) != "none"
@@ -234,14 +236,11 @@ class Common(LockSender, ABC, Generic[C]):
         return (yield from self._has_token(token)) or (yield from self._check_key_type())
 
     def _has_token(self, token: bytes) -> Plan[bool]:
-        votes = yield partial(self._send_question, (IS_OWNER, (token, b"%d" % len(token))))
-        return votes is not None and bool(votes.verdict == GRANTED)
+        return bool((yield from self._ask((IS_OWNER, (token, b"%d" % len(token))))))
 
     def _key_type(self) -> Plan[str]:
         """The type of the key, "string" or "none". For other types, raise the server's error."""
-        votes = yield partial(self._send_question, (TYPE, ()))
-        assert votes is not None  # it writes nothing
-        found: str = votes.outcomes()[0][1]
+        found: str = yield from self._ask((TYPE, ()))
         if found not in ("string", "none"):
             raise self._client_library.exceptions.ResponseError(_WRONGTYPE)
         return found

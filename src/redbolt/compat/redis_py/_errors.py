@@ -11,10 +11,12 @@ from redis.exceptions import RedisError
 from redbolt._base.system import strerror
 from redbolt.node import Node
 
-__all__ = ["BEHIND", "error_of"]
+__all__ = ["BEHIND", "LEFT_OUT", "error_of"]
 
 BEHIND = "queued behind"
 """Start of an engine's cause for a node whose reply another thread will read."""
+LEFT_OUT = "left out until it answers again: "
+"""The same for a node that was not asked."""
 
 
 # Error codes that redis-py has a class for. It omits the code from the message.
@@ -44,7 +46,7 @@ _MESSAGES: dict[str, type[RedisError]] = {
 
 def error_of(cause: str, node: Node) -> RedisError:
     """The error that redis-py would raise for an engine's ``cause``."""
-    cause = cause.removeprefix("left out until it answers again: ")
+    cause = cause.removeprefix(LEFT_OUT)
     if re.match(r"[A-Z][A-Z]+ ", cause):
         word, _, rest = cause.partition(" ")
         if word not in _CLASSES:

@@ -101,7 +101,7 @@ class Lock(Common[Redis], ThreadSender):
             blocking_timeout = self.blocking_timeout
         stop_at = None if blocking_timeout is None else mod_time.monotonic() + blocking_timeout
         if token is not None:
-            self._rejected_error = None
+            self._failed_release = None
             run(self._settle_writes(value, self._lock_engine), self._lock_engine)
 
         try:
@@ -135,7 +135,7 @@ class Lock(Common[Redis], ThreadSender):
         """
         votes = self._send_attempt(token)
         if votes is None or votes.verdict == UNDECIDED:
-            return self._finish_attempt(token, votes)
+            return bool(make_calls(self._finish_attempt(token, votes)))
         if votes.verdict != GRANTED:
             note_refusal(self)
         return votes.verdict == GRANTED
@@ -173,13 +173,8 @@ class Lock(Common[Redis], ThreadSender):
             done = script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
             token = self._encode_value(expected_token)
-            votes = self._send_question((RELEASE, (token,)))
-            done = (
-                votes is None
-                or votes.deleted
-                or token == self._rejected_error
-                or make_calls(self._check_key_type())
-            )
+            votes = self._send_once((RELEASE, (token,)))
+            done = votes.deleted or make_calls(self._release_plan(token, votes))
         if not done:
             raise self._lock_error(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 

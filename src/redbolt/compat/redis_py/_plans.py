@@ -1,8 +1,8 @@
 """What an engine does in place of each method of the library's lock.
 
 An engine gives only the usual results. For any other, and in any doubt, the library's own method is called,
-which has that version's rules and errors. Only if a command of the engine may still be executed does the
-sender repeat it, as the client would.
+which has that version's rules and errors. If the engine has spent the first try, the library gets only the
+others.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._redis.server_errors import is_setup_fault
 from redbolt.compat.redis_py._pause import current_waiter, note_refusal
-from redbolt.compat.redis_py._sender import MOMENT_NS, Question
+from redbolt.compat.redis_py._sender import Question
 from redbolt.compat.redis_py._wrappers import NewToken
 
 __all__ = ["PLANS", "SCRIPTS", "UNUSUAL", "Plan"]
@@ -51,6 +51,13 @@ def _is_denied(sender: Any, votes: Votes) -> bool:
     return True
 
 
+def _has_spent_a_try(sender: Any, votes: Votes | None) -> bool:
+    """Whether the engine has failed as a first try of the client would have."""
+    if votes is None or votes.verdict != UNDECIDED or _is_denied(sender, votes):
+        return False
+    return sender._spent_try(votes) is not None
+
+
 # ---- do_acquire ----
 
 
@@ -73,11 +80,10 @@ def _is_acquired(sender: Any, lock: Any, votes: Votes | None) -> object:
 def _finish_attempt(sender: Any, lock: Any, votes: Votes | None, own: Own, token: Any) -> Calls:
     token = sender._encode_value(token)
     is_pending = partial(sender._lock_engine.pending, token)
-    had_no_effect = votes is not None and (_is_denied(sender, votes) or not votes.maybe_written)
-    if had_no_effect and (yield partial(sender._run_steps, sender._wait_while(is_pending, MOMENT_NS))):
+    if not _has_spent_a_try(sender, votes) and (yield from sender._await_undo(token, 0)):
         return (yield own)
 
-    if (yield partial(sender._finish_attempt, token, votes)):
+    if (yield from sender._finish_attempt(token, votes)):
         sender.pool.has_sent = True
         return True
     waiter = current_waiter.get()
@@ -97,15 +103,17 @@ def _is_released(sender: Any, lock: Any, votes: Votes) -> object:
     return None if votes.deleted else UNUSUAL
 
 
-def _finish_release(sender: Any, lock: Any, votes: Any, own: Own, token: Any) -> Calls:
+def _finish_release(sender: Any, lock: Any, votes: Votes, own: Own, token: Any) -> Calls:
     token = sender._encode_value(token)
     if votes.verdict == UNDECIDED:
-        if _is_denied(sender, votes):
-            return (yield own)
-        votes = yield partial(sender._send_question, (RELEASE, (token,)), votes)
-    if votes is None or votes.deleted or token == sender._rejected_error:
+        sender._note_failed_release(token, votes)
+    if _has_spent_a_try(sender, votes) and (yield from sender._finish_release(token, votes)):
         return None
-    return (yield own)
+    try:
+        return (yield own)
+    except sender._client_library.exceptions.LockNotOwnedError:
+        if not (yield from sender._has_engine_released(token)):
+            raise
 
 
 # ---- do_extend and do_reacquire ----
@@ -132,14 +140,11 @@ def _is_extended(sender: Any, lock: Any, votes: Votes | None) -> object:
     return True if votes is not None and votes.verdict == GRANTED else UNUSUAL
 
 
-def _finish_extension(sender: Any, lock: Any, votes: Any, own: Own, *arguments: Any) -> Calls:
-    is_in_doubt = votes is not None and votes.verdict == UNDECIDED and votes.maybe_written
-    if is_in_doubt and not _is_denied(sender, votes):
-        votes = yield partial(sender._send_question, _extension(sender, lock, *arguments), votes)
-        if votes is None:  # it was executed, but another thread has read the reply
+def _finish_extension(sender: Any, lock: Any, votes: Votes | None, own: Own, *arguments: Any) -> Calls:
+    if _has_spent_a_try(sender, votes):
+        is_done = yield from sender._ask(_extension(sender, lock, *arguments), votes)
+        if is_done is None:  # it was executed, but another thread has read the reply
             is_done = _is_owned(sender, lock, (yield partial(_read, sender, lock))) is True
-        else:
-            is_done = votes.verdict == GRANTED
         if is_done:
             return True
     return (yield own)
@@ -174,7 +179,8 @@ def _is_owned(sender: Any, lock: Any, votes: Votes) -> object:
 
 
 def _ask_client(sender: Any, lock: Any, votes: Votes, own: Own) -> Calls:
-    _is_denied(sender, votes)
+    if _has_spent_a_try(sender, votes):
+        yield from sender._ask((TYPE, ()), votes)  # raises unless the server answers one of the other tries
     return (yield own)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Hashable
+from dataclasses import replace
 from typing import Any, Final, NamedTuple, cast
 
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
@@ -12,6 +13,7 @@ from redbolt._clients.key_names import is_stock
 from redbolt._clients.patches import replaced_method
 from redbolt._engine import Engine, EngineChoice, chosen, on_close, on_idle
 from redbolt.compat.redis_py._library import Library, library_for
+from redbolt.compat.redis_py._repeats import new_connection
 from redbolt.node import Node, _node_of_client
 
 __all__ = ["Route", "route_for", "why_patched"]
@@ -68,11 +70,26 @@ def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | str:
     key = id(node), kind, ENVIRONMENT.get(ENGINE_VARIABLE), threading.local
     route = _routes.get(key)
     if route is None:
-        limit = node.socket_timeout or (_CLUSTER_LIMIT if pool is None else _LIMIT)
-        engine, choice = chosen((node,), kind, _ANY_KEY)
+        limit, connect_limit = _limits_of(client, pool)
+        connects_sooner = node.connect_timeout is None and connect_limit < limit
+        server = replace(node, connect_timeout=connect_limit) if connects_sooner else node
+        engine, choice = chosen((server,), kind, _ANY_KEY)
         route = Route(library, engine, choice, int(min(limit, _LONGEST_LIMIT) * 1e9), node)
         _remember(_routes, key, route)
     return route
+
+
+def _limits_of(client: Any, pool: Any) -> tuple[float, float]:
+    """The seconds for a reply and for connecting. Only a connection object has their defaults."""
+    longest = _LIMIT
+    if pool is None:
+        from redbolt._clients.cluster import cluster_of_client  # here: few programs need it
+
+        longest = _CLUSTER_LIMIT
+        pool, _ = cast("tuple[Any, object]", cluster_of_client(client))
+    connection = new_connection(pool)
+    limit = connection.socket_timeout or longest
+    return limit, connection.socket_connect_timeout or limit
 
 
 def why_patched(client: Any) -> str:

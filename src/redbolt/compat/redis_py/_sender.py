@@ -1,30 +1,27 @@
 """Sends the commands of a lock of redis-py through an engine, for the compat classes and for `install`.
 
-An attempt and a question are generators of steps. They raise the error that redis-py would raise. After an
-error they are repeated as often as the client's `Retry` says.
+The engine makes the first try. After a fault the library makes the others, see `_repeats`.
 """
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any, TypeAlias, TypeVar
 
 from redbolt._base.clock import now_ns
-from redbolt._clients.client_types import is_cluster
 from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Attempt, Operation, Round, Sender, Sleep, run, run_async
+from redbolt._engine.drivers import Operation, Round, Sender, Sleep, run, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
-from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
-from redbolt._operations.release import after_hang_up, hangs_up_again
-from redbolt._redis.commands import ACQUIRE, ACQUIRE_FOREVER, RELEASE, TYPE, Command
+from redbolt._holders.calls import Calls, await_calls, make_calls
+from redbolt._operations.release import after_hang_up, is_only_queued
+from redbolt._redis.commands import ACQUIRE, ACQUIRE_FOREVER, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._redis.server_errors import rejects
-from redbolt.compat.redis_py._errors import BEHIND, error_of
+from redbolt.compat.redis_py._errors import BEHIND, LEFT_OUT, error_of
 from redbolt.compat.redis_py._library import REDIS, Library
+from redbolt.compat.redis_py._repeats import Send, repeat, words_of
 
-__all__ = ["MOMENT_NS", "LockSender", "Question", "TaskSender", "ThreadSender", "has_own_encoder"]
+__all__ = ["LockSender", "Question", "TaskSender", "ThreadSender", "has_own_encoder"]
 
 T = TypeVar("T")
 Arguments: TypeAlias = tuple[bytes, bytes, Settings, tuple[bytes, ...]]
@@ -32,8 +29,9 @@ Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
 
 _PAUSE_NS = 1_000_000
-MOMENT_NS = 50_000_000
-"""Time for a new connection, if the client retries without pauses."""
+_RECONNECT_NS = 1_000_000_000  # an engine connects within this time to a server that is back
+_UNDO_NS = 250_000_000  # and then sends its undos within this
+_OTHER_SERVER = "READONLY ", "MOVED ", "ASK "
 
 
 @lru_cache(maxsize=64)
@@ -54,7 +52,7 @@ class LockSender:
     Attributes:
         redis, name, timeout: as in the library's lock.
         _limit_ns: how long a reply may take.
-        _rejected_error: the token of a rejected release, which the engine may have repeated.
+        _failed_release: the token and the start of a failed release, which the engine repeats.
     """
 
     redis: Any
@@ -63,7 +61,11 @@ class LockSender:
     _client_library: Library
     _lock_engine: Any
     _limit_ns: int
-    _rejected_error: bytes | None = None
+    _caller_engine: Callable[..., Any]
+    _drive: Callable[..., Any]
+    _run_steps: Callable[..., Any]
+    _send_once: Callable[..., Any]
+    _failed_release: tuple[bytes, int] | None = None
     _last_key: tuple[object, bytes] = (object(), b"")
 
     @property
@@ -101,110 +103,124 @@ class LockSender:
             extra = (b"%d" % int(self.timeout * 1000),)
         return self._server_key(), token, _settings(self._limit_ns, command), extra
 
-    def _attempt_again(self, token: bytes, engine: Sender, after: Exception | None) -> Operation[bool]:
-        """Try to set the key to a token that was sent before, perhaps ``after`` an error.
+    def _finish_attempt(self, token: bytes, votes: Votes | None) -> Calls:
+        """Go on after `_send_attempt` has neither set the key nor found it taken.
 
         False, without an attempt, while an earlier command may still delete the token: the lock could be
-        taken from its holder. An interrupted attempt is undone.
+        taken from its holder.
         """
-        arguments = self._attempt_arguments(token)
-        if after is None or isinstance(after, self._client_library.exceptions.TimeoutError):
-            yield from self._settle_writes(token, engine)
-        else:  # the connection is closed; the next one sends pending undos first
-            yield from self._wait_while(engine.unavailable, MOMENT_NS)
+        key, _, settings, extra = self._attempt_arguments(token)
+        engine = self._lock_engine
+        error = None if votes is None else self._spent_try(votes)
+        patience_ns = _RECONNECT_NS
+        if isinstance(error, self._client_library.exceptions.TimeoutError):
+            patience_ns = max(patience_ns, self._limit_ns)  # then the engine replaces a silent connection
 
-        if engine.pending(token):
-            yield from self._ask_server((TYPE, ()), engine)  # raises unless the server answers
-            if not (yield from self._wait_while(partial(engine.pending, token), MOMENT_NS)):
-                return False
-
-        votes = engine.votes()
-        try:
-            yield Attempt(votes, arguments)
-        except BaseException:
-            if votes.verdict == GRANTED:
-                engine.undo(arguments[0], token)
-            raise
-        if votes.verdict == UNDECIDED:
-            raise self._error_of(votes)
-        return votes.verdict == GRANTED
-
-    def _ask_server(
-        self, question: Question, engine: Sender, votes: Votes | None = None
-    ) -> Operation[Votes | None]:
-        """Send a question. If ``votes`` of an undecided request are given, only handle these.
-
-        Returns:
-            The votes with the reply. None if another thread reads the reply, because the command was queued
-            behind an unanswered write of the same token. Also None if a repeated release counts as done.
-        """
-        command, args = question
-        if votes is None:
-            votes = engine.votes()
-            yield Round(votes, command, self._server_key(), args, 1, self._limit_ns)
-            if votes.verdict != UNDECIDED:
-                return votes
-
-        if scripted := after_hang_up(question, votes):
-            return (yield from self._repeat_release(scripted, engine, votes))
-
-        cause = votes.outcomes()[0][1]
-        if command.writes and cause.startswith(BEHIND) and (yield from self._settle_writes(args[0], engine)):
-            return None
-        if command is RELEASE and rejects(cause.encode()):
-            self._rejected_error = args[0]
-        raise self._error_of(votes)
-
-    def _repeat_release(self, scripted: Question, engine: Sender, hung_up: Votes) -> Operation[Votes | None]:
-        """Send a release again as a script, after the server has hung up on it. Returns as `_ask_server`.
-
-        If the token is gone, the first request or the engine's undo may have deleted it, or the lock had been
-        lost. Where `judge_release` leaves that open, the hang-up is raised, as redis-py would raise it.
-        """
-        votes = yield from self._ask_server(scripted, engine)
-        if votes is not None and votes.deleted:
-            return votes
-
-        # A retry that had to follow the engine's undo would get no reply, and count as done.
-        _, (token, *_) = scripted
-        yield from self._settle_writes(token, engine)
-
-        key_type = yield from self._ask_server((TYPE, ()), engine)
-        is_undisputed = key_type is not None and key_type.outcomes()[0][1] == "none"
-        if not is_undisputed:
-            key = self._server_key()
-            is_undisputed = yield from hangs_up_again(engine, key, token, hung_up, self._limit_ns)
-        if (
-            judge_release(ReleaseEvidence(False, is_repeat=True, is_undisputed=is_undisputed))
-            is not Outcome.RELEASED
-        ):
-            raise self._error_of(hung_up)
-        return None
-
-    def _retry_steps(
-        self, error: Exception, again: Callable[[Exception], Operation[T]]
-    ) -> tuple[Any, Callable[[], Operation[T]]]:
-        """The client's `Retry`, and the steps for each of its tries. The first has failed with ``error``,
-        which is raised if the client does not retry.
-        """
-        retry = getattr(self.redis, "retry", None) if is_cluster(self.redis) else self.redis.get_retry()
-        first = True
-        if retry is None:
-            raise error
-
-        def once_more() -> Operation[T]:
-            nonlocal error, first
-            if first:
-                first = False
-                raise error
+        def one_try(send: Send) -> Calls:
+            if engine.pending(token):
+                yield from send("TYPE", key)  # raises unless the server answers
+                if not (yield from self._await_undo(token, patience_ns)):
+                    return False
             try:
-                return (yield from again(error))
-            except self._fault_type as another:
-                error = another
+                return bool((yield from send(*words_of(settings.command, key, token, *extra))))
+            except BaseException:
+                if votes is not None and votes.maybe_written:
+                    engine.undo(key, token)
                 raise
 
-        # A copy, because a back-off may have state that other callers must not share.
-        return copy.deepcopy(retry), once_more
+        return (yield from repeat(self.redis, one_try, error, self._drive))
+
+    def _ask(self, question: Question, votes: Votes | None = None) -> Calls:
+        """Send a question, unless its ``votes`` are given.
+
+        Returns:
+            The text for `TYPE`, and else whether it has found the token. None if another thread has read the
+            reply, because the command was queued behind an unanswered write of the same token.
+        """
+        command, args = question
+        first: Votes = votes or (yield partial(self._send_once, question))
+        text = first.outcomes()[0][1]
+        if first.verdict != UNDECIDED:
+            if command is TYPE:
+                return text
+            return bool(first.deleted) if command.deletes else first.verdict == GRANTED
+        is_queued = command.writes and text.startswith(BEHIND)
+        if is_queued and (yield partial(self._run_steps, self._settle_writes(args[0], self._lock_engine))):
+            return None
+
+        words = words_of(command, self._server_key(), *args)
+        reply = yield from repeat(self.redis, lambda send: send(*words), self._spent_try(first), self._drive)
+        if command is TYPE:
+            return reply.decode()
+        return reply == args[0] if command is IS_OWNER else bool(reply)
+
+    def _finish_release(self, token: bytes, votes: Votes) -> Calls:
+        """Go on after the first try of a release has deleted nothing. Return whether the lock is released."""
+        question = RELEASE, (token,)
+        if votes.verdict == UNDECIDED:
+            self._note_failed_release(token, votes)
+            scripted = after_hang_up(question, votes)
+            if scripted and (yield partial(self._run_steps, self._release_by_script(scripted, votes))):
+                return True
+            if (yield from self._ask(question, votes)) is not False:
+                return True
+        return (yield from self._has_engine_released(token))
+
+    def _note_failed_release(self, token: bytes, votes: Votes) -> None:
+        if self._failed_release is None or self._failed_release[0] != token:
+            self._failed_release = token, votes.started_ns
+
+    def _has_engine_released(self, token: bytes) -> Calls:
+        """Whether the token is gone because the engine has repeated a failed release in the background."""
+        if self._failed_release is None or self._failed_release[0] != token:
+            return False
+        since_ns = self._failed_release[1]
+        has_deleted = partial(self._lock_engine.has_deleted, self._server_key(), token, since_ns)
+
+        def is_open() -> bool:
+            return self._lock_engine.pending(token) and not has_deleted()
+
+        yield partial(self._run_steps, self._wait_while(is_open, _RECONNECT_NS))
+        return has_deleted()
+
+    def _release_by_script(self, scripted: Question, hung_up: Votes) -> Operation[bool]:
+        """Send a release again as a script, after the server has hung up on it, as some proxies do. Return
+        whether the lock is known to be released.
+        """
+        command, args = scripted
+        key, token = self._server_key(), args[0]
+        engine = self._caller_engine()
+        votes = engine.votes()
+        yield Round(votes, command, key, args, 1, self._limit_ns)
+        if votes.deleted:
+            return True
+        if votes.verdict == UNDECIDED and not is_only_queued(engine, votes):
+            return False
+
+        yield from self._settle_writes(token, engine)
+        if self._lock_engine.has_deleted(key, token, hung_up.started_ns):
+            return True
+        votes = engine.votes()
+        yield Round(votes, TYPE, key, (), 1, self._limit_ns)
+        return bool(votes.outcomes()[0][1] == "none")  # the first request may have been executed
+
+    def _spent_try(self, votes: Votes) -> Exception | None:
+        """The error of an undecided request. None if it does not count as one of the client's tries, because
+        it has neither reached the intended server nor waited for it.
+        """
+        cause = votes.outcomes()[0][1]
+        if cause.startswith(LEFT_OUT):
+            return None
+        if self._lock_engine.nodes[0].discovery is not None and cause.startswith(_OTHER_SERVER):
+            return None
+        error = self._error_of(votes)
+        has_waited = isinstance(error, self._client_library.exceptions.TimeoutError)
+        return error if has_waited or votes.maybe_written else None
+
+    def _await_undo(self, token: bytes, patience_ns: int) -> Calls:
+        """Wait for the engine's undo of a token, a little longer than given. Return whether it is done."""
+        is_pending = partial(self._lock_engine.pending, token)
+        return (yield partial(self._run_steps, self._wait_while(is_pending, patience_ns + _UNDO_NS)))
 
     def _settle_writes(self, token: bytes, engine: Sender) -> Operation[bool]:
         """Wait until every earlier write of this token has a reply. False after the node timeout."""
@@ -229,6 +245,8 @@ class LockSender:
 class ThreadSender(LockSender):
     """Sends in the calling thread."""
 
+    _drive = staticmethod(make_calls)
+
     def _caller_engine(self) -> Any:
         return self._lock_engine
 
@@ -251,17 +269,6 @@ class ThreadSender(LockSender):
             raise
         return votes
 
-    def _finish_attempt(self, token: bytes, votes: Votes | None) -> bool:
-        """Go on after `_send_attempt` has neither set the key nor found it taken."""
-        attempt = partial(self._attempt_again, token, self._lock_engine)
-        if votes is not None:
-            return self._retry_after(self._error_of(votes), attempt)
-        try:
-            return self._run_steps(attempt(None))
-        except self._fault_type as error:
-            first = error
-        return self._retry_after(first, attempt)
-
     def _send_once(self, question: Question, commands: bytes = b"") -> Votes:
         """Send a question, with a further packed command if there is one."""
         key = self._server_key()
@@ -270,28 +277,11 @@ class ThreadSender(LockSender):
         engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
         return votes
 
-    def _send_question(self, question: Question, votes: Votes | None = None) -> Votes | None:
-        """Send a question, unless its ``votes`` are given. Returns what `_ask_server` does."""
-        votes = votes or self._send_once(question)
-        if votes.verdict != UNDECIDED:
-            return votes
-
-        engine = self._lock_engine
-        try:
-            return self._run_steps(self._ask_server(question, engine, votes))
-        except self._fault_type as error:
-            first = error
-        return self._retry_after(first, lambda after: self._ask_server(question, engine))
-
-    def _retry_after(self, error: Exception, again: Callable[[Exception], Operation[T]]) -> T:
-        """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, one_try = self._retry_steps(error, again)
-        result: T = retry.call_with_retry(lambda: self._run_steps(one_try()), lambda error: None)
-        return result
-
 
 class TaskSender(LockSender):
     """Sends in the running event loop; see `ThreadSender`. An attempt that is cancelled is undone."""
+
+    _drive = staticmethod(await_calls)
 
     def _caller_engine(self) -> LoopEngine:
         return loop_engine(self._lock_engine)
@@ -315,16 +305,6 @@ class TaskSender(LockSender):
             raise
         return votes
 
-    async def _finish_attempt(self, token: bytes, votes: Votes | None) -> bool:
-        attempt = partial(self._attempt_again, token, self._caller_engine())
-        if votes is not None:
-            return await self._retry_after(self._error_of(votes), attempt)
-        try:
-            return await self._run_steps(attempt(None))
-        except self._fault_type as error:
-            first = error
-        return await self._retry_after(first, attempt)
-
     async def _send_once(self, question: Question, commands: bytes = b"") -> Votes:
         key = self._server_key()
         engine = loop_engine(self._lock_engine)
@@ -335,24 +315,3 @@ class TaskSender(LockSender):
             engine.cancel(votes)
             raise
         return votes
-
-    async def _send_question(self, question: Question, votes: Votes | None = None) -> Votes | None:
-        votes = votes or await self._send_once(question)
-        if votes.verdict != UNDECIDED:
-            return votes
-
-        engine = self._caller_engine()
-        try:
-            return await self._run_steps(self._ask_server(question, engine, votes))
-        except self._fault_type as error:
-            first = error
-        return await self._retry_after(first, lambda after: self._ask_server(question, engine))
-
-    async def _retry_after(self, error: Exception, again: Callable[[Exception], Operation[T]]) -> T:
-        retry, one_try = self._retry_steps(error, again)
-        result: T = await retry.call_with_retry(lambda: self._run_steps(one_try()), _go_on)
-        return result
-
-
-async def _go_on(error: Exception) -> None:
-    """Do nothing before a retry."""

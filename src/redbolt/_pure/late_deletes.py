@@ -1,0 +1,24 @@
+"""The latest deletes that found their token when no caller waited for them any more.
+
+All engines share the list, since a cluster may repeat a delete through the engine of another server.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from redbolt._base.clock import now_ns
+
+__all__ = ["has_late_delete", "note_late_delete"]
+
+_latest: Final[deque[tuple[int, int]]] = deque(maxlen=1024)  # the hash of key and token, and the time
+
+
+def note_late_delete(key: bytes, token: bytes) -> None:
+    _latest.append((hash((key, token)), now_ns()))
+
+
+def has_late_delete(key: bytes, token: bytes, since_ns: int) -> bool:
+    wanted = hash((key, token))
+    return any(deleted == wanted and at_ns >= since_ns for deleted, at_ns in _latest.copy())
