@@ -218,7 +218,7 @@ class Common(LockSender, ABC, Generic[C]):
         return True
 
     def _renew_plan(self, command: Command, token: bytes, *args: bytes) -> Plan[bool]:
-        done: bool | None = yield from self._ask((command, (token, *args)))
+        done: bool | None = yield from self._send_question((command, (token, *args)))
         if done is None:
             return (yield from self._has_token(token))
         return done or (yield from self._check_key_type())
@@ -236,11 +236,11 @@ class Common(LockSender, ABC, Generic[C]):
         return (yield from self._has_token(token)) or (yield from self._check_key_type())
 
     def _has_token(self, token: bytes) -> Plan[bool]:
-        return bool((yield from self._ask((IS_OWNER, (token, b"%d" % len(token))))))
+        return bool((yield from self._send_question((IS_OWNER, (token, b"%d" % len(token))))))
 
     def _key_type(self) -> Plan[str]:
         """The type of the key, "string" or "none". For other types, raise the server's error."""
-        found: str = yield from self._ask((TYPE, ()))
+        found: str = yield from self._send_question((TYPE, ()))
         if found not in ("string", "none"):
             raise self._client_library.exceptions.ResponseError(_WRONGTYPE)
         return found

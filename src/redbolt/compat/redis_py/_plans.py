@@ -142,7 +142,7 @@ def _is_extended(sender: Any, lock: Any, votes: Votes | None) -> object:
 
 def _finish_extension(sender: Any, lock: Any, votes: Votes | None, own: Own, *arguments: Any) -> Calls:
     if _has_spent_a_try(sender, votes):
-        is_done = yield from sender._ask(_extension(sender, lock, *arguments), votes)
+        is_done = yield from sender._send_question(_extension(sender, lock, *arguments), votes)
         if is_done is None:  # it was executed, but another thread has read the reply
             is_done = _is_owned(sender, lock, (yield partial(_read, sender, lock))) is True
         if is_done:
@@ -180,7 +180,9 @@ def _is_owned(sender: Any, lock: Any, votes: Votes) -> object:
 
 def _ask_client(sender: Any, lock: Any, votes: Votes, own: Own) -> Calls:
     if _has_spent_a_try(sender, votes):
-        yield from sender._ask((TYPE, ()), votes)  # raises unless the server answers one of the other tries
+        yield from sender._send_question(
+            (TYPE, ()), votes
+        )  # raises unless the server answers one of the other tries
     return (yield own)
 
 

@@ -62,7 +62,7 @@ class LockSender:
     _lock_engine: Any
     _limit_ns: int
     _caller_engine: Callable[..., Any]
-    _drive: Callable[..., Any]
+    _run_calls: Callable[..., Any]
     _run_steps: Callable[..., Any]
     _send_once: Callable[..., Any]
     _failed_release: tuple[bytes, int] | None = None
@@ -128,9 +128,9 @@ class LockSender:
                     engine.undo(key, token)
                 raise
 
-        return (yield from repeat(self.redis, one_try, error, self._drive))
+        return (yield from repeat(self.redis, one_try, error, self._run_calls))
 
-    def _ask(self, question: Question, votes: Votes | None = None) -> Calls:
+    def _send_question(self, question: Question, votes: Votes | None = None) -> Calls:
         """Send a question, unless its ``votes`` are given.
 
         Returns:
@@ -149,7 +149,9 @@ class LockSender:
             return None
 
         words = words_of(command, self._server_key(), *args)
-        reply = yield from repeat(self.redis, lambda send: send(*words), self._spent_try(first), self._drive)
+        reply = yield from repeat(
+            self.redis, lambda send: send(*words), self._spent_try(first), self._run_calls
+        )
         if command is TYPE:
             return reply.decode()
         return reply == args[0] if command is IS_OWNER else bool(reply)
@@ -162,7 +164,7 @@ class LockSender:
             scripted = after_hang_up(question, votes)
             if scripted and (yield partial(self._run_steps, self._release_by_script(scripted, votes))):
                 return True
-            if (yield from self._ask(question, votes)) is not False:
+            if (yield from self._send_question(question, votes)) is not False:
                 return True
         return (yield from self._has_engine_released(token))
 
@@ -245,7 +247,7 @@ class LockSender:
 class ThreadSender(LockSender):
     """Sends in the calling thread."""
 
-    _drive = staticmethod(make_calls)
+    _run_calls = staticmethod(make_calls)
 
     def _caller_engine(self) -> Any:
         return self._lock_engine
@@ -281,7 +283,7 @@ class ThreadSender(LockSender):
 class TaskSender(LockSender):
     """Sends in the running event loop; see `ThreadSender`. An attempt that is cancelled is undone."""
 
-    _drive = staticmethod(await_calls)
+    _run_calls = staticmethod(await_calls)
 
     def _caller_engine(self) -> LoopEngine:
         return loop_engine(self._lock_engine)
