@@ -3,7 +3,6 @@ redbolt.
 """
 
 import logging
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib import import_module
 from unittest import mock
@@ -15,7 +14,10 @@ import redis.lock
 import redbolt
 import redbolt.compat
 from redbolt._base.log import warn_once
-from tests.support.clients import eventually, raw
+from redbolt.compat.redis_py import _versions
+from redbolt.compat.redis_py._library import REDIS
+from redbolt.compat.redis_py._reports import log_fallback
+from tests.support.clients import raw
 
 NEEDED_BY_REDIS_PY = (
     "+set",
@@ -193,19 +195,58 @@ def test_the_first_call_after_a_restart_works(side, valkey):
         assert raw(valkey, "EXISTS", "name")
 
 
-@pytest.mark.parametrize("api", ["threads"])
-def test_it_opens_no_more_connections_than_the_pool_may_have(side, proxy):
-    client = side.keep(
-        redis.Redis(connection_pool=redis.BlockingConnectionPool.from_url(proxy.url, max_connections=3))
-    )
-    side.lock_class()
+@pytest.mark.parametrize("kind", ["plain", "patched", "mock"])
+def test_each_reason_why_the_client_sends_is_logged_once(side, valkey, caplog, kind):
+    log_fallback.cache_clear()
+    caplog.set_level(logging.INFO, "redbolt")
+    client = side.connect(valkey)
+    lock = side.ours(client, "name", 50)
+    double = mock.AsyncMock() if side.for_asyncio else mock.MagicMock()
+    if kind == "patched":
+        client.get = double
+    elif kind == "mock":
+        lock.redis = double
+    for _ in range(3):
+        lock.locked()
+    reason = redbolt.engine(lock.inner).reason
+    records = [(each.levelno, reason in each.message) for each in caplog.records if "client" in each.message]
+    assert records == ([] if kind == "plain" else [(logging.INFO, True)])
 
-    def work(number):
-        for _ in range(10):
-            with client.lock(f"name:{number % 4}", 50, sleep=0.01):
-                pass
 
-    with ThreadPoolExecutor(12) as threads:
-        list(threads.map(work, range(12)))
-    eventually(lambda: proxy.open_connections <= 6)  # a further one would stay open for 30 s
-    assert proxy.connections <= 12  # one may be replaced, but not for each of the 120 locks
+def with_changed_source(old, new):
+    source_of = _versions.source_of
+    assert old in source_of("redis.lock")
+    changed = {"redis.lock": source_of("redis.lock").replace(old, new)}
+    return mock.patch.object(_versions, "source_of", lambda module: changed.get(module) or source_of(module))
+
+
+CHANGES = {
+    "major version": lambda: mock.patch("redis.__version__", "9.0.0"),
+    "key": lambda: with_changed_source("set(self.name", "set(self.key"),
+    "parameter": lambda: with_changed_source("def do_release(self", "def do_release(self, force"),
+    "script": lambda: with_changed_source("'del'", "'unlink'"),
+    "class": lambda: with_changed_source("class Lock", "class Base"),
+    "parse_response": lambda: mock.patch("redis.Redis.parse_response", redis.Redis.execute_command),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_an_unknown_library_stays_as_it_is(valkey, caplog, request, change):
+    warn_once.cache_clear()
+    with CHANGES[change]():
+        before = state_of_libraries()
+        request.addfinalizer(redbolt.compat.install())
+        after = state_of_libraries()
+    assert after[:8] == before[:8]
+    assert after[8:] != before[8:]  # valkey-py
+    with redis.Redis.from_url(valkey.url) as client, client.lock("name", 50) as lock:
+        name, reason = redbolt.engine(lock)
+    assert name == "redis"
+    assert sum(reason in message for message in caplog.messages) == 1
+
+
+def test_a_new_docstring_and_a_frozen_program_keep_the_engine():
+    with with_changed_source("Returns True", "True"):
+        assert _versions.why_unknown(REDIS) == ""
+    with mock.patch("inspect.getsource", side_effect=OSError):
+        assert _versions.why_unknown(REDIS) == ""

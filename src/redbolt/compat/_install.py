@@ -11,11 +11,13 @@ from functools import wraps
 from importlib import import_module
 from typing import Any, Final
 
+from redbolt._base.log import warn_once
 from redbolt._engine import EngineChoice, choice
 from redbolt.compat.redis_py._library import Library, installed_libraries, own_lock
 from redbolt.compat.redis_py._methods import Replacements
 from redbolt.compat.redis_py._pause import ASYNCIO, TIME
 from redbolt.compat.redis_py._pools import STATEFUL, note_command
+from redbolt.compat.redis_py._versions import why_unknown
 
 __all__ = ["install"]
 
@@ -48,7 +50,12 @@ class _Installation:
     def __init__(self) -> None:
         self._replaced: list[tuple[Any, str, Any, Any]] = []  # the owner, the name, the old and the new value
         self._locks: dict[type, Replacements] = {}
+        self._unknown: dict[str, str] = {}  # the reason for each library that stays as it is
         for library in installed_libraries():
+            if reason := why_unknown(library):
+                self._unknown[library.name] = reason
+                warn_once(f"{reason}, so install() leaves its locks as they are. Look for a newer redbolt")
+                continue
             self._replace_lock(library, for_asyncio=False)
             self._replace_lock(library, for_asyncio=True)
             self._watch_commands(library)
@@ -85,6 +92,10 @@ class _Installation:
                 self._replace(client, "parse_response", wrap(vars(client)["parse_response"]))
 
     def _choice_for(self, lock: object) -> EngineChoice | None:
+        for kind in type(lock).__mro__:
+            name = kind.__module__.partition(".")[0]
+            if kind.__name__ == "Lock" and name in self._unknown:
+                return EngineChoice(name, self._unknown[name])
         return next(
             (each.choice_for(lock) for kind, each in self._locks.items() if isinstance(lock, kind)), None
         )

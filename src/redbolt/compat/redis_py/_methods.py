@@ -8,21 +8,25 @@ from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from typing import Any
 
+from redbolt._base import process
 from redbolt._clients.client_types import client_behind, has_one_connection, is_client, is_cluster
 from redbolt._clients.patches import origin_of, replaced_method
 from redbolt._engine import EngineChoice
 from redbolt._holders.calls import await_calls, make_calls
 from redbolt.compat.redis_py import _wrappers
 from redbolt.compat.redis_py._library import Library, own_lock
+from redbolt.compat.redis_py._pause import note_refusal
 from redbolt.compat.redis_py._plans import PLANS, SCRIPTS, UNUSUAL
 from redbolt.compat.redis_py._pools import state_of
-from redbolt.compat.redis_py._reports import client_of
+from redbolt.compat.redis_py._reports import client_of, log_fallback
 from redbolt.compat.redis_py._route import Route, route_for
 from redbolt.compat.redis_py._sender import LockSender, TaskSender, ThreadSender, has_own_encoder
+from redbolt.compat.redis_py._versions import source_of
 
 __all__ = ["Replacements", "original_of"]
 
 _BACKING_OFF = "redbolt's connection to the server has just failed"
+_BUSY = "redbolt's connections are in use, and it opens no more beside this pool"
 _WITH_TOKEN = "do_acquire", "do_release"
 _LONGEST_KEY = 16_000  # characters; an engine refuses keys and tokens of over 65,536 bytes
 
@@ -110,28 +114,43 @@ class Replacements:
     def _in_thread(self, name: str, own: Callable[..., Any]) -> Callable[..., Any]:
         send, usual_result, go_on = PLANS[name]
 
+        def by_client(lock: Any, arguments: tuple[Any, ...]) -> Any:
+            """While the engine's connections are in use. A waiter is woken all the same."""
+            log_fallback(_BUSY)
+            result = own(lock, *arguments)
+            if not result and name == "do_acquire":
+                sender = self._sender_for(lock, name, arguments)
+                if type(sender) is _ForThread and sender.pool.may_listen:
+                    note_refusal(sender)
+            return result
+
         @wraps(own)
         def method(lock: Any, *arguments: Any, **options: Any) -> Any:
             if options:
                 arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
+            if _is_busy(lock, name, arguments):
+                return by_client(lock, arguments)
             sender = self._sender_for(lock, name, arguments)
             if type(sender) is not _ForThread:
+                log_fallback(sender)
                 return own(lock, *arguments)
 
             slots = sender.pool.slots
             try:
                 taken = [slots.pop()]
-            except IndexError:  # the engine has as many connections as the client's pool may have
+            except IndexError:
                 if not _must_send(sender, name, arguments):
-                    return own(lock, *arguments)
+                    return by_client(lock, arguments)
                 taken = []
             try:
+                sender.pool.occupant = None if slots else sender
                 votes = send(sender, lock, *arguments)
                 result = usual_result(sender, lock, votes)
                 if result is not UNUSUAL:
                     return result
                 return make_calls(go_on(sender, lock, votes, partial(own, lock, *arguments), *arguments))
             finally:
+                sender.pool.occupant = None
                 slots += taken
 
         return method
@@ -145,6 +164,7 @@ class Replacements:
                 arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
             sender = self._sender_for(lock, name, arguments)
             if type(sender) is not _ForTask:
+                log_fallback(sender)
                 return await own(lock, *arguments)
 
             sending = send(sender, lock, *arguments)
@@ -218,6 +238,23 @@ class Replacements:
         return sender.pool.doubt or (_BACKING_OFF if sender._lock_engine.unavailable() else "")
 
 
+def _is_busy(lock: Any, method: str, arguments: tuple[Any, ...]) -> bool:
+    """Whether a call goes to the client since no slot is free. This spares examining the client, which would
+    make such a call slower than it is without `install`.
+    """
+    try:
+        pool = client_of(lock).connection_pool._redbolt_state
+        occupant = pool.occupant
+    except Exception:  # a cluster client, a stub, a proxy without a client, or the first lock
+        return False
+    if type(occupant) is not _ForThread or pool.generation != process.generation:
+        return False
+    if method != "do_acquire":
+        return True
+    getattr(lock.local, "__dict__", {}).pop("_redbolt_sender", None)  # that of an earlier acquire
+    return type(arguments[0]) is bytes and not occupant._lock_engine.pending(arguments[0])
+
+
 def _must_send(sender: _ForLock, method: str, arguments: tuple[Any, ...]) -> bool:
     """Whether an undo of the engine is pending for the token. It could delete what the client sets."""
     return method == "do_acquire" and bool(sender._lock_engine.pending(sender._encode_value(*arguments)))
@@ -229,9 +266,6 @@ def _is_plain(value: object) -> bool:
 
 def _scripts_of(theirs: type) -> dict[str, str | None]:
     """The text of each script of the library's lock; None for one that the program has changed already."""
-    try:
-        source = inspect.getsource(sys.modules[theirs.__module__])
-    except OSError:  # a frozen program
-        source = None
-    texts = {name: getattr(theirs, f"{name.upper()}_SCRIPT") for name in SCRIPTS.values()}
+    source = source_of(theirs.__module__)
+    texts = {name: getattr(theirs, f"{name.upper()}_SCRIPT", "") for name in SCRIPTS.values()}
     return {name: text if source is None or text in source else None for name, text in texts.items()}

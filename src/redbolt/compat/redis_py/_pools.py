@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import redis
+
+from redbolt._base import process
 from redbolt._base.log import warn_once
 from redbolt._clients.client_types import client_behind
 
@@ -13,6 +16,8 @@ STATEFUL: Final = frozenset({"AUTH", "HELLO", "RESET", "SELECT", "WAIT", "WAITAO
 """The commands that change their connection, or count only its writes."""
 
 _MAX_SLOTS: Final = 1000
+_NO_LIMIT: Final = 2**31
+_DEFAULT_LIMIT: Final = 100 if redis.__version__.startswith("8.") else _NO_LIMIT
 _UNCOUNTED: Final = (
     "the first WAIT or WAITAOF of a client has not counted the locks that redbolt has sent for it, so the"
     " replicas may lack them. The client sends its locks itself from now on: to have that from the start,"
@@ -26,17 +31,34 @@ class PoolState:
     Attributes:
         doubt: why the client has to send its locks itself from now on; empty if it need not.
         may_listen: whether the pool's limit leaves room for a connection that listens for releases.
-        slots: an item for each further connection that the limit leaves room for. A thread takes one while it
-            sends.
+        slots: an item for each connection on which the engine may send. A thread takes one while it sends.
+        occupant: the sender that has taken the last slot; None while one is free.
+        generation: that of the process which has made the slots.
         has_sent: whether an engine has acquired a lock for it.
     """
 
-    def __init__(self, limit: object) -> None:
-        most = min(limit, _MAX_SLOTS) if isinstance(limit, int) and limit > 0 else _MAX_SLOTS
+    def __init__(self, pool: object, limit: object) -> None:
+        most = limit if isinstance(limit, int) and limit > 0 else _NO_LIMIT
+        self._senders = min(most - 1, _MAX_SLOTS) if _is_default(pool, most) else 1
         self.doubt = ""
         self.may_listen = most > 1
-        self.slots: list[None] = [None] * (most - self.may_listen)
         self.has_sent = False
+        self.make_slots()
+
+    def make_slots(self) -> None:
+        """Begin with all slots free. A forked child lacks the threads that would return theirs."""
+        # Many greenlets send faster through the client than through connections of the pure engine.
+        self.slots: list[None] = [None] * (1 if process.patched_by() else self._senders)
+        self.occupant: object = None
+        self.generation = process.generation
+
+
+def _is_default(pool: object, limit: int) -> bool:
+    """Whether a limit is the library's default. That of a blocking pool is always meant as a limit."""
+    has_default = isinstance(pool, redis.ConnectionPool) and not isinstance(
+        pool, redis.BlockingConnectionPool
+    )
+    return limit >= _NO_LIMIT or (has_default and limit == _DEFAULT_LIMIT)
 
 
 def state_of(client: Any) -> PoolState:
@@ -46,7 +68,9 @@ def state_of(client: Any) -> PoolState:
     state: PoolState | None = attributes.get("_redbolt_state")
     if state is None:
         settings = client.nodes_manager.connection_kwargs if pool is None else attributes
-        state = attributes.setdefault("_redbolt_state", PoolState(settings.get("max_connections")))
+        state = attributes.setdefault("_redbolt_state", PoolState(pool, settings.get("max_connections")))
+    elif state.generation != process.generation:
+        state.make_slots()
     return state
 
 

@@ -1,8 +1,10 @@
-"""Events for the locks of redis-py and the compat classes. Used only while there are observers."""
+"""Events for the locks of redis-py and the compat classes. Also the log of why a client sends."""
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
+from functools import lru_cache
 from types import SimpleNamespace, TracebackType
 from typing import Any
 
@@ -12,7 +14,13 @@ from redbolt._base.events import Event, Span, What
 from redbolt._clients.client_types import has_one_connection, is_client
 from redbolt.compat.redis_py._route import route_for
 
-__all__ = ["AcquireReport", "ReleaseReport", "client_of", "name_of"]
+__all__ = ["AcquireReport", "ReleaseReport", "client_of", "log_fallback", "name_of"]
+
+
+@lru_cache(maxsize=256)
+def log_fallback(reason: str) -> None:
+    """Log once why a client sends. It is no warning: the lock works, and a test may want it that way."""
+    logging.getLogger("redbolt").info("the client sends the commands of a lock itself: %s", reason)
 
 
 def client_of(lock: Any) -> Any:

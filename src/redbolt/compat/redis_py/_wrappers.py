@@ -93,8 +93,8 @@ def as_attempt(do_acquire: F) -> F:
     """For ``do_acquire`` of a lock for threads that sleeps through the real module `time`."""
 
     @wraps(do_acquire)
-    def wrapper(lock: Any, token: Any) -> Any:
-        return do_acquire(lock, token) or _refused()
+    def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
+        return do_acquire(lock, *arguments, **options) or _refused()
 
     return cast("F", wrapper)
 
@@ -103,8 +103,8 @@ def as_attempt_in_task(do_acquire: F) -> F:
     """The same for asyncio."""
 
     @wraps(do_acquire)
-    async def wrapper(lock: Any, token: Any) -> Any:
-        return await do_acquire(lock, token) or _refused()
+    async def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
+        return await do_acquire(lock, *arguments, **options) or _refused()
 
     return cast("F", wrapper)
 
@@ -119,11 +119,11 @@ def as_release(do_release: F) -> F:
     """For ``do_release`` of a lock for threads."""
 
     @wraps(do_release)
-    def wrapper(lock: Any, expected_token: Any) -> Any:
+    def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         if not events.observers:
-            return do_release(lock, expected_token)
+            return do_release(lock, *arguments, **options)
         with ReleaseReport(lock, False):
-            return do_release(lock, expected_token)
+            return do_release(lock, *arguments, **options)
 
     return cast("F", wrapper)
 
@@ -132,10 +132,10 @@ def as_release_in_task(do_release: F) -> F:
     """For ``do_release`` of a lock for asyncio."""
 
     @wraps(do_release)
-    async def wrapper(lock: Any, expected_token: Any) -> Any:
+    async def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         if not events.observers:
-            return await do_release(lock, expected_token)
+            return await do_release(lock, *arguments, **options)
         with ReleaseReport(lock, True):
-            return await do_release(lock, expected_token)
+            return await do_release(lock, *arguments, **options)
 
     return cast("F", wrapper)

@@ -1,0 +1,56 @@
+"""Free locks after `install()` beside redis-py's, for a number of threads or greenlets on one client.
+
+python -m bench.switch.crowd --callers 1 --pool 15
+python -m gevent.monkey --module bench.switch.crowd --callers 64
+"""
+
+from __future__ import annotations
+
+import argparse
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from statistics import quantiles
+from time import perf_counter
+
+import redis
+
+import redbolt
+from bench.switch.requests import LEASE, Requests, installed
+from redbolt.local import LocalNodes
+
+LOCKS = 640
+"""In each slice, for all callers together."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--callers", type=int, default=1)
+    parser.add_argument("--pool", type=int, help="max_connections of the client; default: redis-py's")
+    parser.add_argument("--passes", type=int, default=30)
+    options = parser.parse_args()
+
+    with (
+        LocalNodes(1) as (node,),
+        redis.Redis.from_url(node.url, max_connections=options.pool) as client,
+        ThreadPoolExecutor(options.callers) as callers,
+    ):
+        rows = [Requests("", partial(client.lock, timeout=LEASE), "order:") for _ in range(options.callers)]
+
+        def seconds() -> float:
+            start = perf_counter()
+            list(callers.map(lambda row: row.run(LEASE, max(1, LOCKS // len(rows))), rows))
+            return perf_counter() - start
+
+        def speed() -> float:
+            theirs = seconds()
+            with installed():
+                return theirs / seconds()
+
+        speed()  # opens the connections
+        low, median, high = quantiles(speed() for _ in range(options.passes))
+        print(f"{median:.2f} x redis-py (quartiles {low:.2f} to {high:.2f}), engine {redbolt.engine().name}")
+        redbolt.close()
+
+
+if __name__ == "__main__":
+    main()

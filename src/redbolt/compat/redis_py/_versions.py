@@ -1,0 +1,88 @@
+"""Tells whether the installed redis-py or valkey-py has the methods that `install` was written for."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import inspect
+from functools import cache
+from importlib import import_module
+from typing import Final
+
+from redbolt._clients.patches import origin_of
+from redbolt.compat.redis_py._library import Library
+from redbolt.compat.redis_py._plans import PLANS
+
+__all__ = ["fingerprint", "source_of", "why_unknown"]
+
+_MAJORS: Final = {"redis": ("5", "6", "7", "8"), "valkey": ("6",)}
+_REPLY_PARAMETERS: Final = ["self", "connection", "command_name", "options"]
+
+# The `fingerprint` of each released lock module, with the first version that has it. Before you add one,
+# compare that version's methods with `_plans.py`.
+_KNOWN: Final = {
+    "207ff78f82da",  # redis-py 5.0.0
+    "a0d7f8100199",  # redis-py 5.0.0, asyncio
+    "1c2b3626d83a",  # redis-py 5.0.2
+    "993e9f4ed489",  # redis-py 8.2.0
+    "2ff152bff094",  # redis-py 8.2.0, asyncio
+    "4b9f3f46ca76",  # valkey-py 6.0.0
+    "b56e5edf5ce4",  # valkey-py 6.0.0, asyncio
+}
+
+
+def why_unknown(library: Library) -> str:
+    """The reason why `install` must leave a library as it is; else empty."""
+    version = str(getattr(import_module(library.name), "__version__", ""))
+    try:
+        change = _change_in(library, version)
+    except (AttributeError, ImportError, KeyError, ValueError) as error:
+        change = f"layout ({error})"
+    return change and f"redbolt does not know the {change} of {library.name}-py {version}"
+
+
+def _change_in(library: Library, version: str) -> str:
+    # Without their metadata, as in a frozen program, some releases call themselves 99.99.99.
+    if version.partition(".")[0] not in _MAJORS[library.name] and version != "99.99.99":
+        return "major version"
+    if not {"AsyncScript", "ManagementCommands", "Script"} <= vars(import_module(library.scripts)).keys():
+        return "command classes"
+
+    for package in (library.name, f"{library.name}.asyncio"):
+        source = source_of(f"{package}.lock")
+        if source is not None and fingerprint(source) not in _KNOWN:
+            return "lock methods"
+        parse = vars(getattr(import_module(f"{package}.client"), library.name.title()))["parse_response"]
+        if not origin_of(parse) and list(inspect.signature(parse).parameters) != _REPLY_PARAMETERS:
+            return "parse_response()"
+    return ""
+
+
+def source_of(module: str) -> str | None:
+    """The source of a module; None in a frozen program."""
+    try:
+        return inspect.getsource(import_module(module))
+    except (OSError, TypeError):
+        return None
+
+
+@cache
+def fingerprint(source: str) -> str:
+    """A digest of the scripts and the replaced methods in a lock module. Comments, docstrings, formatting and
+    the annotations of signatures do not count.
+    """
+    [lock] = (
+        node for node in ast.parse(source).body if isinstance(node, ast.ClassDef) and node.name == "Lock"
+    )
+    parts = []
+    for node in lock.body:
+        if isinstance(node, ast.Assign):
+            parts.append(ast.unparse(node))
+        elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.name in ("acquire", *PLANS):
+            if ast.get_docstring(node):
+                del node.body[0]
+            node.returns = None
+            for parameter in node.args.args:
+                parameter.annotation = None
+            parts.append(ast.unparse(node))
+    return hashlib.sha256("\n".join(sorted(parts)).encode()).hexdigest()[:12]
