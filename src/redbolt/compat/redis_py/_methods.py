@@ -9,9 +9,10 @@ from functools import partial, wraps
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._clients.client_types import client_behind, has_one_connection, is_client, is_cluster
 from redbolt._clients.patches import origin_of, replaced_method
-from redbolt._engine import EngineChoice
+from redbolt._engine import EngineChoice, Votes
 from redbolt._holders.calls import await_calls, make_calls
 from redbolt.compat.redis_py import _wrappers
 from redbolt.compat.redis_py._library import Library, own_lock
@@ -27,6 +28,7 @@ __all__ = ["Replacements", "original_of"]
 
 _BACKING_OFF = "redbolt's connection to the server has just failed"
 _BUSY = "redbolt's connections are in use, and it opens no more beside this pool"
+_FULL_NS = 30_000_000_000  # for so long the client sends after a full server has refused the engine
 _WITH_TOKEN = "do_acquire", "do_release"
 _LONGEST_KEY = 16_000  # characters; an engine refuses keys and tokens of over 65,536 bytes
 
@@ -55,6 +57,13 @@ class _ForLock(LockSender):
             if isinstance(value, bytes)
             else str.encode(value, self.key_form.encoding, self.key_form.errors)
         )
+
+    def _spent_try(self, votes: Votes) -> Exception | None:
+        """A full server refuses only the engine's connection, which the client would not have needed."""
+        if "max number of clients" not in votes.outcomes()[0][1]:
+            return super()._spent_try(votes)
+        self.pool.full_until_ns = now_ns() + _FULL_NS
+        return None
 
     def is_current(self, lock: Any, given: Any) -> bool:
         """Whether the lock and its client are as they were."""
@@ -235,6 +244,8 @@ class Replacements:
                 or kind.__call__ is not self._call
             ):
                 return f"the program has replaced {name}"
+        if sender.pool.full_until_ns and now_ns() < sender.pool.full_until_ns:
+            return "the server has no room for a connection of redbolt"
         return sender.pool.doubt or (_BACKING_OFF if sender._lock_engine.unavailable() else "")
 
 

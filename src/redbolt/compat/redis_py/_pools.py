@@ -34,6 +34,7 @@ class PoolState:
         slots: an item for each connection on which the engine may send. A thread takes one while it sends.
         occupant: the sender that has taken the last slot; None while one is free.
         generation: that of the process which has made the slots.
+        full_until_ns: until then the client sends, because the server has had too many connections.
         has_sent: whether an engine has acquired a lock for it.
     """
 
@@ -43,12 +44,12 @@ class PoolState:
         self.doubt = ""
         self.may_listen = most > 1
         self.has_sent = False
+        self.full_until_ns = 0
         self.make_slots()
 
     def make_slots(self) -> None:
         """Begin with all slots free. A forked child lacks the threads that would return theirs."""
-        # Many greenlets send faster through the client than through connections of the pure engine.
-        self.slots: list[None] = [None] * (1 if process.patched_by() else self._senders)
+        self.slots: list[None] = [None] * self._senders
         self.occupant: object = None
         self.generation = process.generation
 
