@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from redbolt._base import process
-from redbolt.compat.redis_py._methods import _ForThread
+from redbolt.compat.redis_py._methods import Replacements, _ForThread
 from redbolt.compat.redis_py._pools import state_of
 from tests.compat.test_pause import LONG, is_listening
 from tests.support.clients import eventually, raw
@@ -79,13 +79,13 @@ def test_a_waiter_is_woken_although_the_client_has_sent_its_attempt(side, valkey
     lock.release()
 
 
-@pytest.mark.parametrize("engine_kind", ["pure"])
 def test_the_client_never_sets_a_token_whose_undo_is_pending(side, valkey):
     client = side.connect(valkey, max_connections=5)
     lock = side.ours(client, "name", 50)
     with (
         occupied(client) as occupant,
-        mock.patch.object(type(occupant._lock_engine), "pending", return_value=True),
+        mock.patch.object(occupant, "_lock_engine", mock.Mock(pending={b"mine"}.__contains__)),
+        mock.patch.object(Replacements, "_sender_for", return_value=occupant),
         mock.patch.object(_ForThread, "_send_attempt", side_effect=LookupError),
         pytest.raises(LookupError),
     ):

@@ -532,4 +532,20 @@ MUTANTS = (
             "tests/operations/test_unconfirmed_release.py::test_a_process_never_meets_its_own_released_token",
         ),
     ),
+    _both(
+        "beside a busy connection, the client sets a token whose undo is pending",
+        Change(
+            "src/redbolt/compat/redis_py/_methods.py",
+            " and not occupant._lock_engine.pending(arguments[0])\n",
+            "\n",
+        ),
+        tests=(
+            "tests/compat/test_limited_pool.py::test_the_client_never_sets_a_token_whose_undo_is_pending",
+        ),
+    ),
+    _both(
+        "install() replaces methods that it does not know",
+        Change("src/redbolt/compat/redis_py/_versions.py", "fingerprint(source) not in _KNOWN", "False"),
+        tests=("tests/compat/test_install.py::test_an_unknown_library_stays_as_it_is",),
+    ),
 )
