@@ -105,7 +105,7 @@ class Side:
     def close(self):
         self.undo()
         for client in self._clients:
-            self.do(client.aclose() if self.for_asyncio else client.close())
+            self.do(client.aclose() if hasattr(client, "aclose") else client.close())
             if hasattr(client, "connection_pool"):
                 self.do(client.connection_pool.disconnect())
         self.do(redbolt.asyncio.close())

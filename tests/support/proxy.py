@@ -142,6 +142,10 @@ class FaultProxy:
         """Accept new connections again, on the same port."""
         self._call(self._listen)
 
+    def redirect(self, upstream: HasAddress) -> None:
+        """Forward new connections to another server."""
+        self._upstream = (upstream.host, upstream.port)
+
     def heal(self) -> None:
         """End all faults and forward the data that was held or delayed.
 

@@ -184,6 +184,10 @@ class Common(LockSender, ABC, Generic[C]):
         script = getattr(self, name)
         return None if script is None or getattr(script, "script", None) == _OURS[name] else script
 
+    def _after_failed_try(self, connection: Any, error: Exception) -> Any:
+        """With any library, the client's `Retry` alone decides about a further try, as in redis-py 8."""
+        return connection.disconnect()
+
     # ---- plans ----
 
     def _release_plan(self, token: bytes, votes: Votes) -> Plan[bool]:

@@ -180,9 +180,7 @@ def _is_owned(sender: Any, lock: Any, votes: Votes) -> object:
 
 def _ask_client(sender: Any, lock: Any, votes: Votes, own: Own) -> Calls:
     if _has_spent_a_try(sender, votes):
-        yield from sender._send_question(
-            (TYPE, ()), votes
-        )  # raises unless the server answers one of the other tries
+        yield from sender._send_question((TYPE, ()), votes)  # raises unless a further try is answered
     return (yield own)
 
 

@@ -24,20 +24,27 @@ def new_connection(pool: Any) -> Any:
     return pool.connection_class(**pool.connection_kwargs)
 
 
-def words_of(command: Command, *arguments: bytes) -> tuple[str | bytes, ...]:
+def words_of(command: Command, *arguments: bytes) -> tuple[str | bytes | int, ...]:
     """A command in the variant that works everywhere. The first argument is the key."""
     name, *rest = (arguments[part] if isinstance(part, int) else part for part in command.variants[-1])
+    if name == b"EVAL":  # the asyncio cluster of redis-py 5 calculates with the number of keys
+        return "EVAL", rest[0], int(rest[1]), *rest[2:]
     return name.decode(), *rest
 
 
 def repeat(
-    client: Any, one_try: Callable[[Send], Calls], error: Exception | None, drive: Callable[[Calls], Any]
+    client: Any,
+    one_try: Callable[[Send], Calls],
+    error: Exception | None,
+    drive: Callable[[Calls], Any],
+    on_failure: Callable[[Any, Exception], Any],
 ) -> Calls:
     """Make the tries that are left, and return the result of the one that succeeds.
 
     Args:
         error: that of the first try; None if none was spent.
         drive: `make_calls` or `await_calls`.
+        on_failure: gets the connection and the error of each try.
     """
     pool = getattr(client, "connection_pool", None)
     if pool is None:
@@ -51,10 +58,10 @@ def repeat(
     def next_try() -> Any:
         if errors:
             raise errors.pop()
-        return drive(one_try(partial(_send_on, connection)))
+        return drive(one_try(partial(_send_on, pool, connection)))
 
     try:
-        return (yield partial(connection.retry.call_with_retry, next_try, lambda _: connection.disconnect()))
+        return (yield partial(connection.retry.call_with_retry, next_try, partial(on_failure, connection)))
     except GeneratorExit:
         connection = None  # a destroyed task can await nothing
         raise
@@ -68,10 +75,12 @@ def _cluster_retries(client: Any) -> bool:
     return bool(client.retry.get_retries() if attempts is None else attempts)
 
 
-def _send_by_client(client: Any, *words: str | bytes) -> Calls:
+def _send_by_client(client: Any, *words: str | bytes | int) -> Calls:
     return (yield partial(client.execute_command, *words, NEVER_DECODE=[]))
 
 
-def _send_on(connection: Any, *words: str | bytes) -> Calls:
+def _send_on(pool: Any, connection: Any, *words: str | bytes | int) -> Calls:
+    if hasattr(pool, "get_master_address"):  # or a new connection of Sentinel would go to localhost
+        connection.host, connection.port = yield pool.get_master_address
     yield partial(connection.send_command, *words)
     return (yield partial(connection.read_response, disable_decoding=True))

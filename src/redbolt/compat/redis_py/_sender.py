@@ -31,6 +31,7 @@ Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 _PAUSE_NS = 1_000_000
 _RECONNECT_NS = 1_000_000_000  # an engine connects within this time to a server that is back
 _UNDO_NS = 250_000_000  # and then sends its undos within this
+_NO_ROOM = "ERR max number of clients"
 _OTHER_SERVER = "READONLY ", "MOVED ", "ASK "
 
 
@@ -128,7 +129,7 @@ class LockSender:
                     engine.undo(key, token)
                 raise
 
-        return (yield from repeat(self.redis, one_try, error, self._run_calls))
+        return (yield from repeat(self.redis, one_try, error, self._run_calls, self._after_failed_try))
 
     def _send_question(self, question: Question, votes: Votes | None = None) -> Calls:
         """Send a question, unless its ``votes`` are given.
@@ -150,7 +151,11 @@ class LockSender:
 
         words = words_of(command, self._server_key(), *args)
         reply = yield from repeat(
-            self.redis, lambda send: send(*words), self._spent_try(first), self._run_calls
+            self.redis,
+            lambda send: send(*words),
+            self._spent_try(first),
+            self._run_calls,
+            self._after_failed_try,
         )
         if command is TYPE:
             return reply.decode()
@@ -211,13 +216,18 @@ class LockSender:
         it has neither reached the intended server nor waited for it.
         """
         cause = votes.outcomes()[0][1]
-        if cause.startswith(LEFT_OUT):
+        if cause.startswith((LEFT_OUT, _NO_ROOM)):
             return None
         if self._lock_engine.nodes[0].discovery is not None and cause.startswith(_OTHER_SERVER):
             return None
         error = self._error_of(votes)
         has_waited = isinstance(error, self._client_library.exceptions.TimeoutError)
         return error if has_waited or votes.maybe_written else None
+
+    def _after_failed_try(self, connection: Any, error: Exception) -> Any:
+        if hasattr(self.redis, "_disconnect_raise"):  # valkey-py and redis-py 5 need `retry_on_error` too
+            return self.redis._disconnect_raise(connection, error)
+        return connection.disconnect()
 
     def _await_undo(self, token: bytes, patience_ns: int) -> Calls:
         """Wait for the engine's undo of a token, a little longer than given. Return whether it is done."""

@@ -1,0 +1,113 @@
+"""The faults, each as a context manager that takes the servers."""
+
+from contextlib import contextmanager
+from functools import partial
+
+from tests.compat.differential.servers import ask, tell
+from tests.support.clients import Client, eventually
+from tests.support.proxy import FaultProxy
+from tests.support.resp import OK
+
+
+def _cut_off(servers):
+    servers.proxy.refuse()
+    servers.proxy.reset_connections()
+
+
+@contextmanager
+def _setting(servers, name, value, usual):
+    with Client(servers.primary) as client:
+        assert client.ask("CONFIG", "SET", name, value) == OK
+        yield
+        assert client.ask("CONFIG", "SET", name, usual) == OK
+
+
+@contextmanager
+def restart(servers, keeps_data):
+    _cut_off(servers)
+    if not keeps_data:
+        tell(servers.primary, "FLUSHALL")
+    eventually(lambda: ask(servers.primary, "SAVE") == OK)  # refused while it saves for a replica
+    servers.primary.kill()
+    yield
+    servers.primary.start(empty=False)
+    eventually(servers.is_ready, 20)
+    servers.proxy.heal()
+
+
+@contextmanager
+def reset(servers):
+    servers.proxy.reset_connections()
+    yield
+
+
+@contextmanager
+def lost_reply(servers, then):
+    servers.proxy.drop_reply(then=then)
+    yield
+
+
+@contextmanager
+def stall(servers):
+    servers.primary.pause()
+    yield
+    servers.primary.resume()
+    ask(servers.primary, "PING")  # it has now executed what was waiting
+
+
+@contextmanager
+def silence(servers):
+    servers.proxy.swallow()
+    yield
+    servers.proxy.heal()
+
+
+@contextmanager
+def read_only(servers):
+    with FaultProxy(servers.standby) as unreachable:
+        unreachable.swallow()
+        tell(servers.primary, "REPLICAOF", unreachable.host, unreachable.port)
+        yield
+        tell(servers.primary, "REPLICAOF", "NO", "ONE")
+
+
+@contextmanager
+def script_flush(servers):
+    tell(servers.primary, "SCRIPT", "FLUSH")
+    yield
+
+
+@contextmanager
+def max_clients(servers, resets):
+    with _setting(servers, "maxclients", 1, 500):
+        if resets:
+            servers.proxy.reset_connections()
+        yield
+
+
+@contextmanager
+def failover(servers):
+    _cut_off(servers)
+    yield
+    servers.fail_over()
+
+
+FAULTS = {
+    "restart": partial(restart, keeps_data=True),
+    "empty_restart": partial(restart, keeps_data=False),
+    "reset": reset,
+    "reset_reply": partial(lost_reply, then="reset"),
+    "lost_reply": partial(lost_reply, then="silence"),
+    "stall": stall,
+    "silence": silence,
+    "read_only": read_only,
+    "full": partial(_setting, name="maxmemory", value=1, usual=0),
+    "script_flush": script_flush,
+    "max_clients": partial(max_clients, resets=False),
+    "reset_at_max_clients": partial(max_clients, resets=True),
+    "failover": failover,
+}
+SILENT = ("lost_reply", "stall", "silence")
+"""A client notices these only by its timeout."""
+UNANSWERED = ("reset_reply", "lost_reply", "stall")
+"""The server executes a command, but its reply does not arrive."""
