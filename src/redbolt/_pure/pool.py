@@ -300,7 +300,12 @@ class Pool:
             indexes = range(len(self.nodes))
             found = (  # the undos are checked twice: a reader may move one to a connection, or back
                 self._owes(token)
-                or any(conn_set.holds(index, token) for conn_set in self.conn_sets for index in indexes)
+                or any(
+                    conn_set.holds(index, token)
+                    for conn_set in self.conn_sets
+                    if conn_set.may_hold(token)
+                    for index in indexes
+                )
                 or any(conn.holds(token) for conn in self.retired)
                 or self._owes(token)
                 or self.maintenance.has(token)
