@@ -32,6 +32,8 @@ def compare(servers, engine_kind):
     warnings.filterwarnings("ignore", ".*retry_on_timeout", DeprecationWarning)
 
     def compare(case, way="install"):
+        if case.client == "cluster":  # older ones drop their connections without closing them
+            warnings.simplefilter("ignore", ResourceWarning)
         used = servers(CLIENTS[case.client])
         theirs = _expected(case, used)
         ours = record(case, used, way, engine_kind)

@@ -110,7 +110,8 @@ class Run:
         if is_in_doubt and self.case.call == "release":  # it may be carried out at any time
             return Record(before, result, holder, [])
 
-        self.reconnect()
+        if not self.reconnect():
+            return Record(before, result, holder, [])
         after = [self.call(name) for name in ("owned", *choose(list(CALLS), k=4))]
         return Record(before, result, holder, after)
 
@@ -127,9 +128,14 @@ class Run:
         return results
 
     def reconnect(self):
-        """The program's other commands replace those connections of the client that the fault has broken."""
+        """End the connections that the fault has broken, and let other commands replace the client's.
+
+        Returns whether the client works again. A cluster client of redis-py 5 may never do so.
+        """
+        self.servers.proxy.heal()
+        self.side.do(asyncio.sleep(IDLE))
         client = Blocking(self.client, self.side.do)
-        eventually(lambda: not is_outage(self.outcome(client.exists, NAME)))
+        return any(not is_outage(self.outcome(client.exists, NAME)) for _ in range(5))
 
     def call(self, name):
         return self.outcome(getattr(self.lock, name), *CALLS[name])
@@ -140,7 +146,8 @@ class Run:
         except Exception as error:
             if not type(error).__module__.startswith(f"{self.case.library}."):
                 raise
-            return type(error).__name__
+            # A full server hangs up at once, so it is a race whether a client reads the reason.
+            return type(error).__name__.replace("MaxClientsReachedError", "ConnectionError")
 
     def call_during_fault(self):
         case = self.case

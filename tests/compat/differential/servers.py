@@ -87,6 +87,9 @@ class Cluster(FixedAddress):
         cluster = LocalCluster(1, 1, node_timeout=NEVER, config=CONFIG)
         cluster._aof = True  # lets a server keep its files over a restart
         self.primary, self.standby = stack.enter_context(cluster)
+        self.wait_for_standby()
+        listed = b":%d\r\n" % self.standby.port  # until then, a client knows only one server
+        eventually(lambda: listed in ask(self.primary, "CLUSTER", "SLOTS"), 20)
 
     def is_ready(self):
         return b"cluster_state:ok" in ask(self.primary, "CLUSTER", "INFO")

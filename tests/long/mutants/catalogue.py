@@ -8,6 +8,7 @@ __all__ = ["MUTANTS", "Change", "Mutant"]
 
 BLOCKS = "tests/lock/test_blocks.py"
 CLOCK = "tests/lock/test_clock.py"
+DIFFERENTIAL = "tests/compat/differential/test_chosen_cases.py"
 FREE_LOCKS = "tests/operations/steps/test_free_locks.py"
 GRACE = "tests/lock/redlock/test_restart_grace.py"
 HAND_ON = "tests/operations/hand_off/test_hand_off.py"
@@ -21,6 +22,7 @@ RULES = "tests/lock/test_safety_rules.py"
 UPDATES = "tests/transaction/test_update.py"
 
 COMMANDS = "src/redbolt/_redis/commands.py"
+COMPAT = "src/redbolt/compat/redis_py"
 ARGUMENTS = "src/redbolt/_base/arguments.py"
 AGENT = "_core/agent.pxi"
 IN_TASK = "src/redbolt/_operations/in_task.py"
@@ -547,5 +549,44 @@ MUTANTS = (
         "install() replaces methods that it does not know",
         Change("src/redbolt/compat/redis_py/_versions.py", "fingerprint(source) not in _KNOWN", "False"),
         tests=("tests/compat/test_install.py::test_an_unknown_library_stays_as_it_is",),
+    ),
+    _both(
+        "a retried release takes the engine's delete for a lost lock",
+        Change(f"{COMPAT}/_sender.py", "        return has_deleted()\n", "        return False\n"),
+        tests=(f"{DIFFERENTIAL}::test_a_release_outlasts_a_restart",),
+    ),
+    _both(
+        "a retried release hides a lost lock",
+        Change(f"{COMPAT}/_sender.py", "        return has_deleted()\n", "        return True\n"),
+        tests=(f"{DIFFERENTIAL}::test_a_restart_does_not_hide_a_lost_lock",),
+    ),
+    _both(
+        "the client's default timeout is ignored",
+        Change(
+            f"{COMPAT}/_route.py",
+            "connection.socket_timeout or",
+            'pool.connection_kwargs.get("socket_timeout") or',
+        ),
+        tests=(f"{DIFFERENTIAL}::test_a_question_waits_once_for_the_default_timeout",),
+    ),
+    _both(
+        "a question gets the client's timeout twice",
+        Change(f"{COMPAT}/_plans.py", "yield from sender._send_question((TYPE, ()), votes)", "pass"),
+        tests=(f"{DIFFERENTIAL}::test_a_question_waits_once_for_the_default_timeout",),
+    ),
+    _both(
+        "the client's retry_on_error is ignored",
+        Change(
+            f"{COMPAT}/_repeats.py",
+            "    connection = new_connection(pool)\n",
+            "    if error and not client.get_retry():\n        raise error\n"
+            "    connection = new_connection(pool)\n",
+        ),
+        tests=(f"{DIFFERENTIAL}::test_retry_on_error_applies",),
+    ),
+    _both(
+        "the client's retries are spent without an attempt",
+        Change(f"{COMPAT}/_repeats.py", "errors.pop()", "errors[0]"),
+        tests=(f"{DIFFERENTIAL}::test_retry_on_error_applies",),
     ),
 )
