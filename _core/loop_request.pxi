@@ -217,6 +217,8 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
             if cs.conn[i].state == READY:
                 loop_advance(e, cs, i, POLLIN)
         r.started_ns = rb_now_ns()
+    if cs.requests == NULL:
+        drop_silent(e, cs)
     enlist_request(cs, c)  # only now, or a connection that was found closed would count as its fault
     cs.used_ns = r.started_ns
     fix_timeout(r)
@@ -230,6 +232,18 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
     elif cs.gathered:
         cs.asked += 1
     note_vote(c)
+
+
+cdef inline void drop_silent(Engine_* e, ConnectionSet* cs) noexcept nogil:
+    """Give up each connection whose reply is overdue although its node answers on another."""
+    cdef int i
+    for i in range(e.nodes):
+        if cs.conn[i].silent and not e.node[i].unresponsive:
+            loop_advance(e, cs, i, POLLIN)
+            pthread_mutex_lock(&cs.conn[i].mutex)
+            if cs.conn[i].silent:
+                conn_fail(e, cs, &cs.conn[i], b"no answer on this connection", False)
+            pthread_mutex_unlock(&cs.conn[i].mutex)
 
 
 cdef void loop_begin(Request* r) noexcept nogil:

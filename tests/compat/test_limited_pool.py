@@ -1,11 +1,14 @@
 """After `install()`, one connection sends beside a limited pool, and one listens."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
 import pytest
 import redis
+import redis.asyncio
+from redis.backoff import NoBackoff
 
 from redbolt._base import process
 from redbolt.compat.redis_py._methods import Replacements, _ForThread
@@ -122,3 +125,23 @@ def test_the_client_sends_if_the_server_has_no_room(side, valkey, first):
             assert not admin.exists("name")
         finally:
             admin.config_set("maxclients", before)
+
+
+@pytest.mark.parametrize("api", ["tasks"])
+def test_tasks_that_retry_together_stay_within_the_limit(side, proxy, valkey):
+    retry = redis.asyncio.retry.Retry(NoBackoff(), 2)
+    pool = redis.asyncio.BlockingConnectionPool.from_url(proxy.url, max_connections=3, retry=retry)
+    client = redis.asyncio.Redis(connection_pool=pool)
+    side.lock_class()
+
+    async def main():
+        locks = [client.lock(f"name:{number}", 50) for number in range(30)]
+        assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
+        raw(valkey, "CONFIG", "RESETSTAT")
+        proxy.drop_reply(then="reset")
+        assert all(await asyncio.gather(*(lock.reacquire() for lock in locks)))
+        await pool.disconnect()
+
+    side.do(main())
+    assert proxy.replies_lost == 1
+    assert raw(valkey, "INFO", "stats")["total_connections_received"] <= 3 + 2 + 1

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
+from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_faults.helpers import LONG, Beat, retire
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
@@ -29,6 +29,7 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
     expect,
     expect_end,
+    handshake,
     hang_up,
     send,
     serve,
@@ -260,3 +261,15 @@ def narrow(fd: int) -> None:
     """Shrink the send buffer of a socket."""
     with socket.socket(fileno=os.dup(fd)) as same:
         same.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+
+
+@on_loop
+async def test_a_silent_connection_is_not_used_once_its_node_answers_on_another(engine_of) -> None:
+    with ScriptedNode([serve(lambda argv: None)], answer=by_name(), background=handshake) as node:
+        engine = engine_of(node.url)
+        asker = Asker(engine)
+        assert (await asker.ask(EXISTS, limit=0.2)).verdict == UNDECIDED
+        await soon(lambda: not engine.unavailable())
+        assert (await asker.ask(EXISTS, limit=30)).verdict == REFUSED
+        asker.close()
+        engine.close()

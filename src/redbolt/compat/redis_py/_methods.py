@@ -13,12 +13,13 @@ from redbolt._base.clock import now_ns
 from redbolt._clients.client_types import client_behind, has_one_connection, is_client, is_cluster
 from redbolt._clients.patches import origin_of, replaced_method
 from redbolt._engine import EngineChoice, Votes
-from redbolt._holders.calls import await_calls, make_calls
+from redbolt._holders.calls import Calls, await_calls, make_calls
 from redbolt.compat.redis_py import _wrappers
 from redbolt.compat.redis_py._library import Library, own_lock
 from redbolt.compat.redis_py._pause import note_refusal
 from redbolt.compat.redis_py._plans import PLANS, SCRIPTS, UNUSUAL
 from redbolt.compat.redis_py._pools import state_of
+from redbolt.compat.redis_py._repeats import Send
 from redbolt.compat.redis_py._reports import client_of, log_fallback
 from redbolt.compat.redis_py._route import Route, route_for
 from redbolt.compat.redis_py._sender import LockSender, TaskSender, ThreadSender, has_own_encoder
@@ -77,7 +78,16 @@ class _ForThread(_ForLock, ThreadSender):
 
 
 class _ForTask(_ForLock, TaskSender):
-    pass
+    def _other_tries(
+        self, one_try: Callable[[Send], Calls], error: Exception | None, may_connect: bool = True
+    ) -> Calls:
+        """All tasks of a loop fail together. A connection for each would exceed the limit of the pool."""
+        slots = self.pool.slots
+        taken = [slots.pop()] if slots else []
+        try:
+            return (yield from super()._other_tries(one_try, error, may_connect and bool(taken)))
+        finally:
+            slots += taken
 
 
 def original_of(method: Any) -> Any:

@@ -38,6 +38,7 @@ def repeat(
     error: Exception | None,
     drive: Callable[[Calls], Any],
     on_failure: Callable[[Any, Exception], Any],
+    may_connect: bool,
 ) -> Calls:
     """Make the tries that are left, and return the result of the one that succeeds.
 
@@ -45,6 +46,7 @@ def repeat(
         error: that of the first try; None if none was spent.
         drive: `make_calls` or `await_calls`.
         on_failure: gets the connection and the error of each try.
+        may_connect: if False, the client's `Retry` only judges the error, and then the client sends.
     """
     pool = getattr(client, "connection_pool", None)
     if pool is None:
@@ -58,10 +60,11 @@ def repeat(
     def next_try() -> Any:
         if errors:
             raise errors.pop()
-        return drive(one_try(partial(_send_on, pool, connection)))
+        return drive(one_try(partial(_send_on, pool, connection))) if may_connect else connection.disconnect()
 
     try:
-        return (yield partial(connection.retry.call_with_retry, next_try, partial(on_failure, connection)))
+        result = yield partial(connection.retry.call_with_retry, next_try, partial(on_failure, connection))
+        return result if may_connect else (yield from one_try(partial(_send_by_client, client)))
     except GeneratorExit:
         connection = None  # a destroyed task can await nothing
         raise

@@ -129,7 +129,7 @@ class LockSender:
                     engine.undo(key, token)
                 raise
 
-        return (yield from repeat(self.redis, one_try, error, self._run_calls, self._after_failed_try))
+        return (yield from self._other_tries(one_try, error))
 
     def _send_question(self, question: Question, votes: Votes | None = None) -> Calls:
         """Send a question, unless its ``votes`` are given.
@@ -150,13 +150,7 @@ class LockSender:
             return None
 
         words = words_of(command, self._server_key(), *args)
-        reply = yield from repeat(
-            self.redis,
-            lambda send: send(*words),
-            self._spent_try(first),
-            self._run_calls,
-            self._after_failed_try,
-        )
+        reply = yield from self._other_tries(lambda send: send(*words), self._spent_try(first))
         if command is TYPE:
             return reply.decode()
         return reply == args[0] if command is IS_OWNER else bool(reply)
@@ -223,6 +217,11 @@ class LockSender:
         error = self._error_of(votes)
         has_waited = isinstance(error, self._client_library.exceptions.TimeoutError)
         return error if has_waited or votes.maybe_written else None
+
+    def _other_tries(
+        self, one_try: Callable[[Send], Calls], error: Exception | None, may_connect: bool = True
+    ) -> Calls:
+        return repeat(self.redis, one_try, error, self._run_calls, self._after_failed_try, may_connect)
 
     def _after_failed_try(self, connection: Any, error: Exception) -> Any:
         if hasattr(self.redis, "_disconnect_raise"):  # valkey-py and redis-py 5 need `retry_on_error` too
