@@ -45,7 +45,7 @@ def new(actors, url, kind="Lock", **options):
 
 
 def settled():
-    eventually(lambda: not unconfirmed._state.pending and not unconfirmed._state.has_thread.locked(), 15)
+    eventually(lambda: not unconfirmed._state.pending and not unconfirmed._state.reader.is_running, 15)
 
 
 def is_free(valkey, kind):

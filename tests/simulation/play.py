@@ -348,15 +348,19 @@ class Unconfirmed(Play):
         if state.pending:
             self.world.at(self.world.now + 50 * MS, self.look_at_replies)
         else:
-            state.has_thread.release()
+            state.reader.is_running = False
 
 
 def play_unconfirmed(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     """As `play`, with releases whose replies nobody waits for."""
     scene = Unconfirmed(seed, events, mutant)
 
-    def start(*thread: object) -> None:
+    state = unconfirmed._State()
+
+    def start() -> None:
+        state.reader.is_running = True
         scene.world.at(scene.world.now + 50 * MS, scene.look_at_replies)
 
-    with mock.patch.multiple(unconfirmed, start_helper=start, _state=unconfirmed._State(), was_used=False):
+    state.reader = mock.Mock(is_running=False, start=start)
+    with mock.patch.multiple(unconfirmed, _state=state, was_used=False):
         return scene.result(seed, mutant)

@@ -1,11 +1,17 @@
-"""Background threads that are real threads, also where gevent or eventlet has made threads greenlets.
+"""Starts all threads of the library. There are two kinds, which differ under gevent and eventlet:
+
+- A `Background` does work that must go on while the application is blocked. It is always a real thread.
+- A `Foreground` runs the application's code, or uses its objects. There it is a greenlet of the application,
+  whoever starts it. `OnDemand` is a loop of this kind that runs only while it has work.
+
+`start_helper` makes a single call for a thread of either kind, and that call is of the same kind.
 
 All greenlets of a thread stand still while one of them computes or waits in C, and renewals must not. So
 there a `Background` runs in a *side thread*, which the library's original ``start_new_thread`` starts. Two
 rules keep it independent of the program's greenlets:
 
 - What they share is guarded by the real locks of this module, and nobody switches greenlets while holding
-  one.
+  one. Code that may switch uses a `shared_rlock`.
 - A side thread wakes a greenlet only through `in_foreground`.
 
 Code that uses patched sockets, such as a client's connection class, gives a side thread a hub of its own. A
@@ -20,16 +26,21 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
 from redbolt._base import greenlets, process
 from redbolt._base.greenlets import original
+from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
 
-__all__ = ["Background", "Signal", "in_foreground", "real_lock", "real_rlock", "start_helper", "usable_wait"]
+__all__ = [
+    "Background", "Foreground", "OnDemand", "Signal", "in_foreground", "is_side_thread", "real_lock",
+    "real_rlock", "shared_rlock", "start_helper", "usable_wait",
+]  # fmt: skip
 
 _Call = Callable[[], object]
 _TURN_S: Final = 0.001  # for so long a side thread waits, or lets its helpers run, while it has any
@@ -45,6 +56,30 @@ def real_rlock() -> threading.RLock:
     """The same for a reentrant lock."""
     lock: threading.RLock = original("_thread", "RLock")()
     return lock
+
+
+def shared_rlock() -> AbstractContextManager[object]:
+    """A reentrant lock for greenlets of several threads. Its holder may switch greenlets."""
+    return _PolledLock() if process.patched_by() else threading.RLock()
+
+
+class _PolledLock:
+    """Its waiters poll, because eventlet cannot wake a greenlet of another thread."""
+
+    def __init__(self) -> None:
+        self._lock = real_lock()
+        self._holds: list[int] = []  # the id of the holder, once for each hold
+
+    def __enter__(self) -> None:
+        me = threading.get_ident()
+        while me not in self._holds and not self._lock.acquire(blocking=False):
+            time.sleep(_TURN_S)
+        self._holds.append(me)
+
+    def __exit__(self, *error: object) -> None:
+        self._holds.pop()
+        if not self._holds:
+            self._lock.release()
 
 
 class Signal:
@@ -99,12 +134,137 @@ class Background:
     def join(self, seconds: float) -> None:
         """Wait until its function has returned, at most for that long."""
         if self.thread is not None:
-            self.thread.join(seconds)
+            if self.thread.is_alive():  # else another thread may be just about to start it
+                self.thread.join(seconds)
             return
 
         end = time.monotonic() + seconds
         while not self._is_done and time.monotonic() < end:
             time.sleep(_TURN_S)
+
+
+class Foreground:
+    """A daemon thread, or a greenlet of the application. Starting it switches no greenlets."""
+
+    def __init__(self, target: _Call, name: str) -> None:
+        self.name = name
+        self._thread = threading.Thread(target=target, name=name, daemon=True)
+        self._due_in: int | None = None  # the generation of the process in which a greenlet has yet to begin
+
+    def start(self) -> None:
+        """Raises RuntimeError if no thread can be started."""
+        if not process.patched_by():
+            self._thread.start()
+            return
+
+        self._due_in = process.generation
+        if _deliver is not None:
+            _deliver(self._begin)
+        else:
+            start_helper(self._begin, self.name)
+
+    def _begin(self) -> None:
+        try:
+            if self._is_due():
+                self._thread.start()
+        finally:
+            self._due_in = None
+        if is_side_thread():  # it runs its greenlets only while it has a helper
+            self.join()
+
+    def _is_due(self) -> bool:
+        return self._due_in == process.generation
+
+    def is_alive(self) -> bool:
+        """Whether it was started in this process, and has not ended."""
+        return self._is_due() or self._thread.is_alive()
+
+    def is_current(self) -> bool:
+        """Whether the caller runs in it."""
+        return threading.current_thread() is self._thread
+
+    def join(self, seconds: float | None = None) -> None:
+        """Wait until its function has returned, at most for that long."""
+        began = time.monotonic()
+        while self._is_due() and (seconds is None or time.monotonic() < began + seconds):
+            time.sleep(_TURN_S)
+        if self._thread.is_alive():
+            self._thread.join(seconds)
+
+
+class OnDemand:
+    """A `Foreground` that repeats a step while there is work. It survives errors, but not a fork.
+
+    It uses no mutex, so signal handlers and finalizers may start it.
+
+    Args:
+        name: that of the thread.
+        description: how the log refers to it.
+        step: one round of the work, with its pause.
+        has_work: whether another round is needed.
+    """
+
+    def __init__(self, name: str, description: str, step: _Call, has_work: _Call) -> None:
+        self._name = name
+        self._description = description
+        self._step = step
+        self._has_work = has_work
+        self._threads: dict[int, Foreground] = {}  # the one in charge, by the generation of the process
+
+    @property
+    def is_running(self) -> bool:
+        return process.generation in self._threads
+
+    def start(self) -> None:
+        """Start the thread unless it runs. Call this after adding work.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        if process.generation in self._threads:
+            return
+        thread: Foreground = Foreground(lambda: self._run(thread), self._name)
+        try:
+            if self._take_charge(thread):
+                thread.start()
+        except BaseException:
+            self._resign(thread)
+            raise
+
+    def end(self, wake: _Call, seconds: float) -> None:
+        """End the thread after its step, and wait at most that long. ``wake()`` ends the step's pause."""
+        thread = self._threads.pop(process.generation, None)
+        if thread is not None and not thread.is_current():
+            wake()
+            thread.join(seconds)
+
+    def is_ended(self) -> bool:
+        """For a step: whether its thread has to end."""
+        thread = self._threads.get(process.generation)
+        return thread is None or not thread.is_current()
+
+    def _run(self, thread: Foreground) -> None:
+        survivor = Survivor(self._description)
+        try:
+            while self._is_in_charge(thread):
+                with survivor:
+                    self._step()
+                if self._is_in_charge(thread) and not self._has_work():
+                    self._resign(thread)
+                    if self._has_work():  # added just now, by a caller that found the thread running
+                        self._take_charge(thread)
+        finally:
+            self._resign(thread)
+
+    def _is_in_charge(self, thread: Foreground) -> bool:
+        return self._threads.get(process.generation) is thread
+
+    def _take_charge(self, thread: Foreground) -> bool:
+        return self._threads.setdefault(process.generation, thread) is thread
+
+    def _resign(self, thread: Foreground) -> None:
+        if self._is_in_charge(thread):
+            self._threads.pop(process.generation, None)
 
 
 class _SideThread:
@@ -136,6 +296,11 @@ _idle: list[_SideThread] = []
 
 def _this_side_thread() -> _SideThread | None:
     return _side_threads.get(threading.get_native_id()) if _side_threads else None
+
+
+def is_side_thread() -> bool:
+    """Whether the caller runs beside the program's greenlets, and so must not use their locks."""
+    return _this_side_thread() is not None
 
 
 # ---- helpers ----
@@ -184,7 +349,7 @@ def in_foreground(call: _Call) -> None:
     """Make a call that may touch the program's greenlets: at once, or from a side thread when they run
     next.
     """
-    if _deliver is not None and _this_side_thread() is not None:
+    if _deliver is not None and is_side_thread():
         _deliver(call)
     else:
         call()
@@ -193,7 +358,7 @@ def in_foreground(call: _Call) -> None:
 def _open_foreground() -> None:
     """Find the way to the program's hub. Until the main thread has asked, gevent's own locks are that way."""
     global _deliver
-    if _deliver is not None or _this_side_thread() is not None:
+    if _deliver is not None or is_side_thread():
         return
 
     if process.patched_by() == "eventlet":

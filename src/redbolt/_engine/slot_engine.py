@@ -9,13 +9,13 @@ request. A round, unlike an attempt, has no caller that repeats it, so it waits 
 from __future__ import annotations
 
 import re
-import threading
 import weakref
 from collections.abc import Iterator
 from typing import Any, Final
 
 from redis.crc import key_slot
 
+from redbolt._base.background import start_helper
 from redbolt._base.clock import now_ns, sleep_until
 from redbolt._base.weak import copy_members
 from redbolt._clients.cluster import UNKNOWN_HOST
@@ -238,7 +238,7 @@ class SlotEngine:
             self.round_again(Round(votes, delete, key, args, 1, _UNDO_NS))
 
         try:
-            threading.Thread(target=send, name="redbolt-cluster", daemon=True).start()
+            start_helper(send, "redbolt-cluster")
         except RuntimeError:  # no thread can be started: the key expires
             pass
 

@@ -11,13 +11,13 @@ import logging
 import sys
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from redbolt._base import events, process
-from redbolt._base.background import real_lock, start_helper
+from redbolt._base.background import OnDemand, real_lock
 from redbolt._base.clock import now_ns
-from redbolt._base.log import Survivor
 from redbolt._engine.contract import GONE
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._engine.registry import on_close
@@ -77,7 +77,12 @@ class _State:
         self.lost: deque[_Pending] = deque()  # not reported yet
         self.settled_ns = 0  # when releases were last taken off the list
         self.settling = real_lock()
-        self.has_thread = real_lock()
+        self.reader = OnDemand(
+            "redbolt-releases",
+            "the thread that reads the replies to releases",
+            step=lambda: _look_at_replies(self),
+            has_work=lambda: self is _state and (self.pending or self.lost),
+        )
         self.has_exit_hook = False
 
 
@@ -118,21 +123,17 @@ def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
         steps.end_lease(lease)
     else:
         leases.end_release(lock, lease, engine)
-    if state.has_thread.acquire(blocking=False):
+    if not state.reader.is_running:
         _start_thread(state)
     return True
 
 
 def _start_thread(state: _State) -> None:
-    try:
+    with suppress(RuntimeError):  # without a thread, callers do its work at the bound
         if not state.has_exit_hook:
             _add_exit_hook()
             state.has_exit_hook = True
-        start_helper(lambda: _look_at_replies(state), "redbolt-releases")
-    except BaseException as error:
-        state.has_thread.release()
-        if not isinstance(error, RuntimeError):  # without a thread, callers do its work at the bound
-            raise
+        state.reader.start()
 
 
 def _add_exit_hook() -> None:
@@ -179,18 +180,10 @@ def wait_for_releases(key: bytes) -> Operation[None]:
 
 
 def _look_at_replies(state: _State) -> None:
-    survivor = Survivor("the thread that reads the replies to releases")
-    while state is _state:
-        time.sleep(_PAUSE_S)
-        with survivor:
-            _settle(state)
-            while state.lost:
-                _report_loss(state.lost.popleft())
-
-        if not state.pending:
-            state.has_thread.release()
-            if not state.pending or not state.has_thread.acquire(blocking=False):
-                return
+    time.sleep(_PAUSE_S)
+    _settle(state)
+    while state.lost:
+        _report_loss(state.lost.popleft())
 
 
 def _settle(state: _State, oldest_only: bool = False) -> None:
