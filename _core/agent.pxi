@@ -265,8 +265,10 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
     cs = e.idle
     while cs != NULL:
         service_set(e, cs, first, fds, now, due)
+        lend_sockets(e, cs, <uint64_t>-1)
         first = False
         cs = cs.next_idle
+    serve_waiters(e, now, due)
     close_surplus(e, now, IDLE_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
 
@@ -450,6 +452,9 @@ cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) 
     """Close the idle connection sets but the first that were not used for ``idle_ns``. The engine's mutex is held."""
     cdef ConnectionSet** link = &e.idle if e.idle == NULL else &e.idle.next_idle
     cdef ConnectionSet* cs
+    cdef int i
+    for i in range(e.nodes):
+        close_spares(e.node[i], True, idle_ns, due)
     while link[0] != NULL:
         cs = link[0]
         if now - cs.used_ns < idle_ns:

@@ -210,7 +210,7 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.backlog = conn.fed = conn.skips = 0
     memset(conn.proven, 0, sizeof(conn.proven))
     memset(conn.loaded, 0, sizeof(conn.loaded))
-    conn.shaking = conn.extended = 0
+    conn.shaking = conn.extended = conn.tests_limit = conn.yields = 0
     conn.has_replied = conn.has_unproven = conn.has_trial = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0
     conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channel = 0
@@ -243,6 +243,12 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef bint wanted = conn.is_probed and conn.wanted and not conn.unneeded
     if state == CLOSED:
         return
+    if conn.looked_ns:  # it has only waited for a socket
+        conn.unneeded = 1
+        cause = ALL_IN_USE
+        stop_waiting(node, conn)
+    rb_add(&node.sockets, -conn.is_counted)
+    conn.is_counted = 0
     if conn.is_probed:  # the node may be reachable, whatever happened to the connection while it was idle
         conn.degraded = 1
     waited = cs != NULL and is_waited_for(cs, conn.node)
@@ -251,7 +257,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     if retired != NULL and conn.slots:
         retired.pending_undo = <PackedCommand**>malloc(conn.slots * sizeof(PackedCommand*))
     pthread_mutex_lock(&node.mutex)
-    if conn.slots and gone and not conn.stolen and (conn.tls == NULL or rb_tls_is_open(conn.tls)):
+    if conn.slots and gone and not (conn.stolen or conn.was_refused) and (conn.tls == NULL or rb_tls_is_open(conn.tls)):
         # Proxies close the connection when they get a command that they do not know.
         reply_slot = slot_at(conn, 0)
         if reply_slot.command == HANDSHAKE_PING and conn.is_probed:
@@ -394,8 +400,13 @@ cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
     cdef int64_t now = rb_now_ns()
     cdef char[CAUSE] cause
     forget_lacks(node, now)
+    if (node.full_ns or node.spares or conn.looked_ns) and not (conn.kind or conn.probes) and conn_borrow(e, cs, conn, now):
+        return
     if conn.probes or node_lets_connect(node, now):
         conn.probes = 1
+        if not (conn.kind or conn.is_counted):
+            conn.is_counted = 1
+            rb_add(&node.sockets, 1)
         conn_try_address(e, cs, conn)
         return
     conn.state = CONNECTING
@@ -520,7 +531,7 @@ cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
         for i in range(1, conn.shaking):
             reply_slot.command = handshake_step(node, conn, i)
             conn_push(conn, &reply_slot)
-    elif (node.unresponsive or conn.tls != NULL) and not node.no_ping:
+    elif (node.unresponsive or conn.tls != NULL or conn.tests_limit) and not node.no_ping:
         reply_slot.command = HANDSHAKE_PING
         conn.shaking = 1
         conn_put(conn, PING, strlen(PING), &reply_slot)
@@ -556,6 +567,9 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
     cdef NodeState* node = e.node[conn.node]
     conn.state = READY
     node.has_tls = conn.tls != NULL
+    if conn.tests_limit:
+        conn.tests_limit = 0
+        rb_store64(&node.full_ns, 0)
     conn.is_probed = 0
     conn.step_ns = 0
     pthread_mutex_lock(&node.mutex)
@@ -755,7 +769,9 @@ cdef void conn_ended(Engine_* e, ConnectionSet* cs, Connection* conn, int error)
     """
     if (error or conn.slots) and (conn.state == READY or conn.is_probed):
         rb_add(&e.node[conn.node].faults, 1)
-    if error:
+    if conn.tls != NULL and not rb_tls_is_open(conn.tls) and has_other_sockets(e.node[conn.node], conn):
+        conn_refused(e, cs, conn, b"the server closed the connection")
+    elif error:
         conn_fail(e, cs, conn, strerror(error), True)
     else:
         conn_fail(e, cs, conn, b"the server closed the connection", True)

@@ -262,6 +262,7 @@ cdef void put_back(Request* r) noexcept nogil:
     cdef uint64_t late
     cs.running = NULL
     cs.used_ns = r.ended_ns
+    lend_sockets(e, cs, <uint64_t>-1)
     due = next_service_ns(e, cs, r.ended_ns, r.node_timeout_ns, &late)
     pthread_mutex_lock(&e.mutex)
     e.used_ns = r.ended_ns

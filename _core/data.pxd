@@ -203,6 +203,12 @@ cdef struct Connection:
     uint64_t channel            # hash of the channel that it subscribed to last; 0: none
     uint8_t[MAX_COMMANDS] proven  # a bit per variant: answered on this connection
     uint8_t[MAX_COMMANDS] loaded  # the script was sent whole
+    int is_counted              # in `sockets` of its node
+    int was_refused             # it ends because its node is full
+    int tests_limit             # it is opened although its node is full
+    int yields                  # an event loop sends no more requests on it, since others wait for its socket
+    int64_t looked_ns           # when it last looked for a spare socket; 0: it does not wait for one (NodeState.mutex)
+    Connection* next            # among the waiters or the spare sockets of its node (NodeState.mutex)
     int has_trial               # one is unanswered
     size_t fed                  # bytes since the last complete reply
     uint64_t skips              # bytes still to come of a value that is too long
@@ -267,6 +273,11 @@ cdef struct NodeState:
     uint8_t variant[MAX_COMMANDS]
     uint8_t answered[MAX_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
     uint8_t stood_in[MAX_COMMANDS]  # it was sent in place of an unproven plain variant
+    int64_t full_ns             # when it last refused a connection; 0 if it has accepted one since (atomic)
+    int sockets                 # for requests: open, spare or being opened (atomic)
+    int spares
+    Connection* last_spare      # a stack of connections of no set
+    Connection* first_waiter    # a list of those that wait for a spare socket
     int no_trials               # it has hung up on one
     int hang_ups                # handshakes of key trackers in a row on which it closed the connection
     int64_t track_again_ns      # when `no_push` and `no_tracking` end if a hang-up has set them; else 0
@@ -300,6 +311,7 @@ cdef struct ConnectionSet:
     int64_t used_ns
     Text packed[MAX_VARIANTS]
     uint64_t packed_for[MAX_VARIANTS]  # number of the request that it was packed for
+    int64_t claimed             # its event loop is in a call, or the agent is taking its sockets (atomic)
     int of_loop                 # it belongs to an event loop; the fields below are for the loop's requests
     LoopRequest* requests       # the running requests, oldest first
     LoopRequest* last_request

@@ -556,6 +556,9 @@ cdef void close_idle(Engine_* e) noexcept nogil:
 
 cdef void close_idle_sets(Engine_* e) noexcept nogil:
     cdef ConnectionSet* cs
+    cdef int i
+    for i in range(e.nodes):
+        close_spares(e.node[i], False, 0, NULL)
     while e.idle != NULL:
         cs = e.idle
         e.idle = cs.next_idle

@@ -82,7 +82,7 @@ cdef void track_on(
     elif conn.state == READY:
         if not put_ttl(conn, key, key_id, channel, node_timeout_ns):
             notify(cs, TRACKING_LOST, i, 0, 0)
-    elif conn.state == CLOSED and is_backing_off(node, rb_now_ns()):
+    elif conn.state == CLOSED and (is_backing_off(node, rb_now_ns()) or has_just_refused(node, now)):
         notify(cs, TRACKING_LOST, i, 0, 0)
     else:
         conn.wanted = 1

@@ -77,8 +77,13 @@ cdef class LoopConnections:
             raise RuntimeError("the connections of the loop belong to the parent of this process")
         if self.cs == NULL or self.ends:
             raise RuntimeError("the connections of the loop are closed")
-        self.busy += 1
+        self.enter()
         return 0
+
+    cdef inline void enter(self) noexcept:
+        if not self.busy:
+            claim(self.cs)
+        self.busy += 1
 
     cdef bint begin_callback(self) except -1:
         """Like `begin`, for methods that the loop calls, possibly once more after the end: then False."""
@@ -92,6 +97,8 @@ cdef class LoopConnections:
 
     cdef int finish(self) except -1:
         self.busy -= 1
+        if not self.busy:
+            rb_store64(&self.cs.claimed, 0)
         if self.ends and not self.busy and PyThread_get_thread_ident() == self.thread:
             self.end()
         return 0
@@ -183,7 +190,7 @@ cdef class LoopConnections:
         if self.cs == NULL or votes.loop_request.request.conn_set != self.cs:
             self.discard_granted(votes)
             return
-        self.busy += 1
+        self.enter()
         try:
             self.drop(votes)
             self.deliver_anywhere()

@@ -302,6 +302,10 @@ cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexc
         cs.late |= late_tags(conn)
     elif backlog > FULL_BACKLOG and conn.backlog != backlog:
         use_room(cs, conn)
+    if conn.yields and not conn.slots:
+        conn.yields = 0
+        conn.reopens = conn_lend(e.node[i], conn) and is_waited_for(cs, i)
+        send_waiting(cs, conn)
     if conn.gathers > 1:
         conn_flush(conn)
     conn.gathers = 0
@@ -450,7 +454,8 @@ cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_
     if conn.state < READY:
         if now >= conn.opened_ns + node_timeout_ns:
             snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
-            node_is_unresponsive(node, cause)
+            if not conn.looked_ns:
+                node_is_unresponsive(node, cause)
             conn_fail(e, cs, conn, cause, conn.state < HANDSHAKE)
             agent_due(now)
             return
@@ -536,6 +541,7 @@ cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
     cdef LoopRequest* c
     cdef Connection* conn
     cdef int i
+    claim(cs)
     count_all_votes(cs)
     while cs.requests != NULL:
         c = cs.requests
@@ -547,6 +553,8 @@ cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
     count_all_votes(cs)
     pthread_mutex_lock(&e.mutex)
     forget_conn_set(e, cs)
+    if not cs.kind and e.used_at == e.closings:
+        lend_sockets(e, cs, <uint64_t>-1)
     for i in range(e.nodes):
         conn = &cs.conn[i]
         pthread_mutex_lock(&conn.mutex)

@@ -172,6 +172,7 @@ cdef void node_free(NodeState* node) noexcept nogil:
     for i in range(8):
         text_free(&node.handshake[i])
     text_free(&node.misses)
+    close_spares(node, False, 0, NULL)
     rb_tls_free(node.tls)
     free(node)
 

@@ -114,6 +114,8 @@ static inline int rb_mark(int fd) {
     return fd;
 }
 
+static inline int rb_duplicate(int fd) { return rb_is_ours(fd) ? rb_mark(fcntl(fd, F_DUPFD_CLOEXEC, 0)) : -1; }
+
 static inline void rb_close(int fd) {
     if (fd < 0) return;
     __atomic_fetch_and(&rb_open_fds[fd / 64], ~((uint64_t)1 << (fd % 64)), __ATOMIC_RELAXED);

@@ -105,6 +105,7 @@ cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) n
     while do_what_is_due(e) and batches:
         batches -= 1
     if e.renewal_set != NULL:
+        lend_sockets(e, e.renewal_set, ~e.waiting)
         retire_renewal_set(e, idle_due)
     if e.renewal_set != NULL:
         poll_renewal_set(e, fds, due)

@@ -278,7 +278,10 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     text[0] = 0
     if is_error(reply) or reply.type == REDIS_REPLY_STATUS:
         copy_cause(text, reply.text, reply.length)
-    if conn.slots == 0:  # a server with too many clients sends an error before it closes the connection
+    if not conn.has_replied and strstr(text, CLIENT_LIMIT) != NULL:
+        conn_refused(e, cs, conn, text)
+        return
+    if conn.slots == 0:  # a server may send an error before it closes the connection
         if not text[0]:
             copy_cause(text, UNASKED, strlen(UNASKED))
         conn_fail(e, cs, conn, text, False)

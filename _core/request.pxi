@@ -177,7 +177,7 @@ cdef inline bint is_sendable(const Request* r, const Connection* conn) noexcept 
 
 cdef inline void send_if_ready(Request* r, Connection* conn) noexcept nogil:
     cdef int variant
-    if is_sendable(r, conn) and (r.loop_request == NULL or conn.backlog <= FULL_BACKLOG):
+    if is_sendable(r, conn) and (r.loop_request == NULL or (conn.backlog <= FULL_BACKLOG and not conn.yields)):
         variant = take_variant(r, conn) if r.waits else safe_variant(conn, r.command)
         request_send(r, conn, variant)
 
@@ -249,6 +249,11 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
             set_fault_of(r, i, node, b"")
         else:
             conn_open(e, cs, conn, r.node_timeout_ns)
+    elif conn.state == CLOSED and node.spares:
+        conn.node_timeout_ns = r.node_timeout_ns
+        conn_take_spare(e, cs, conn, 0)
+    elif node.first_waiter != NULL and cs.of_loop and conn.state == READY and conn.slots and not conn.held_ns:
+        conn.yields = conn.yields or waiters_ahead(node, NULL, r.started_ns) > 0
     if prepared[r.command].tries and conn.state == READY and conn.has_unproven:
         resend_unproven(conn)
     send_if_ready(r, conn)
@@ -331,6 +336,8 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
             place[i] = -1
             if not r.asked >> i & 1:
                 continue
+            if r.vote[i] != OPEN:  # or requests to several full nodes would wait for one another
+                lend_sockets(e, cs, bit_of(i))
             interest = conn_interest(conn)
             if interest and (conn.slots or conn.out.length or conn.state < READY):
                 fds[n].fd = conn.fd
@@ -422,7 +429,9 @@ cdef void finish_request(Request* r) noexcept nogil:
     r.ended_ns = rb_now_ns()
     if r.waits and not r.interrupted and r.verdict == WAITING:
         for i in range(e.nodes):
-            if r.vote[i] == OPEN and r.asked >> i & 1:
+            if r.vote[i] == OPEN and r.asked >> i & 1 and cs.conn[i].looked_ns:
+                set_fault(r, i, ALL_IN_USE)
+            elif r.vote[i] == OPEN and r.asked >> i & 1:
                 snprintf(
                     cause, sizeof(cause), b"no %s within %lld ms",
                     b"answer" if r.sent >> i & 1 or cs.conn[i].backlog > FULL_BACKLOG else b"connection",

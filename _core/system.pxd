@@ -70,6 +70,7 @@ cdef extern from "portable.h" nogil:
     void rb_name_thread(const char*)
     int usleep(unsigned int)
     int rb_socket(int)
+    int rb_duplicate(int)
     void rb_no_delay(int)
     void rb_keep_alive(int)
     int rb_is_to_itself(int)

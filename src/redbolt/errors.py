@@ -47,7 +47,8 @@ def quoted(name: str | bytes) -> str:
 
 def _ended(cause: str) -> bool:
     """Whether a node closed the connection without a reply, as a TLS port does with a plain connection."""
-    return cause.endswith(("Connection reset by peer", "the server closed the connection"))
+    endings = "Connection reset by peer", "the server closed the connection"
+    return cause.rstrip(".").endswith(endings) or "EOF occurred" in cause
 
 
 class RedboltError(_redis.RedisError):
@@ -126,7 +127,10 @@ class NodesUnavailable(LockError, _redis.ConnectionError):
     ) -> None:
         super().__init__(message, lock_name, causes)
         if self.causes and all(_ended(cause) for cause in self.causes.values()):
-            self.message = f"{self.message} (if this port expects TLS, the URL must begin with rediss://)"
+            self.message = (
+                f"{self.message} (if this port expects TLS, the URL must begin with rediss://; with TLS, the"
+                " server may have reached its max number of clients)"
+            )
             self.args = (self.message,)
 
 

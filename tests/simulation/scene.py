@@ -96,7 +96,7 @@ class Simulation:
         while not self.over:
             await asyncio.sleep(rng.uniform(0, self.lease_ms / 1000))
             server = rng.choice(servers)
-            what = rng.choice(("pause", "crash", "cut", "slow", "reset", "forget"))
+            what = rng.choice(("pause", "crash", "cut", "slow", "reset", "forget", "full"))
             if what == "forget" and not self.forgets:
                 continue
             self.seen[what] += 1
@@ -104,6 +104,8 @@ class Simulation:
                 server.pause()
             elif what == "cut":
                 server.cut = True
+            elif what == "full":
+                server.is_full = True
             elif what == "slow":
                 self.slow(server)
             elif what == "reset":
@@ -120,5 +122,6 @@ class Simulation:
             server.start()
         if server.paused:
             server.resume()
+        server.is_full = False
         server.mend()
         self.calm(server)

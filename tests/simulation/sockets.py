@@ -64,13 +64,17 @@ class Socket:
     def _knock(self) -> None:
         server = self._server
         assert server is not None
-        if server.up and not self.closed_ns:
+        is_turned_away = server.is_full
+        if server.up and not self.closed_ns and not is_turned_away:
             server.connections[self] = None
         known = server.up
 
         def told() -> None:
             if known:
                 self._open = True
+                if is_turned_away:
+                    self.send_down(b"-ERR max number of clients reached\r\n")
+                    self.world.at(self._last_down, lambda: self._through(self._be_ended))
             else:
                 self._error = errno.ECONNREFUSED
                 self._ended = True

@@ -91,6 +91,7 @@ class Server:
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
+        is_full: it turns new connections away, as at its ``maxclients``.
         pushes: whether its messages and notifications arrive.
         on_command: called with each connection and command; returns the error that refuses it, if any.
         on_create: called with each connection that creates a key, before it gets its reply.
@@ -103,7 +104,7 @@ class Server:
         self.keys: dict[bytes, tuple[Any, int]] = {}
         self.connections: dict[Socket, None] = {}
         self.up = self.pushes = True
-        self.paused = self.cut = False
+        self.paused = self.cut = self.is_full = False
         self.grants_own = False
         self.born_ns = -1_000_000 * MS
         self.forgot_ns = -1

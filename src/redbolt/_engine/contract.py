@@ -113,6 +113,14 @@ Variants
     `TRIAL_TOKEN`, which changes nothing. A node that hangs up on a trial gets no other until it was
     unreachable. `test_a_script_stands_in_until_a_trial_has_succeeded`,
     `test_a_script_is_sent_whole_on_each_connection`, `test_a_proxy_that_hangs_up_on_a_trial_gets_no_other`
+
+A server's limit of connections
+
+20. A node is full from when it turns a connection away until it accepts one. What was sent on that
+    connection counts as not sent. While the node is full, threads and renewals give their sockets up after
+    each request, and event loops when another user waits. Users get them in the order of their arrival,
+    within their time limits; only one in `RETRY_LIMIT_NS` tries to connect. Key trackers take no part.
+    `test_threads_share_what_the_server_leaves_them`, `test_a_lease_is_renewed_on_the_only_connection`
 """
 
 from __future__ import annotations
@@ -129,6 +137,9 @@ if TYPE_CHECKING:
     from asyncio import Future
 
 __all__ = [
+    "ALL_IN_USE",
+    "ATTENTIVE_NS",
+    "CLIENT_LIMIT",
     "GONE",
     "HELD_TOO_LONG",
     "HUNG_UP",
@@ -141,6 +152,7 @@ __all__ = [
     "NODE_READY",
     "RAN_OUT",
     "READABLE",
+    "RETRY_LIMIT_NS",
     "TOO_LONG",
     "TRACKING_LOST",
     "TRIAL_TOKEN",
@@ -164,6 +176,14 @@ MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its 
 """Most bytes of a string that answers a further command; a longer one is skipped."""
 TOO_LONG: Final = "the value is too long"
 """The error that a further command gets in place of such a string."""
+CLIENT_LIMIT: Final = "max number of clients"
+"""Part of the error with which a server turns a connection away. With TLS, it only hangs up."""
+ALL_IN_USE: Final = "no connection became free in time, and the server accepts no more (see its maxclients)"
+"""The cause for a request that has waited in vain at a full node."""
+RETRY_LIMIT_NS: Final = 1_000_000_000
+"""The time between two tries to connect to a full node."""
+ATTENTIVE_NS: Final = 100_000_000
+"""A waiter for a socket is passed over if it has not looked for so long, as in a blocked event loop."""
 TRIAL_TOKEN: Final = b"redbolt-trial-5f1c9e2ab7d04c38"
 """A token that no lock has."""
 TRUSTED_NS: Final = 55_000_000_000

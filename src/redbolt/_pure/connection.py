@@ -99,6 +99,11 @@ MAX_BACKLOG: Final = 262_144  # bytes of unanswered commands
 _MIN_SILENCE_NS = 1_000_000_000
 _DIAL_NS = 25_000_000_000  # the limit for a dial, which has its own timeouts
 _ASKING = b"*1\r\n$6\r\nASKING\r\n"
+_REFUSAL = b"-ERR " + contract.CLIENT_LIMIT.encode()
+_OF_SOCKET = (
+    "box", "sock", "fd", "_identity", "_dial", "place", "opened_ns", "fresh_until_ns", "grants_ns", "run",
+    "reader", "proven", "loaded",
+)  # fmt: skip
 _READ = 16_384
 _LONG_READ = 262_144  # on a full connection, and within a value that is skipped
 NO_SIGNAL: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -123,6 +128,7 @@ class Connection(Opening):
         self.busy = False  # a step is under way: after an interrupt, the state may be inconsistent
         self.trusted = False  # its node was known to answer when it became ready
         self.has_replied = False
+        self.has_shaken_hands = False  # the node has answered its handshake
         self.unanswered: deque[PendingReply] = deque()
         self.carried: dict[PendingUndo, int] = {}  # further deletes that become pending undos when it ends
         self.out = bytearray()
@@ -131,6 +137,7 @@ class Connection(Opening):
         self.proven = 0  # variants that were answered here, see `PreparedCommand.proofs`
         self.has_unproven = False  # an unanswered write may have a variant that the node does not know
         self.loaded: set[int] = set()  # commands whose script was sent whole
+        self.yields = False  # an event loop sends no more requests on it, since others wait for its socket
         self.has_trial = False  # one is unanswered
         self.reader = Reader()
         self.fresh_until_ns = 0  # after this time, it must answer a PING before it is used
@@ -209,6 +216,9 @@ class Connection(Opening):
         if self.answer_by_ns:
             self.answer_by_ns = 0
             self.degraded = False
+        if self.tests_limit:
+            self.tests_limit = False
+            self.node.sharing.full_ns = 0
         self.node.connected()
         if self.conn_set.tracking is not None and not self.node.no_tracking:
             self.node.hang_ups = 0
@@ -219,6 +229,68 @@ class Connection(Opening):
     def is_used(self) -> bool:
         """Whether it was ready before, even if it must answer a PING now."""
         return self.state == READY or (self.state == HANDSHAKE and self.answer_by_ns > 0)
+
+    # ---- a full node; see `redbolt._pure.sharing` ----
+
+    def refused(self, cause: str, current: Request | None = None) -> None:
+        """The node has turned it away, and executed none of its commands."""
+        with self.lock:
+            self.end(cause)
+            for request in dict.fromkeys(request for request, _, _ in self.unanswered):
+                if request is current or request.kept:
+                    request.ask_again(self)
+                elif request.command.deletes:
+                    self.node.add_undo(request.pending_undo(), request.expires_ns)
+                    self.node.run_agent_by(0)
+            self.unanswered.clear()
+        self.node.sharing.full_ns = now_ns()
+        self.trusted = False
+        self.is_blameless = self.node.sharing.has_sockets()
+        self.degraded = self.is_blameless and self.conn_set.tracking is None
+
+    def take_spare(self, now: int, ahead: int) -> bool:
+        """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
+        spare = self.node.sharing.take(self, ahead)
+        if spare is None:
+            return False
+        self._take_socket_of(spare)
+        self.may_borrow = self.is_blameless = False
+        if self.is_stale(now):
+            handshake.ask(self, now, self.node_timeout_ns)
+        else:
+            with self.lock:
+                self._be_ready()
+        return True
+
+    def can_lend(self) -> bool:
+        """Whether its socket is idle, and known to be accepted."""
+        is_used = self.unanswered or self.out or self.busy or self.is_doubted
+        return self.state == READY and not is_used and (self.has_replied or self.has_shaken_hands)
+
+    def lend(self, now: int) -> None:
+        """Make its socket a spare one. No poll waits for it any more."""
+        spare = Connection(self.conn_set, self.node, now, self.node_timeout_ns)
+        self.node.connections.add(spare)
+        spare._take_socket_of(self)
+        self.node.sharing.spares.append((spare, now))
+        self.close()
+
+    def _take_socket_of(self, other: Connection) -> None:
+        """Take a socket that has no pending replies, with all that is known about it."""
+        for name in _OF_SOCKET:
+            setattr(self, name, getattr(other, name))
+        self.has_replied = True
+        other.state = CLOSED
+        other.box = []
+        other.sock = other._dial = None
+        other.fd = -1
+        self.node.connections.discard(other)
+
+    def is_usable(self) -> bool:
+        """Whether a spare socket is still open, and leads to the right server."""
+        if self.opened_ns < self.node.moved_ns or self.has_lost_its_socket():
+            return False
+        return not self.discard_input() and self.state != DEAD
 
     # ---- idle connections, and connections to the wrong server ----
 
@@ -481,6 +553,9 @@ class Connection(Opening):
                 self._note_reset()
             self.end("the server closed the connection")
             return
+        if not self.has_replied and data.startswith(_REFUSAL):
+            self.refused(text_of(data[1:]).rstrip(), current)
+            return
         if not self._take_replies(data, current):
             return
 
@@ -501,7 +576,7 @@ class Connection(Opening):
             if reply[0] >= PUSH:
                 self._take_push(reply)
                 continue
-            if not unanswered:  # a server without free connections sends an error before it closes
+            if not unanswered:  # a server may send an error before it closes
                 self.end(self._unasked(reply), BROKEN)
                 return False
 
@@ -552,6 +627,7 @@ class Connection(Opening):
     def _finish_handshake(self) -> bool:
         """Become ready after the handshake's last reply. Return False if it is the wrong server (BROKEN)."""
         self.node.is_there()
+        self.has_shaken_hands = True
         if self._end_if_wrong():
             return False
 
@@ -755,7 +831,7 @@ class Connection(Opening):
         """
         due_ns = self.due_ns()
         if due_ns <= now:
-            if not self.answer_by_ns:
+            if not self.answer_by_ns and not self.is_blameless:
                 self.node.mark_unresponsive(self.overdue_text())
             due_ns = self.replace_ns()
             if due_ns <= now:
@@ -804,6 +880,8 @@ class Connection(Opening):
 
     def overdue_text(self) -> str:
         """Return why this connection makes its node unresponsive."""
+        if self.is_blameless:
+            return contract.ALL_IN_USE
         if self.answer_by_ns:
             return "no answer on a connection that was idle"
         what = "answer" if self.state == READY else "connection"
@@ -877,5 +955,6 @@ class Connection(Opening):
     def close(self) -> None:
         """Close the descriptor."""
         self.node.connections.discard(self)
+        self.node.sharing.forget(self)
         self.shut_box()
         self.state = CLOSED

@@ -43,6 +43,8 @@ class ConnectionSet:
         self.conns: list[Connection | None] = [None] * nodes
         self.outbox: deque[tuple[int, Request]] = deque()
         """Commands of other users, each with its node, to send behind an unanswered write of their token."""
+        self.lent: deque[tuple[int, int]] = deque()
+        """Nodes and descriptors that others use by now, and that the event loop still listens to."""
         self.poll = greenlets.poll()
         self.by_fd: dict[int, Connection] = {}
         self.lock = real_rlock()  # held while sending; `Pool.unlock` releases it after an interrupt
@@ -68,6 +70,14 @@ class ConnectionSet:
                 self._listen(conn, conn.polled[0], 0)
             self._forget(conn.polled[0])
             conn.polled = (-1, 0)
+
+    def hand_over(self, conn: Connection) -> None:
+        """Like `unregister`, for a socket that stays open. Any thread may call this."""
+        if self.loop_connections is not None:
+            self.lent.append((conn.node.index, conn.fd))
+            self.wake_loop()
+        self._forget(conn.fd)
+        conn.polled = (-1, 0)
 
     def _listen(self, conn: Connection, fd: int, events: int) -> bool:
         """Have the event loop wait for the events, too. Return False if its own thread has to do that."""

@@ -319,6 +319,9 @@ class Engine:
 
     def hold(self, conn_set: ConnectionSet, request: Request, now: int) -> None:
         """Queue a command that is sent with the next one."""
+        for node in self._nodes:
+            if node.sharing.spares and conn_set.conns[node.index] is None:
+                self._pool.open(conn_set, node, now, request.node_timeout_ns)
         with conn_set.lock:
             for conn in conn_set.conns:
                 if conn is not None and conn.state == READY and conn.backlog <= conn.most_backlog:
@@ -403,6 +406,8 @@ class Engine:
                     )
                     or node.pending_undos
                     or node.failed_undos
+                    or node.sharing.waiters
+                    or conn.yields
                     or request.answers[at] is not None
                     or (prepared.extends and self._size > 1)  # `_send` looks for late undos
                 ):
@@ -443,6 +448,8 @@ class Engine:
             is_idle_and_needed = request.command.deletes and not conn.unanswered
             if not node.unresponsive or is_idle_and_needed:
                 conn.make_sure(now, request.node_timeout_ns)
+        elif conn.state == READY and conn.unanswered and isinstance(request, LoopRequest):
+            conn.yields = conn.yields or node.sharing.waiters_ahead(None, now) > 0
         if conn.state == READY and request.waiting >> index & 1:
             self._send(conn_set, conn, request)
             conn_set.register(conn)
@@ -454,6 +461,8 @@ class Engine:
         index = conn.node.index
         is_shared = conn_set.loop_connections is not None
         requests = conn_set.requests() if is_shared else (request,)
+        if conn.yields and conn.state == READY and not conn.unanswered:
+            conn = self._take_next_turn(conn_set, conn)
         if conn.state > READY:
             self._pool.clean_up_after(conn)
             again = conn.degraded and any(request.waiting >> index & 1 for request in requests)
@@ -477,11 +486,19 @@ class Engine:
                     self._send(conn_set, conn, request)
         conn_set.register(conn)
 
+    def _take_next_turn(self, conn_set: ConnectionSet, conn: Connection) -> Connection:
+        """Lend an event loop's socket to those who wait. Return the connection that waits behind them."""
+        conn.yields = False
+        now = now_ns()
+        if not self._pool.lend(conn_set, conn.node, now):
+            return conn
+        return self._pool.open(conn_set, conn.node, now, conn.node_timeout_ns)
+
     def _send(self, conn_set: ConnectionSet, conn: Connection, request: Request) -> None:
         """Send the command on a ready connection, after the deletes that must precede it. If the
         connection is full, a request of an event loop continues to wait.
         """
-        if conn.backlog > conn.full_backlog and isinstance(request, LoopRequest):
+        if (conn.backlog > conn.full_backlog or conn.yields) and isinstance(request, LoopRequest):
             return
         node, prepared = conn.node, request.command
         with conn_set.lock:
@@ -590,7 +607,9 @@ class Engine:
         conn = conn_set.conns[node.index]
         if conn is None and node.lacks(bool(conn_set.tracking), now):
             conn_set.notify(TRACKING_LOST, node.index, 0, node.loss_value())
-        elif node.unresponsive or (conn is None and node.is_backing_off(now)):
+        elif node.unresponsive or (
+            conn is None and (node.is_backing_off(now) or node.sharing.has_just_refused(now))
+        ):
             conn_set.notify(TRACKING_LOST, node.index)
         elif conn is None:
             conn = self._pool.open(conn_set, node, now, ttl_query.node_timeout_ns)
@@ -625,7 +644,7 @@ class Engine:
             if conn.state < HANDSHAKE:
                 conn.keep_opening(now)
                 self.follow_up(conn_set, conn, request)
-                next_ns = min(next_ns, conn.due_again_ns())
+                next_ns = min(next_ns, (conn_set.conns[conn.node.index] or conn).due_again_ns())
             if conn.state <= READY and conn.awaits():
                 next_ns = min(next_ns, self._check_silence(conn_set, conn, request, now))
         return next_ns
@@ -640,7 +659,7 @@ class Engine:
         if conn.open() and not conn.reader.skips and _is_readable(conn.fd):
             return now  # read first what has arrived
         # In other cases, the node may have answered on another connection.
-        if not conn.lost and not conn.answer_by_ns:
+        if not (conn.lost or conn.answer_by_ns or conn.is_blameless):
             node = conn.node
             node.mark_unresponsive(
                 f"no {'answer' if conn.state == READY else 'connection'} within {_limit_ms(conn)} ms"
@@ -660,6 +679,10 @@ class Engine:
         """Continue with connections that wait for a timer or a name. Return the poll timeout to use."""
         now = now_ns()
         for index, conn in enumerate(conn_set.conns):
+            if conn is not None and conn.node.sharing.full_ns and request.answers[index] is not None:
+                self._pool.lend(
+                    conn_set, conn.node, now
+                )  # or requests to several nodes would block one another
             if not request.waiting >> index & 1 or conn is None or conn.state > HANDSHAKE:
                 continue
             if conn.state == HANDSHAKE:
@@ -702,6 +725,9 @@ class Engine:
         for index, answer in enumerate(request.answers):
             if answer is None:
                 conn = conn_set.conns[index]
+                if conn is not None and conn.is_blameless:
+                    request.count_vote(index, (FAULT, 0, conn.overdue_text()))
+                    continue
                 is_full = conn is not None and conn.backlog > conn.full_backlog
                 what = "answer" if request.written[index] is not None or is_full else "connection"
                 limit_ns = request.grace_ns if request.is_hurried else request.node_timeout_ns

@@ -52,7 +52,7 @@ def greet(conn: Connection) -> bool:
         if name == b"EVAL":
             arguments = (name, server_runs.ASK, b"0")
         conn.put(stand_ins.get(name, _LOGIN), 0, pack_command(arguments))
-    if not conn.unanswered and node.unresponsive and not node.no_ping:
+    if not conn.unanswered and (node.unresponsive or conn.tests_limit) and not node.no_ping:
         conn.put(_PING, 0, _PING_DATA)
     return bool(conn.unanswered)
 

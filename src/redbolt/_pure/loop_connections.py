@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import weakref
 from asyncio import Future
+from contextlib import suppress
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
@@ -309,8 +310,9 @@ class LoopConnections:
         try:
             if conn.state == READY and conn.backlog <= conn.full_backlog:
                 conn.receive(None)
-                if conn.state != READY:
+                if conn.state != READY or conn.yields:
                     self._engine.follow_up(conn_set, conn, self._placeholder)
+                    self._expect_connections()
             else:
                 self._go_on(conn_set, conn, _POLLIN)
             self._finish_decided(conn_set)
@@ -357,6 +359,7 @@ class LoopConnections:
                 return
             conn_set = self._open()
         try:
+            self._ignore_lent()
             self._wait_for_connections(conn_set)
             self._timers_ns = NEVER
             conn_set.unfinished = False
@@ -413,6 +416,7 @@ class LoopConnections:
         if get_ident() != self._thread:
             self.wake()
             return False
+        self._ignore_lent()
         try:
             self.adapter.listen(
                 index, fd, (READABLE if events & _POLLIN else 0) | (WRITABLE if events & _POLLOUT else 0)
@@ -420,6 +424,13 @@ class LoopConnections:
         except RuntimeError:
             pass  # the loop is closed
         return True
+
+    def _ignore_lent(self) -> None:
+        """Have the loop stop listening to the sockets that others have taken."""
+        conn_set = self._conn_set
+        while conn_set is not None and conn_set.lent:
+            with suppress(RuntimeError):  # the loop is closed
+                self.adapter.listen(*conn_set.lent.popleft(), 0)
 
     def wake(self) -> None:
         """Have the loop run its timers."""
@@ -562,6 +573,7 @@ class LoopConnections:
         """
         self._wait_for_connections(conn_set)
         self._engine.on_events(conn_set, conn, self._placeholder, events)
+        self._expect_connections()
         if conn_set.flush_is_due:
             self._send(conn_set)
 
@@ -666,6 +678,7 @@ class LoopConnections:
 
     def _unlisten(self, conn_set: ConnectionSet) -> None:
         """Have the loop stop listening to the descriptors."""
+        self._ignore_lent()
         for conn in list(conn_set.conns):
             if conn is not None and conn.fd != -1:
                 conn.polled = (-1, 0)

@@ -37,6 +37,7 @@ _LIMIT_NS = 1_000_000_000  # timeout of its own connections and deletes
 _CARES_NS = 5_000_000_000  # nodes of an engine that is unused for longer are not reconnected
 _AFTERMATH_NS = 1_000_000_000  # how long a closed engine still connects to send pending undos
 _CHECK_AGAIN_NS = 50_000_000
+_LEND_NS = 2_000_000
 _MS = 1_000_000
 
 
@@ -132,6 +133,7 @@ class Maintenance:
                     self._service_set(conn_set, now)
             for node in pool.nodes:
                 self._run_by(node.repeat_undos(now))
+                self._lend_idle(node, now)
                 if node.unresponsive and not node.no_ping:
                     self._check_stale(node, now)
                 if node.unresponsive or node.pending_undos:
@@ -173,6 +175,9 @@ class Maintenance:
         for each in request.requests if isinstance(request, Placeholder) else [request]:
             self._undo_everywhere(each, now)
         for conn_set in left:
+            for node in pool.nodes:
+                if node.sharing.full_ns and conn_set.tracking is None:
+                    pool.lend(conn_set, node, now)
             pool.dismiss(conn_set)
 
     def _undo_everywhere(self, request: Request, now: int) -> None:
@@ -297,6 +302,21 @@ class Maintenance:
         conn_set.outbox.extend(waiting)
 
     # ---- connections ----
+
+    def _lend_idle(self, node: NodeState, now: int) -> None:
+        """Lend the idle sockets to a full node. Those of event loops are taken only if others wait."""
+        if not node.sharing.full_ns:
+            return
+        is_wanted = node.sharing.waiters_ahead(None, now) > 0
+        if is_wanted:
+            self._run_by(now + _LEND_NS)
+            self._pool.renewals.wake()
+        for conn_set in list(self._pool.conn_sets):
+            is_of_loop = conn_set.loop_connections is not None and conn_set.tracking is None
+            if conn_set.owner is None or (is_wanted and is_of_loop):
+                with conn_set.lock:
+                    if all(request.answers[node.index] is not None for request in conn_set.requests()):
+                        self._pool.lend(conn_set, node, now)
 
     def _idle_ready(self, node: NodeState) -> Connection | None:
         """Return an idle connection that can send. It is read first: the server may have closed it."""
@@ -449,6 +469,11 @@ class Maintenance:
         """
         pool = self._pool
         closed = pool.closed_ns
+        for node in pool.nodes:
+            since_ns = node.sharing.close_spares(
+                0 if closed else 1, NEVER if closed or at_once else now - _SURPLUS_NS
+            )
+            self.surplus_ns = min(self.surplus_ns, since_ns + _SURPLUS_NS)
         for conn_set in list(pool.idle) if closed else pool.idle[:-1]:
             if conn_set.owner is not None:
                 continue

@@ -12,6 +12,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import HUNG_UP
 from redbolt._pure.request import PendingUndo, key_id_of
 from redbolt._pure.resolve import Resolver
+from redbolt._pure.sharing import Sharing
 from redbolt._redis.commands import COMMANDS
 from redbolt.node import Node
 
@@ -46,7 +47,7 @@ class NodeState:
         self, index: int, node: Node, on_resolved: Callable[[], None], run_by: Callable[[int], None]
     ) -> None:
         self.index = index
-        self._run_by = run_by  # has the agent call `repeat_undos` no later than a time
+        self.run_agent_by = run_by  # has the agent do its maintenance no later than a time
         self.config = node
         self.connect_ns = int((node.connect_timeout or 0) * 1e9)  # connect timeout; 0: the request's own
         self.resolver = Resolver(node, on_resolved, self._moved)
@@ -62,6 +63,7 @@ class NodeState:
     def reset(self) -> None:
         """Reset the state, as in a forked child."""
         self.connections: set[Connection] = set()  # those that have become ready, and are not closed
+        self.sharing = Sharing()
         self.unresponsive = False
         self.unreachable = False  # a connect has failed since the last connection
         self.cause = ""
@@ -259,7 +261,7 @@ class NodeState:
         repeat_ns = ((now + len(failed) * 2_000_000) // _REPEAT_NS + 2) * _REPEAT_NS
         if undo in failed or len(failed) < _MAX_UNDOS:
             failed[undo] = max(expires_ns, failed.get(undo, (0, 0))[0]), repeat_ns
-            self._run_by(repeat_ns)
+            self.run_agent_by(repeat_ns)
 
     def cancel_repeat(self, undo: PendingUndo) -> None:
         """Do not repeat a failed delete, because it is done, cannot succeed, or is sent by a request."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, select, strerror
+from redbolt._engine.contract import CLIENT_LIMIT
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
 from redbolt._pure.resolve import Address
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
     from redbolt._pure.dial import Dial, Dialing
     from redbolt._pure.node_state import NodeState
+    from redbolt._pure.request import Request
 
 __all__ = [
     "BROKEN", "CLOSED", "CONNECTING", "DEAD", "HANDSHAKE", "READY", "RESOLVING", "RETIRED",
@@ -34,6 +36,7 @@ RETIRED: Final = 6
 CLOSED: Final = 7
 
 _AGAIN_NS = 1_000_000
+_HUNG_UP: Final = "EOF", strerror(errno.ECONNRESET), strerror(errno.EPIPE)
 _LATER = frozenset((errno.EAGAIN, errno.EWOULDBLOCK))
 _KEEP_ALIVE: Final = tuple(
     (getattr(socket, name), value)
@@ -66,7 +69,6 @@ class Opening:
         self.polled = (-1, 0)  # descriptor and events that are registered with the connection set's poll
         self.again_ns = 0  # if not 0: connecting is tried again then
         self.connect_by_ns = now + node.connect_ns if node.connect_ns else 0  # no request waits longer
-        self.was_backing_off = False  # it ended because its node was backing off
         # The index of its address in the list for the name; the first address to try.
         self.place = node.first_address
         self._identity = NOBODY  # identity of its socket
@@ -76,9 +78,14 @@ class Opening:
         self._switch_ns = 0  # if not 0: the next address is tried then
         self._dial: Dial | None = None  # creates the socket, if the node has a dialer
         self._look_up = node.resolver.addresses()
+        self.may_borrow = conn_set.tracking is None  # it has not begun to open a socket of its own
+        self.tests_limit = False  # it is opened although its node is full
+        self.is_blameless = False  # its end says nothing against its node
 
     def open_up(self, now: int, events: int) -> None:
         """Continue opening it, as far as possible without blocking."""
+        if self.may_borrow and self._borrow(now):
+            return
         if self.state == RESOLVING:
             if not self._look_up.done:
                 return
@@ -95,6 +102,41 @@ class Opening:
             self._finish_connect(now)
         elif self._switch_ns and now >= self._switch_ns:
             self._next_address(now, "no connection in its time")
+
+    def _borrow(self, now: int) -> bool:
+        """Take a spare socket, or wait for one. False if it has to open its own."""
+        sharing = self.node.sharing
+        ahead = sharing.waiters_ahead(self, now)
+        self.again_ns = 0
+        if self.take_spare(now, ahead):
+            return True
+        self.is_blameless = sharing.must_wait(self, now)
+        if self.is_blameless:
+            self.state = CONNECTING
+            self.again_ns = now + _AGAIN_NS * min(1 + ahead // 4, 20)
+            self.node.run_agent_by(now + _AGAIN_NS)
+            return True
+
+        sharing.forget(self)
+        sharing.users.add(self)
+        self.may_borrow = False
+        self.tests_limit = sharing.full_ns != 0
+        self.state = RESOLVING
+        return False
+
+    def take_spare(self, now: int, ahead: int) -> bool:
+        """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
+        raise NotImplementedError
+
+    def refused(self, cause: str, current: Request | None = None) -> None:
+        """The node has turned it away, and executed none of its commands."""
+        raise NotImplementedError
+
+    def _is_refusal(self, cause: str) -> bool:
+        """Whether a dial has failed because the node is full. With TLS, a server then only hangs up."""
+        sharing = self.node.sharing
+        has_others = bool(sharing.users - {self} or sharing.spares)
+        return CLIENT_LIMIT in cause or (has_others and any(words in cause for words in _HUNG_UP))
 
     def can_proceed(self) -> bool:
         """Whether what it waits for is there: an address, a dialed socket, or an event of its own socket."""
@@ -122,7 +164,7 @@ class Opening:
             self._next = 0
             self._next_address(now, "it has no address")
         elif node.is_backing_off(now):  # the other connection has failed: this is not a second failure
-            self.was_backing_off = True
+            self.is_blameless = True
             self.end(node.cause)
         else:
             self.state = CONNECTING
@@ -187,7 +229,9 @@ class Opening:
         dial = self._dial
         if dial is None:
             dial = self._dial = dialing.begin(self._look_up.addresses[0][1])
-        if dial.done and dial.socket is None:
+        if dial.done and self._is_refusal(dial.cause):
+            self.refused(dial.cause)
+        elif dial.done and dial.socket is None:
             self.end(dial.cause)
         elif dial.done:
             self.opened_ns = now_ns()  # the time of a long dial must not count against later replies
@@ -211,6 +255,7 @@ class Opening:
         self.cause = cause
         self.sane = False
         self.state = state
+        self.node.sharing.forget(self)
 
     def has_lost_its_socket(self) -> bool:
         """Whether the program has closed its descriptor. The number may belong to another file by now."""

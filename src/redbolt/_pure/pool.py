@@ -81,6 +81,7 @@ class Pool:
         self.maintenance.reset()
         self.renewals.reset()
         for node in self.nodes:
+            node.sharing.close_spares()
             node.reset()
         for conn in list(connections):
             conn.polled = (-1, 0)  # the poll that contains it is the parent's
@@ -192,6 +193,9 @@ class Pool:
 
     def put_back(self, conn_set: ConnectionSet, now: int, node_timeout_ns: int) -> None:
         """Return a connection set to the pool. Maintenance handles what is unfinished on it."""
+        for node in self.nodes:
+            if node.sharing.full_ns:
+                self.lend(conn_set, node, now)
         unfinished = conn_set.unfinished = conn_set.is_unfinished()
         conn_set.used_ns = self.used_ns = now
         least_used_ns = 0
@@ -247,6 +251,20 @@ class Pool:
         conn_set.register(conn)
         return conn
 
+    def lend(self, conn_set: ConnectionSet, node: NodeState, now: int) -> bool:
+        """Make the set's socket to a full node a spare one, if it is idle. Return whether it was."""
+        with self.lock, conn_set.lock:
+            conn = conn_set.conns[node.index]
+            if conn is None or not conn.can_lend() or conn_set.outbox:
+                return False
+            conn_set.conns[node.index] = None
+            conn_set.hand_over(conn)
+            conn.lend(now)
+            self.connections.discard(conn)
+        if len(node.sharing.spares) > 1:
+            self.maintenance.expect_surplus(now)
+        return True
+
     def clean_up_after(self, conn: Connection) -> None:
         """Clean up after a connection that is DEAD or BROKEN."""
         conn_set, node = conn.conn_set, conn.node
@@ -256,9 +274,9 @@ class Pool:
             if conn_set.conns[node.index] is conn:
                 conn_set.conns[node.index] = None
             other_form = conn.state == DEAD and conn.draw_conclusions()
-            if conn.has_replied or other_form or conn.degraded or conn.trusted:
+            if not conn.is_blameless and (conn.has_replied or other_form or conn.degraded or conn.trusted):
                 node.ended(conn.cause, now, other_form or conn.degraded)
-            elif not conn.was_backing_off:
+            elif not conn.is_blameless:
                 node.failed(conn.cause, now)
                 node.first_address = conn.place + 1
             if conn.wrong:
@@ -374,6 +392,8 @@ class Pool:
                 self._dismiss_idle()
 
     def _dismiss_idle(self) -> None:
+        for node in self.nodes:
+            node.sharing.close_spares()
         for conn_set in list(self.idle):
             if conn_set.owner is None:
                 self.dismiss(conn_set)
@@ -427,6 +447,7 @@ class Pool:
         if conn.sock is None or conn.state < HANDSHAKE:
             self.close_for_good(conn)
             return
+        conn.node.sharing.forget(conn)
         conn.carry_writes()
         conn.state = RETIRED
         conn.until_ns = now + _RETIRE_NS

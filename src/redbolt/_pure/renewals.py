@@ -653,6 +653,9 @@ class RenewalScheduler:
                 self._send_to_ready(conn)
         self._check_silence()
         now = now_ns()
+        for node in self._pool.nodes:
+            if node.sharing.full_ns and not self._for_ready[node.index]:
+                self._pool.lend(conn_set, node, now)
         conn_set.unfinished = conn_set.is_unfinished()
         end_ns = now if self._closing else self._used_ns + _SURPLUS_NS
         if self._open:

@@ -213,6 +213,14 @@ MUTANTS = (
         pure=(Change("src/redbolt/_pure/request.py", "if self.tried.after:", "if False:"),),
         tests=("tests/engine/test_variants.py::test_a_trial_changes_nothing",),
     ),
+    Mutant(
+        "a renewal needs its own connection to a full server",
+        native=(
+            Change("_core/sharing.pxi", "if node.spares > keep:", "if node.spares > keep and not MUTATED:"),
+        ),
+        pure=(Change("src/redbolt/_pure/sharing.py", "while len(self.spares) > ahead:", "while False:"),),
+        tests=("tests/engine/test_client_limit.py::test_a_lease_is_renewed_on_the_only_connection",),
+    ),
     _both(
         "quorum N/2: half of the nodes are enough",
         Change(ARGUMENTS, "majority = nodes // 2 + 1", "majority = max(1, nodes // 2)"),

@@ -1,0 +1,253 @@
+# A node that accepts no more connections: its users take turns at the open sockets. See rule 20 of
+# `redbolt._engine.contract`.
+
+from libc.string cimport strstr
+
+cdef int64_t RETRY_LIMIT_NS = contract.RETRY_LIMIT_NS
+cdef int64_t ATTENTIVE_NS = contract.ATTENTIVE_NS
+cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
+cdef const char* CLIENT_LIMIT = _client_limit
+cdef bytes _all_in_use = contract.ALL_IN_USE.encode()
+cdef const char* ALL_IN_USE = _all_in_use
+
+
+# ---- refusals; the connection's mutex is held ----
+
+cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noexcept nogil:
+    return rb_load(&node.sockets) > conn.is_counted
+
+
+cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
+    """Whether a key tracker would try in vain to connect."""
+    return node.full_ns and node.sockets and now - node.full_ns < RETRY_LIMIT_NS
+
+
+cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
+    """The node has turned a new connection away, and executed none of its commands."""
+    cdef NodeState* node = e.node[conn.node]
+    cdef PendingReply* reply_slot
+    cdef Request* r
+    cdef uint32_t i
+    for i in range(conn.slots):
+        reply_slot = slot_at(conn, i)
+        r = request_of(cs, reply_slot)
+        if r != NULL:
+            r.sent &= ~bit_of(conn.node)
+            packed_free(reply_slot.undo)
+            reply_slot.undo = NULL
+
+    rb_store64(&node.full_ns, rb_now_ns())
+    conn.was_refused = 1
+    conn.trusted = 0
+    conn.unneeded = has_other_sockets(node, conn)
+    conn.degraded = conn.unneeded and not conn.kind
+    conn.alone = conn.kind != 0
+    conn_fail(e, cs, conn, cause, True)
+    conn.was_refused = 0
+
+
+# ---- waiting for a socket; the connection's mutex is held ----
+
+cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
+    """Take a spare socket, or wait for one. False if the connection has to open its own."""
+    cdef NodeState* node = e.node[conn.node]
+    cdef int64_t full_ns = rb_load64(&node.full_ns)
+    cdef int ahead = waiters_ahead(node, conn, now)
+    if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):  # a refusal is still being read
+        return True
+
+    cdef bint retries = not conn.looked_ns and now - full_ns >= RETRY_LIMIT_NS
+    if not full_ns or not has_other_sockets(node, conn) or (retries and rb_swap64(&node.full_ns, full_ns, now)):
+        stop_waiting(node, conn)
+        conn.tests_limit = full_ns != 0
+        return False
+
+    note_waiting(node, conn, now)
+    conn.state = CONNECTING
+    conn.again_ns = now
+    agent_due(now + MS)
+    return True
+
+
+cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
+    """How many connections have waited longer, and still look for a socket. With NULL, how many wait."""
+    cdef Connection* other
+    cdef int ahead = 0
+    pthread_mutex_lock(&node.mutex)
+    other = node.first_waiter
+    while other != NULL and other != conn:
+        ahead += now - other.looked_ns < ATTENTIVE_NS
+        other = other.next
+    pthread_mutex_unlock(&node.mutex)
+    return ahead
+
+
+cdef void note_waiting(NodeState* node, Connection* conn, int64_t now) noexcept nogil:
+    cdef Connection** link = &node.first_waiter
+    pthread_mutex_lock(&node.mutex)
+    if not conn.looked_ns:
+        while link[0] != NULL:
+            link = &link[0].next
+        link[0] = conn
+        conn.next = NULL
+    conn.looked_ns = now
+    pthread_mutex_unlock(&node.mutex)
+
+
+cdef void stop_waiting(NodeState* node, Connection* conn) noexcept nogil:
+    cdef Connection** link = &node.first_waiter
+    if not conn.looked_ns:
+        return
+    pthread_mutex_lock(&node.mutex)
+    while link[0] != conn:
+        link = &link[0].next
+    link[0] = conn.next
+    conn.looked_ns = 0
+    pthread_mutex_unlock(&node.mutex)
+
+
+cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int ahead) noexcept nogil:
+    """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
+    cdef NodeState* node = e.node[conn.node]
+    cdef Connection* spare = pop_spare(node, ahead)
+    while spare != NULL and not is_usable(node, spare):
+        close_spare(node, spare)
+        spare = pop_spare(node, ahead)
+    if spare == NULL:
+        return False
+
+    stop_waiting(node, conn)
+    move_socket(spare, conn)
+    free(spare)
+    conn.again_ns = conn.recv_blocks = 0
+    conn.has_replied = 1
+    conn.state = READY
+    conn.reader = rb_reader(&conn.reply)
+    if conn.reader == NULL:
+        conn_fail(e, cs, conn, b"out of memory", True)
+        return True
+    conn_probe(e, cs, conn, rb_now_ns(), conn.node_timeout_ns)
+    if conn.state == READY:
+        conn_ready(e, cs, conn)
+    return conn.state != CLOSED
+
+
+cdef bint is_usable(NodeState* node, const Connection* spare) noexcept nogil:
+    """Whether a spare socket is still open, and leads to the right server."""
+    cdef pollfd one = pollfd(fd=spare.fd, events=POLLIN, revents=0)
+    return not is_doubtful(node, spare) and rb_is_ours(spare.fd) and poll(&one, 1, 0) == 0
+
+
+# ---- spare sockets ----
+
+cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
+    """Move a socket that has no pending replies, with all that is known about it."""
+    target.fd = source.fd
+    target.tls = source.tls
+    target.is_counted = source.is_counted
+    target.place = source.place
+    target.born_ns = source.born_ns
+    target.replied_ns = source.replied_ns
+    target.grants_ns = source.grants_ns
+    target.run = source.run
+    target.age = source.age
+    target.faults = source.faults
+    memcpy(target.proven, source.proven, sizeof(source.proven))
+    memcpy(target.loaded, source.loaded, sizeof(source.loaded))
+    source.tls = NULL
+    source.is_counted = 0
+
+
+cdef bint conn_lend(NodeState* node, Connection* conn) noexcept nogil:
+    """Make its socket a spare one, unless it is in use. The connection's mutex is held."""
+    if conn.state != READY or not conn.has_replied or conn.slots or conn.out.length or conn.fed or conn.drains:
+        return False
+    cdef Connection* spare = <Connection*>calloc(1, sizeof(Connection))
+    if spare == NULL:
+        return False
+    cdef int fd = rb_duplicate(conn.fd) if conn.listened else conn.fd  # the loop closes its own descriptor later
+    if fd < 0:
+        free(spare)
+        return False
+
+    move_socket(conn, spare)
+    spare.fd = fd
+    if conn.listened:
+        conn_leave(conn, NULL)
+    conn_reset(conn)
+    pthread_mutex_lock(&node.mutex)
+    spare.next = node.last_spare
+    node.last_spare = spare
+    node.spares += 1
+    pthread_mutex_unlock(&node.mutex)
+    return True
+
+
+cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noexcept nogil:
+    """Lend the idle sockets of a set to the other users of those of these nodes that are full."""
+    cdef int i
+    for i in range(e.nodes):
+        if e.node[i].full_ns and nodes >> i & 1:
+            pthread_mutex_lock(&cs.conn[i].mutex)
+            conn_lend(e.node[i], &cs.conn[i])
+            pthread_mutex_unlock(&cs.conn[i].mutex)
+
+
+cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
+    """Take the idle sockets of event loops, which may be blocked, for those who wait. The engine's mutex is held."""
+    cdef ConnectionSet* cs = e.all
+    cdef uint64_t wanted = 0
+    cdef int i
+    for i in range(e.nodes):
+        if e.node[i].first_waiter != NULL and waiters_ahead(e.node[i], NULL, now):
+            wanted |= bit_of(i)
+            due[0] = min(due[0], now + MS)
+
+    while wanted and cs != NULL:
+        if cs.of_loop and not cs.kind and rb_swap64(&cs.claimed, 0, 1):
+            lend_sockets(e, cs, wanted)
+            rb_store64(&cs.claimed, 0)
+        cs = cs.next
+
+
+cdef inline void claim(ConnectionSet* cs) noexcept nogil:
+    """Keep `serve_waiters` away from the set of an event loop."""
+    while not rb_swap64(&cs.claimed, 0, 1):
+        usleep(1)
+
+
+cdef Connection* pop_spare(NodeState* node, int keep) noexcept nogil:
+    cdef Connection* spare = NULL
+    pthread_mutex_lock(&node.mutex)
+    if node.spares > keep:
+        spare = node.last_spare
+        node.last_spare = spare.next
+        node.spares -= 1
+    pthread_mutex_unlock(&node.mutex)
+    return spare
+
+
+cdef void close_spare(NodeState* node, Connection* spare) noexcept nogil:
+    rb_tls_close(spare.tls)
+    rb_close(spare.fd)
+    rb_add(&node.sockets, -spare.is_counted)
+    free(spare)
+
+
+cdef void close_spares(NodeState* node, bint keeps_one, int64_t idle_ns, int64_t* due) noexcept nogil:
+    """Close the spare sockets that were not used for ``idle_ns``."""
+    cdef Connection** link = &node.last_spare
+    cdef Connection* spare
+    pthread_mutex_lock(&node.mutex)
+    if keeps_one and node.last_spare != NULL:
+        link = &node.last_spare.next
+    while link[0] != NULL:
+        spare = link[0]
+        if idle_ns and rb_now_ns() < spare.replied_ns + idle_ns:
+            due[0] = min(due[0], spare.replied_ns + idle_ns)
+            link = &spare.next
+        else:
+            link[0] = spare.next
+            node.spares -= 1
+            close_spare(node, spare)
+    pthread_mutex_unlock(&node.mutex)
