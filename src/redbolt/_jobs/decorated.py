@@ -12,6 +12,7 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar
 from redbolt._backends import servers_of
 from redbolt._clients.client_types import SessionClient, gives_settings
 from redbolt._holders.open_transaction import warn_if_in_transaction
+from redbolt._jobs.exits import is_successful_exit
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.node import NodeLike
 
@@ -102,7 +103,7 @@ def guarded(
             result = run_plain(function, args, kwargs)
             succeeded(lock)
         except BaseException as error:
-            if _is_good_exit(error):
+            if is_successful_exit(error):
                 succeeded(lock)
             lock.__exit__(type(error), error, error.__traceback__)
             raise
@@ -121,7 +122,7 @@ def guarded(
             result = await function(*args, **kwargs)  # type: ignore[misc]
             succeeded(lock)
         except BaseException as error:
-            if _is_good_exit(error):
+            if is_successful_exit(error):
                 succeeded(lock)
             await lock.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -160,11 +161,6 @@ def run_plain(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[
             " put the decorator right above an `async def`, or use a `with` statement inside a generator"
         )
     return result
-
-
-def _is_good_exit(error: BaseException) -> bool:
-    """Whether it ends the program with the exit code 0."""
-    return isinstance(error, SystemExit) and error.code in (None, 0)
 
 
 @lru_cache
