@@ -82,6 +82,15 @@ cdef bytes fresh_token(bytes label=None):
     return token
 
 
+def discard_entropy():
+    """Have the next token refill the buffer of random bytes."""
+    global entropy_used
+    entropy_used = 256
+
+
+_tokens.on_discard(discard_entropy)
+
+
 cdef class Engine:
     """Sends requests to a fixed tuple of nodes; see `redbolt._engine.Engine`."""
 

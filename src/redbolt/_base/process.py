@@ -28,6 +28,7 @@ __all__ = [
     "on_fork",
     "on_patch",
     "patched_by",
+    "replace_client_id",
     "thread_kind",
 ]
 
@@ -46,7 +47,6 @@ thread_kind = threading.local
 
 _patch_hooks: list[Callable[[], object]] = []
 _numbers = itertools.count(1)
-_client_bits = uuid.uuid4().int
 _next_connects: dict[Hashable, memoryview] = {}
 
 
@@ -122,10 +122,21 @@ number: Callable[[], int] = _numbers.__next__
 
 
 def client_id(nodes: Hashable) -> bytes:
-    """The id under which this process holds locks on these nodes: a random UUID that does not change. It is
-    computed, since a table would keep every login.
+    """The id under which this process holds locks on these nodes: a random UUID. It is computed, since a
+    table would keep every login.
     """
-    return str(uuid.UUID(int=_client_bits ^ (hash(nodes) % 2**62))).encode()
+    return str(uuid.UUID(int=_client_bits() ^ (hash(nodes) % 2**62))).encode()
+
+
+def replace_client_id() -> None:
+    """Give this process another `client_id`. Locks that are held keep the old one in their tokens."""
+    _client_bits.cache_clear()
+
+
+@functools.cache
+def _client_bits() -> int:
+    """Drawn at first use, so that each copy of a memory snapshot draws its own."""
+    return uuid.uuid4().int
 
 
 def next_connect_ns(server: Hashable) -> memoryview:
@@ -173,10 +184,10 @@ def fork_is_pending() -> bool:
 
 def forked() -> None:
     """Reset the state of this module and call the fork hooks, in a child."""
-    global _pid, generation, _client_bits
+    global _pid, generation
     _pid = _getpid()
     generation += 1
-    _client_bits = uuid.uuid4().int
+    replace_client_id()
     for hook in _hooks:
         hook()
 

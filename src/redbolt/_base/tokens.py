@@ -22,8 +22,10 @@ __all__ = [
     "address",
     "clean",
     "client_id",
+    "discard_random_values",
     "fresh_token",
     "new_token",
+    "on_discard",
     "read_client_id",
     "read_label",
 ]
@@ -32,6 +34,21 @@ _FORM = re.compile(rb"[0-9a-f]{32}:([0-9a-f]{8}):([^:]*):(\d+):([^:]*):([^:]*:\d
 _CLIENT = re.compile(rb"[0-9a-f-]{36}@([^:]*)/(\d+):")
 _UNFIT = re.compile(r"[^\w.@/-]+", re.ASCII)
 _addresses: list[bytes] = []
+_discard_hooks: list[Callable[[], object]] = []
+
+
+def on_discard(hook: Callable[[], object]) -> None:
+    """Call ``hook()`` in `discard_random_values`, for modules that keep random values for later use."""
+    _discard_hooks.append(hook)
+
+
+def discard_random_values() -> None:
+    """Forget all random bytes and IDs that are kept for later use: copies of a memory snapshot would share
+    them, and no fork hook runs in such a copy.
+    """
+    process.replace_client_id()
+    for hook in _discard_hooks:
+        hook()
 
 
 class _Tokens:
@@ -40,6 +57,7 @@ class _Tokens:
     def __init__(self) -> None:
         self._buffer: list[bytes] = []
         process.on_fork(self._buffer.clear)
+        on_discard(self._buffer.clear)
 
     def take(self) -> bytes:
         while True:

@@ -7,9 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeGuard
 
 from redbolt._base import process
+from redbolt._base.tokens import discard_random_values
 from redbolt._engine.choice import EngineChoice, choose, load
 from redbolt._engine.contract import Engine
-from redbolt._engine.registry import get_or_create
+from redbolt._engine.registry import get_or_create, on_close
 from redbolt.node import Node
 
 if TYPE_CHECKING:
@@ -71,3 +72,4 @@ def _move_to_pure() -> None:
 
 
 process.on_patch(_move_to_pure)
+on_close(discard_random_values)

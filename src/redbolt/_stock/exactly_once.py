@@ -8,11 +8,13 @@ of an earlier one.
 from __future__ import annotations
 
 import itertools
+import os
+import time
 from collections import defaultdict
 from typing import Final, NamedTuple
 
 from redbolt._base import process
-from redbolt._base.tokens import fresh_token
+from redbolt._base.tokens import on_discard
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Round, Sender
 from redbolt._lock.script_calls import ScriptCall, ask
@@ -21,15 +23,30 @@ from redbolt._redis.packing import pack_command
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import MAX_IN_VOTE, NUMBER_AND_ID, Request
 
-__all__ = ["FirstAttempt", "idle_producer_ids", "send_change", "sequence_numbers"]
+__all__ = ["FirstAttempt", "idle_producer_ids", "send_change", "sequence_numbers", "take_producer_id"]
 
 # A script, and not GET: a proxy may pass that to a replica.
 _READ_RECEIPT: Final = b"return redis.call('get', KEYS[1])"
+_MAX_IDLE: Final = 60.0
 
 sequence_numbers: Final = itertools.count(10**14)
 """The sequence numbers of all calls. They have 15 digits, so that the scripts can compare them as text."""
-idle_producer_ids: Final[defaultdict[int, list[bytes]]] = defaultdict(list)
-"""The producer IDs that have no call under way, by the generation of the process."""
+idle_producer_ids: Final[defaultdict[int, list[tuple[bytes, float]]]] = defaultdict(list)
+"""The producer IDs that have no call under way, each with the time of its last use, by the generation of the
+process. The time is that of the wall clock, since other clocks may stand still in a memory snapshot.
+"""
+on_discard(idle_producer_ids.clear)
+
+
+def take_producer_id(idle: list[tuple[bytes, float]]) -> bytes:
+    """A recently used producer ID, or a new one. Copies of a memory snapshot may share an older one."""
+    try:
+        while True:
+            producer_id, used_at = idle.pop()
+            if abs(time.time() - used_at) < _MAX_IDLE:
+                return producer_id
+    except IndexError:
+        return os.urandom(16).hex().encode()  # the copies would also share the buffer of `fresh_token`
 
 
 class FirstAttempt(NamedTuple):
@@ -66,10 +83,7 @@ def send_change(
     if first is not None:
         producer_id, number = first.producer_id, first.number
     else:
-        try:
-            producer_id = idle.pop()
-        except IndexError:
-            producer_id = fresh_token()
+        producer_id = take_producer_id(idle)
         number = next(sequence_numbers)
 
     receipt = profile.receipts + producer_id
@@ -94,4 +108,4 @@ def send_change(
         return (yield from ask(engine, profile.spec, profile.name, call, votes))
     finally:
         if first is None:
-            idle.append(producer_id)
+            idle.append((producer_id, time.time()))

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import Operation, Sender, round_from
 from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_FAST_PATH
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
-from redbolt._stock.exactly_once import FirstAttempt, idle_producer_ids, send_change, sequence_numbers
+from redbolt._stock.exactly_once import (
+    FirstAttempt,
+    idle_producer_ids,
+    send_change,
+    sequence_numbers,
+    take_producer_id,
+)
 from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
@@ -65,10 +71,7 @@ def sell(
 
     process.check_process()
     idle = idle_producer_ids[process.generation]
-    try:
-        producer_id = idle.pop()
-    except IndexError:
-        producer_id = fresh_token()
+    producer_id = take_producer_id(idle)
     try:
         articles = request.articles
         tail = request.tail
@@ -92,7 +95,7 @@ def sell(
             first = FirstAttempt(producer_id, number, votes)
             return (yield from _sell(engine, profile, cart, order, buyer, limit, ttl, first))
     finally:
-        idle.append(producer_id)
+        idle.append((producer_id, time.time()))
 
     details = answer.removeprefix("DONE ")
     if details == answer:

@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import fresh_token
+from redbolt._base.tokens import fresh_token, on_discard
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
@@ -46,6 +46,7 @@ __all__ = ["HeldLocks"]
 
 _receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
 process.on_fork(_receipt_names.clear)
+on_discard(_receipt_names.clear)
 
 # For the row "hot transaction" of the meter. A lock without a queue may well have a new name each time.
 _known_related_key = lru_cache(maxsize=64)(related_key)

@@ -1,0 +1,73 @@
+"""Copies of a memory snapshot share no producer IDs, tokens or owner IDs."""
+
+import os
+import platform
+import subprocess
+import sys
+import time
+
+import pytest
+
+import redbolt
+from redbolt._base import tokens
+from redbolt._stock.exactly_once import take_producer_id
+from tests.support.clients import SLACK
+
+CLONE = {"x86_64": 56, "aarch64": 220}.get(platform.machine()) if sys.platform == "linux" else None
+# The bare system call runs no fork hook, and Python sees the same process ID in each copy.
+COPIES = """
+import asyncio, ctypes, os, signal, time
+os.getpid = lambda pid=os.getpid(): pid
+import redbolt, redbolt.asyncio
+
+url = {url!r}
+
+def draw():
+    for lock in redbolt.Lock(url, "a", timeout=60), redbolt.ReentrantLock(url, "b", timeout=60):
+        with lock:
+            print(lock.lease.token[:32].decode(), flush=True)
+
+def sell(order):
+    if {api!r} == "threads":
+        redbolt.Stock(url).take(dict(ticket=1), id=order)
+    else:
+        asyncio.run(redbolt.asyncio.Stock(url).take(dict(ticket=1), id=order))
+
+draw()
+redbolt.Stock(url).add(dict(ticket=3))
+redbolt.close()
+for order in "abc":
+    if ctypes.PyDLL(None).syscall({clone}, signal.SIGCHLD, 0, 0, 0, 0) == 0:
+        draw()
+        sell(order)
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(CLONE is None, reason="a restore is imitated by a system call of Linux")
+def test_copies_that_are_made_after_close_share_nothing(valkey, engine_kind, api):
+    command = [sys.executable, "-c", COPIES.format(url=valkey.url, api=api, clone=CLONE)]
+    drawn = subprocess.check_output(
+        command, env={**os.environ, "REDBOLT_ENGINE": engine_kind}, timeout=30 * SLACK
+    )
+
+    assert len(set(drawn.split())) == 8
+    assert redbolt.Stock(valkey.url).available("ticket") == 0
+
+
+def test_close_discards_buffered_random_bytes(monkeypatch):
+    tokens.fresh_token()
+    redbolt.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "urandom", bytes)
+        token = tokens.fresh_token()
+    tokens.discard_random_values()
+    assert token == b"0" * 32
+
+
+def test_a_producer_id_is_dropped_after_an_idle_minute():
+    assert take_producer_id([(b"used", time.time())]) == b"used"
+    for seconds in (61, -3600):
+        assert take_producer_id([(b"used", time.time() - seconds)]) != b"used"
