@@ -82,7 +82,7 @@ def once(
     A call more than ten minutes after the latest time of ``cron`` logs a warning.
 
     A call does not wait for a run on another host. If the servers do not answer, it waits for them for up to
-    one lease length.
+    one lease length. After a successful run it waits for them while its lease lasts, to record the run.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum. Or a function that

@@ -23,6 +23,7 @@ from redbolt.node import NodeLike
 if TYPE_CHECKING:
     from redbolt._lock.asyncio import AsyncLock
     from redbolt._lock.sync import SyncLock
+    from redbolt._transaction.block import BlockTransaction
 
 __all__ = ["Server", "lock_maker", "run_once", "run_once_async"]
 
@@ -63,6 +64,12 @@ def _record_in(votes: Votes) -> bytes | None:
     return reply if isinstance(reply, bytes) else None
 
 
+def _store(tx: BlockTransaction[bytes], key: bytes, record: bytes, keep: float) -> None:
+    """Have the commit store a record, and wait for the server while the lease lasts: the work is done."""
+    tx.set(key, record, keep)
+    tx._ask_until_ns = tx._locks.lease.valid_until_ns
+
+
 def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes:
     """Return the record. If there is none under the lock either, produce it and store it for ``keep``."""
     engine = lock._lock_engine
@@ -74,7 +81,7 @@ def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes
             record = tx[key]
             if record is None:
                 record = produce()
-                tx.set(key, record, keep)
+                _store(tx, key, record, keep)
     except LockTimeout:  # the holder may be a caller that only reads the record
         if tx is not None or (record := run(_reading(lock, engine), engine)) is None:
             raise
@@ -93,7 +100,7 @@ async def run_once_async(lock: AsyncLock, produce: Callable[[], Awaitable[bytes]
             record = tx[key]
             if record is None:
                 record = await produce()
-                tx.set(key, record, keep)
+                _store(tx, key, record, keep)
                 await _finish(block.aclose())
     except LockTimeout:
         if tx is not None or (record := await run_async(_reading(lock, engine), engine)) is None:

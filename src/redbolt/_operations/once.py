@@ -10,20 +10,23 @@ from typing import Final, NamedTuple, Protocol
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Round, Sender, Sleep
-from redbolt._engine.outcomes import unavailable_error
+from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
-from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
+from redbolt._redis.commands import EXISTS, ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
+from redbolt._redis.server_errors import is_setup_fault
 from redbolt.errors import NodesUnavailable, quoted
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-__all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key"]
+__all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key", "record_run"]
 
 _log = logging.getLogger("redbolt")
 _PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
 _OUTAGE_PAUSE: Final = 0.5
+_RECORD_PAUSE: Final = 0.2
+_LONGEST_RECORD_PAUSE: Final = 2.0
 
 
 class Period(NamedTuple):
@@ -175,6 +178,35 @@ def _contend(
             return False
         yield _pause(pause)
     return (yield from acquire())
+
+
+def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> Operation[Votes]:
+    """Repeat the unconfirmed release of a successful run while its lease lasts. Returns the latest votes.
+
+    The engine's own repeats are not enough: they end with the process, which often exits after its job.
+    """
+    spec = lock._lock_spec
+    pause = _RECORD_PAUSE
+    while votes.verdict != GRANTED and now_ns() < lease.valid_until_ns:
+        refusals = sum(map(is_setup_fault, causes(engine, votes).values()))
+        if len(engine.nodes) - refusals < spec.quorum:
+            break
+
+        yield Sleep(min(now_ns() + int(pause * 1e9), lease.valid_until_ns))
+
+        # Each failed write would stay queued in the engine, and delay the next one.
+        probe = engine.votes()
+        yield Round(probe, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
+        if len(engine.nodes) - len(causes(engine, probe)) < spec.quorum:
+            continue
+
+        pause = min(2 * pause, _LONGEST_RECORD_PAUSE)
+        command, arguments = lock._lock_layout.release(lease)
+        votes = engine.votes()
+        yield Round(
+            votes, command, spec.key, arguments, spec.quorum, spec.node_timeout_ns, lease.maybe_written
+        )
+    return votes
 
 
 def _pause(longest: float) -> Sleep:

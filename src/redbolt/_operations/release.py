@@ -13,6 +13,7 @@ from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEviden
 from redbolt._operations import leases
 from redbolt._operations.hand_off import HandOff, HandOffResult, hand_off
 from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.once import OnceLayout, record_run
 from redbolt._operations.ownership import is_foreign, required, through_engine_of
 from redbolt._operations.reenter import release_once
 from redbolt._operations.wait_for_renewal import wait_for_renewal
@@ -307,6 +308,10 @@ class _Release:
             leases.note_release(lease)
             is_undisputed = not evidence.is_repeat and is_only_queued(engine, votes)
             evidence = evidence._replace(is_repeat=True, is_undisputed=is_undisputed)
+            if isinstance(lock._lock_layout, OnceLayout) and lock._lock_layout.done:
+                votes = yield from record_run(lock, engine, lease, votes)
+                began_ns = votes.started_ns
+        if votes.verdict != GRANTED:
             votes = yield from repeat_delete(
                 engine, lock._lock_spec, self._call, lease.maybe_written, votes, began_ns
             )

@@ -87,6 +87,7 @@ class SessionGrant:
         lost: why it was lost, once that is known.
         over: set when it is released, or gone from the servers.
         hold_until_ns: the end of ``max_hold``.
+        record_until_ns: its release waits for the servers at least until then, to record a job's run.
         claims: how many claims share it.
         is_with_worker: whether a worker has its release, which goes on even if the task is cancelled.
     """
@@ -97,6 +98,7 @@ class SessionGrant:
     over: threading.Event = field(default_factory=threading.Event)
     on_over: Callable[[], object] | None = None  # is called when the servers report that it is gone
     hold_until_ns: int | None = None
+    record_until_ns: int = 0
     claims: int = 0
     is_with_worker: bool = False
     _generation: int = field(default_factory=lambda: process.generation)

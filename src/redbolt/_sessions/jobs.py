@@ -80,5 +80,7 @@ class OnceLock(SessionLock):
             due_ms += period.every
             free_ms = max(free_ms, due_ms - period.early, began_ms + period.every // 3)
 
+        if self._succeeded:
+            grant.record_until_ns = grant.valid_until_ns()
         last_ms = began_ms if self._succeeded else self._last_ms
         grant.release(b"%d %d %d" % (free_ms, due_ms, last_ms))

@@ -94,9 +94,9 @@ class Row:
         """A deadline without the time for which its statement has waited while others were served."""
         return max(until_ns, self.database.served_ns + self.patience_ns)
 
-    def persist(self, question: Callable[[int], T]) -> T:
+    def persist(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
         """Call ``question(until_ns)`` until it gets an answer, or the patience is over."""
-        until_ns = patient_from(self.database.served_ns) + self.patience_ns
+        until_ns = max(patient_from(self.database.served_ns) + self.patience_ns, at_least_until_ns)
         has_failed = False
         while True:
             try:
@@ -292,7 +292,14 @@ class RowGrant(SessionGrant):
         self.record = record
         row.database.forget(self)
         self.end()
-        return row.persist(remove)
+        while now_ns() + row.patience_ns < self.record_until_ns:
+            try:
+                return remove(now_ns() + row.patience_ns)
+            except Unavailable as error:
+                if not isinstance(error, Conflict):
+                    began_ns = now_ns()
+            time.sleep(_RETRY_NS / 1e9)
+        return row.persist(remove, self.record_until_ns)
 
 
 class _Acquire:

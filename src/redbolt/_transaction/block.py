@@ -28,6 +28,7 @@ class BlockTransaction(Transaction[Text_co]):
     _locks: HeldLocks
     _blocks: list[tuple[RedisLock, Block]] | None = None
     _commit: Commit | None = None
+    _ask_until_ns = 0  # see `Commit.resolve`
     _watch: object = None  # see `redbolt._holders.statements`
 
     @property
@@ -104,7 +105,7 @@ class BlockTransaction(Transaction[Text_co]):
                 self._expect_unchanged(data or {})
                 commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
                 successor = locks.prepare_commit(engine, commit, changes)
-                votes = yield from commit.resolve(engine, successor)
+                votes = yield from commit.resolve(engine, successor, self._ask_until_ns)
                 locks.finish_commit(engine, commit, votes)
                 if self._asked:
                     self._take_results(commit.replies())

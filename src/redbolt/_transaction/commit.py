@@ -122,12 +122,15 @@ class Commit:
         if self.script is None and self.state is IN_DOUBT:
             self.state = NOT_WRITTEN
 
-    def resolve(self, engine: Sender, successor: Piggyback | None = None) -> Operation[Votes | None]:
+    def resolve(
+        self, engine: Sender, successor: Piggyback | None = None, ask_until_ns: int = 0
+    ) -> Operation[Votes | None]:
         """Send the commit until its outcome is known, or the server has been silent for too long.
 
         Args:
             engine: sends the requests.
             successor: the next holder, whose data is read with the first request.
+            ask_until_ns: a silent server is asked at least until then.
 
         Returns:
             The votes of the request that has told the outcome, if this call has sent it.
@@ -179,7 +182,7 @@ class Commit:
             elif votes.verdict == GRANTED and age_ns >= _RECEIPT_NS:
                 self.error = self._unknown("the server remembers the outcome for 20 seconds only")
                 break
-            elif now_ns() >= until_ns:
+            elif now_ns() >= max(until_ns, ask_until_ns):
                 why = "; ".join(causes(engine, votes).values()) or text or "no answer in time"
                 self.error = self._unknown(f"the server did not tell: {why}")
                 break

@@ -578,6 +578,31 @@ MUTANTS = (
         tests=(f"{DIFFERENTIAL}::test_a_question_waits_once_for_the_default_timeout",),
     ),
     _both(
+        "a finished run is not recorded after an outage",
+        Change("src/redbolt/_operations/once.py", " and now_ns() < lease.valid_until_ns:", " and False:"),
+        tests=("tests/conformance/test_finished_jobs.py::test_a_run_that_ends_in_an_outage_is_recorded",),
+    ),
+    _both(
+        "a result is given up before its lease ends",
+        Change("src/redbolt/_idempotent/runs.py", "tx._locks.lease.valid_until_ns", "0"),
+        tests=("tests/conformance/test_finished_jobs.py::test_a_result_from_an_outage_is_stored",),
+    ),
+    _both(
+        "an interrupted job counts as done",
+        Change("src/redbolt/_jobs/exits.py", " and not any(map(_handles_signal, frames))", ""),
+        tests=("tests/jobs/test_exits.py::test_the_exit_of_a_signal_handler_is_no_success",),
+    ),
+    _both(
+        "close() keeps random bytes",
+        Change("src/redbolt/_engine/factory.py", "on_close(discard_random_values)", ""),
+        tests=("tests/stock/test_snapshots.py::test_close_discards_buffered_random_bytes",),
+    ),
+    _both(
+        "an old producer ID is used again",
+        Change("src/redbolt/_stock/exactly_once.py", "abs(time.time() - used_at) < _MAX_IDLE", "True"),
+        tests=("tests/stock/test_snapshots.py::test_a_producer_id_is_dropped_after_an_idle_minute",),
+    ),
+    _both(
         "a question gets the client's timeout twice",
         Change(f"{COMPAT}/_plans.py", "yield from sender._send_question((TYPE, ()), votes)", "pass"),
         tests=(f"{DIFFERENTIAL}::test_a_question_waits_once_for_the_default_timeout",),
