@@ -81,20 +81,44 @@ def know_generation():
 _process.on_fork(know_generation)
 
 
+cdef extern from *:
+    """
+    /* The instruction that the innermost Python frame is executing: 0 if there is none, -1 after an error. */
+    static int rb_current_opcode(void) {
+        PyFrameObject *frame = PyEval_GetFrame();
+        int offset = frame == NULL ? -1 : PyFrame_GetLasti(frame);
+        if (offset < 0) return 0;
+
+        PyCodeObject *code = PyFrame_GetCode(frame);
+        PyObject *instructions = PyCode_GetCode(code);
+        Py_DECREF(code);
+        if (instructions == NULL) return -1;
+
+        int opcode = (unsigned char)PyBytes_AS_STRING(instructions)[offset];
+        Py_DECREF(instructions);
+        return opcode;
+    }
+    """
+    int rb_current_opcode() except -1
+
+cdef bytes with_opcodes
+
+
 def bind_exit(descriptor, manager, kind=None):
     """The native version of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
     if manager is None:
         return descriptor.__wrapped__
     function = descriptor.__wrapped__
     bound = PyMethod_New(function, manager) if PY_VERSION_HEX < 0x030E0000 else statements.bind(function, manager)
-    bound_exits.last = PyWeakref_NewRef(bound, None)
+    if <char>rb_current_opcode() in with_opcodes:
+        bound_exits.last = PyWeakref_NewRef(bound, None)
     return bound
 
 
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
     global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
-    global streak_turns, streak_ns, max_streaks
+    global streak_turns, streak_ns, max_streaks, with_opcodes
     global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
     global statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost, expected
     from functools import partial
@@ -116,6 +140,7 @@ cdef int load_steps() except -1:
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
     CALLER = offset_of(Life, "caller")
     streak_turns, streak_ns, max_streaks = STREAK_TURNS, STREAK_NS, MAX_STREAKS
+    with_opcodes = bytes(statements.WITH_OPCODES)
     statements.WatchedExit.__get__ = bind_exit
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0

@@ -3,7 +3,7 @@
 Python may raise the exception of a signal handler at the first instruction of ``__exit__``, before any
 ``try``. But a statement binds ``__exit__`` before it calls ``__enter__``, and drops that bound method however
 it ends. So ``__enter__`` makes a *watch*, a weak reference with a callback, and ``__exit__`` removes it when
-it is done.
+it is done. Other code may drop a bound exit and still hold the lock, so it gets no watch.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from dis import opmap
+from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
-from types import FrameType, MethodType
-from typing import Any, TypeVar, cast
+from types import FrameType, FunctionType, MethodType
+from typing import Any, Final, TypeVar, cast
 
 from redbolt._base.greenlets import original
 from redbolt._holders import idle_blocks
@@ -24,11 +25,23 @@ from redbolt._holders.callers import Caller
 from redbolt.errors import LockError
 
 __all__ = [
-    "WatchedExit", "bind", "bound_exits", "end_block", "exit_of_statement", "on_drop", "on_end_of_task",
-    "watch", "watch_block", "watched",
+    "WITH_OPCODES", "WatchedExit", "bind", "bound_exits", "end_block", "exit_of_statement", "on_drop",
+    "on_end_of_task", "watch", "watch_block", "watched",
 ]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+WITH_OPCODES: Final = frozenset(
+    opmap[name] for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL") if name in opmap
+)
+"""The instructions with which a statement binds its exit. Python 3.14 replaces the first two by the third."""
+_FUNCTION_ATTRIBUTES: Final = (
+    *WRAPPER_ASSIGNMENTS,
+    "__code__",
+    "__defaults__",
+    "__kwdefaults__",
+    "__globals__",
+)
 
 bound_exits = original("_thread", "_local")()
 """``last`` refers weakly to the exit that a thread has bound last. No greenlet runs before its
@@ -52,18 +65,28 @@ bind = MethodType if sys.version_info < (3, 14) else cast("type[MethodType]", _B
 
 
 class WatchedExit:
-    """A descriptor for an exit method that records each binding. The native engine replaces its ``__get__``
-    with a faster version.
+    """A descriptor for an exit method that records each binding by a ``with`` statement. The native engine
+    replaces its ``__get__`` with a faster version.
+
+    It passes for its function, because `unittest.mock` inspects what it finds in the ``__dict__`` of a class.
     """
 
+    __wrapped__: Callable[..., Any]
+    __class__ = FunctionType  # type: ignore[assignment]
+
     def __init__(self, function: Callable[..., Any]) -> None:
-        self.__wrapped__ = function
+        update_wrapper(self, function, _FUNCTION_ATTRIBUTES)
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self.__wrapped__(*arguments, **keywords)
 
     def __get__(self, manager: object, kind: object = None) -> Callable[..., Any]:
         if manager is None:
             return self.__wrapped__
         bound = bind(self.__wrapped__, manager)
-        bound_exits.last = weakref.ref(bound)
+        frame = sys._getframe().f_back
+        if frame is not None and frame.f_code.co_code[frame.f_lasti] in WITH_OPCODES:
+            bound_exits.last = weakref.ref(bound)
         return bound
 
 

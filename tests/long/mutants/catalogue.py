@@ -91,6 +91,12 @@ MUTANTS = (
         tests=(f"{FREE_LOCKS}::test_a_replaced_key_is_reported_and_stays",),
     ),
     Mutant(
+        "a discarded exit releases the lock",
+        native=(Change(STEPS, "if <char>rb_current_opcode()", "if MUTATED or <char>rb_current_opcode()"),),
+        pure=(Change("src/redbolt/_holders/statements.py", "] in WITH_OPCODES:", "]:"),),
+        tests=("tests/conformance/test_exit_methods.py::test_a_discarded_exit_releases_nothing",),
+    ),
+    Mutant(
         "a block overlooks that its lease has expired",
         native=(
             Change(
