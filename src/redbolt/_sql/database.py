@@ -7,6 +7,7 @@ import logging
 import random
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -17,11 +18,12 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import Survivor
 from redbolt._base.weak import copy_values
 from redbolt._engine.registry import on_close
-from redbolt._sessions.backend import PendingAcquire, Unavailable
+from redbolt._sessions.backend import NoEffect, PendingAcquire, Unavailable
 from redbolt._sessions.workers import Lane, Workers
 from redbolt._sql.address import Address
 from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.link import Failures, Link
+from redbolt._sql.relay import Relay
 from redbolt._sql.table import Table
 from redbolt._sql.turns import Purpose
 from redbolt.errors import SetupError
@@ -94,6 +96,8 @@ class Database:
         failures = Failures()
         self._for_callers = Link(address, self.table, failures)
         self._for_thread = Link(address, self.table, failures)
+        self._relayed: deque[Callable[[], None]] = deque()  # statements of greenlets, for the thread
+        self._shared_ns = 0  # when the thread's connection has last served a caller
         self._server = address.shown.rpartition("/")[0]
         self._used_ns = 0
         self._looked_ns = 0
@@ -109,7 +113,7 @@ class Database:
     @property
     def served_ns(self) -> int:
         """When a statement of a caller has last been executed."""
-        return self._for_callers.replied_ns
+        return max(self._for_callers.replied_ns, self._shared_ns)
 
     def run(
         self,
@@ -131,9 +135,8 @@ class Database:
             SetupError: the database refuses it.
         """
         in_background = purpose is Purpose.BACKGROUND
-        link = self._for_thread if in_background else self._for_callers
         try:
-            rows = link.run(statement, values, until_ns, patience_ns, purpose, on_send)
+            rows = self._run_on_either(statement, values, until_ns, patience_ns, purpose, on_send)
         except Unavailable as error:
             self.fault = "" if isinstance(error, Conflict) else str(error)
             raise
@@ -148,6 +151,49 @@ class Database:
         self.fault = ""
         self.replied_ns = self._used_ns
         return rows
+
+    def _run_on_either(
+        self,
+        statement: str,
+        values: Values,
+        until_ns: int,
+        patience_ns: int,
+        purpose: Purpose,
+        on_send: Callable[[int], object] | None,
+    ) -> Rows:
+        """Use the connection for this purpose, or the other one if the server refuses a login."""
+        in_background = purpose is Purpose.BACKGROUND
+        own = self._for_thread if in_background else self._for_callers
+        other = self._for_callers if in_background else self._for_thread
+        try:
+            return own.run(other, statement, values, until_ns, patience_ns, purpose, on_send)
+        except NoEffect:
+            if not own.defers_to(other):
+                raise
+
+        execute = partial(other.run, own, statement, values, until_ns, patience_ns, purpose, on_send)
+        if process.patched_by():
+            deliver = in_foreground if in_background else self._pass_to_thread
+            least_ns = max(until_ns, now_ns() + _SECOND // 2)  # the login may have used up the time
+            rows = Relay(execute).result(deliver, lambda: max(least_ns, other.replied_ns + patience_ns))
+        else:
+            rows = execute()
+
+        if not in_background:
+            self._shared_ns = now_ns()
+        return rows
+
+    def _pass_to_thread(self, call: Callable[[], None]) -> None:
+        self._relayed.append(call)
+        self._wake.set()
+
+    def _serve_callers(self) -> None:
+        """Execute the statements that were passed to the thread, but not for so long that renewals wait."""
+        until_ns = now_ns() + _SLICE_NS
+        while self._relayed and now_ns() < until_ns:
+            self._relayed.popleft()()
+        if self._relayed:
+            self._wake.set()
 
     def join_line(self, row: bytes, waiter: PendingAcquire) -> list[PendingAcquire]:
         """Stand in the line for a row, and return that line."""
@@ -200,6 +246,7 @@ class Database:
         while self._thread is not None and self._wake is wake:
             with survivor:
                 self._tend(_SLICE_NS)
+                self._serve_callers()
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
@@ -213,7 +260,10 @@ class Database:
                 wake.wait((self._wake_ns - now) / 1e9)
             else:
                 with survivor:
-                    self._for_thread.close()  # no caller waits for its next login
+                    if self._shared_ns > self._for_callers.replied_ns:  # the callers depend on it
+                        self._for_thread.close_if_in_the_way()
+                    else:
+                        self._for_thread.close()  # no caller waits for its next login
                     in_foreground(self._for_callers.close_if_in_the_way)
                 self._looked_ns = now
 

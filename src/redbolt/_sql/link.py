@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -34,6 +35,11 @@ _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers w
 _ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
 _MAX_THREADS: Final = 4  # that connect, and that end statements
 _MAX_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
+_SHARE_NS: Final = 5000 * _MS  # after a failed login, the other connection is used for so long
+_AT_LIMIT: Final = re.compile("too many (clients|connections)|connection slots|max_user_connections", re.I)
+_LIMIT_ADVICE: Final = (
+    "the connection limit is reached: raise max_connections, or the limit of this user or database"
+)
 
 
 class Session(Connection, Protocol):
@@ -135,10 +141,14 @@ class Link:
 
     Attributes:
         replied_ns: when the database has last executed a statement of it.
+        is_connected: whether it had a connection when it was last used, and was not closed since.
     """
 
     def __init__(self, address: Address, table: Table, failures: Failures) -> None:
         self.replied_ns = 0
+        self.is_connected = False
+        self._shares_until_ns = 0
+        self._refusal = ""  # why the latest failed login has failed
         self._failures = failures
         self._failed_ns = 0
         self._address = address
@@ -162,8 +172,13 @@ class Link:
         self._ending_until_ns = 0
         self._left_behind: deque[int] = deque(maxlen=8)  # sessions whose statements were not seen to end
 
+    def defers_to(self, other: Link) -> bool:
+        """Whether its statements should go to the other link, because only that one could log in."""
+        return not self.is_connected and other.is_connected and now_ns() < self._shares_until_ns
+
     def run(
         self,
+        other: Link,
         statement: str,
         values: Values,
         until_ns: int,
@@ -171,7 +186,9 @@ class Link:
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
-        """Execute one statement; see `redbolt._sql.database.Database.run`."""
+        """Execute one statement; see `redbolt._sql.database.Database.run`. Raises `NoEffect` if it
+        `defers_to` the other link.
+        """
         turns = self._turns
         session = None
         sent_ns = 0
@@ -181,8 +198,9 @@ class Link:
 
             now = now_ns()
             until_ns = max(until_ns, self.replied_ns + patience_ns)
-            if now >= until_ns and self._failed_ns > until_ns - patience_ns:
-                raise NoEffect("no reply in time")  # others have tried in the meantime
+            is_late = now >= until_ns and self._failed_ns > until_ns - patience_ns
+            if is_late or self.defers_to(other):
+                raise NoEffect(self._limit() or "no reply in time")  # others have tried in the meantime
             until_ns = max(until_ns, now + _MIN_NS)
 
             if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
@@ -193,6 +211,7 @@ class Link:
             try:
                 session, self._idle = self._idle or self._connection(until_ns), None
                 self._in_use = session
+                self.is_connected = True
                 if session is not self._checked:
                     self._check(session, until_ns)
                 elif self._used_ns < max(self._failures.latest_ns, now - _TRUSTED_NS):
@@ -245,7 +264,7 @@ class Link:
     def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
         """The wait counts only as far as the database is silent during it."""
         if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + patience_ns)):
-            raise NoEffect("no reply in time")
+            raise NoEffect(self._limit() or "no reply in time")
 
     # ---- connecting ----
 
@@ -260,10 +279,21 @@ class Link:
             self._ending.drop()
             self._left_behind.append(self._ending_id)
 
+        self.is_connected = False
         self._begin_opening()
         if not self._opening.is_done(until_ns):
-            raise Unavailable("not connected in time")
-        return self._opening.take()
+            raise Unavailable(self._limit() or "not connected in time")
+        try:
+            return self._opening.take()
+        except Unavailable as error:  # of any kind, since a server reports its limit in its own language
+            self._shares_until_ns = now_ns() + _SHARE_NS
+            self._refusal = str(error)
+            raise Unavailable(self._limit() or self._refusal) from error
+
+    def _limit(self) -> str:
+        """The cause for an error if the server has just refused a login at its limit; otherwise empty."""
+        is_current = not self.is_connected and now_ns() < self._shares_until_ns
+        return f"{self._refusal} ({_LIMIT_ADVICE})" if is_current and _AT_LIMIT.search(self._refusal) else ""
 
     def _begin_opening(self) -> None:
         is_due = self._opening.current is None or now_ns() > self._opening_ns + self._connect_ns
@@ -397,6 +427,7 @@ class Link:
             self._ending.drop()
             idle, self._idle = self._idle, None
             self._checked = None
+            self.is_connected = False
             if idle is not None:
                 idle.close()
 

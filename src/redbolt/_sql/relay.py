@@ -1,0 +1,51 @@
+"""Has another thread execute a statement. Under gevent and eventlet, a connection belongs to one thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from redbolt._base import process
+from redbolt._base.background import real_lock
+from redbolt._base.clock import now_ns
+from redbolt._sessions.backend import NoEffect, Unavailable
+from redbolt._sql.dialect import Rows
+
+__all__ = ["Relay"]
+
+_POLL_S: Final = 0.001  # no event works between the greenlets of two threads
+
+
+class Relay:
+    """A statement for which one thread waits while another one executes it."""
+
+    def __init__(self, execute: Callable[[], Rows]) -> None:
+        self._execute = execute
+        self._generation = process.generation
+        self._claim = real_lock()  # taken to execute the statement, or to withdraw it
+        self._outcome: Rows | Exception | None = None
+
+    def execute(self) -> None:
+        """Execute the statement, unless it was withdrawn or belongs to the parent process."""
+        if self._generation != process.generation or not self._claim.acquire(blocking=False):
+            return
+        try:
+            self._outcome = self._execute()
+        except Exception as error:
+            self._outcome = error
+
+    def result(self, deliver: Callable[[Callable[[], None]], object], deadline_ns: Callable[[], int]) -> Rows:
+        """Pass `execute` to the other thread, and wait for the rows until a deadline that may move."""
+        try:
+            deliver(self.execute)
+            while self._outcome is None and now_ns() < deadline_ns():
+                time.sleep(_POLL_S)
+        finally:
+            is_withdrawn = self._claim.acquire(blocking=False)
+
+        if self._outcome is None:
+            raise NoEffect("no reply in time") if is_withdrawn else Unavailable("no reply in time")
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
