@@ -28,6 +28,8 @@ _NO_KEYS: Final[frozenset[int]] = frozenset()
 class Listener:
     """One waiter's share of a dispatcher. It is a `WakeEvent` whose wait also ends with an event.
 
+    Its owner first stores it and then adds it to `Dispatcher.listeners`, so that an interrupt cannot leak it.
+
     Attributes:
         asked: a bit for each node whose answer to `track` it awaits. Other answers do not concern it.
         has_channel: whether it has asked for a channel. An answer does not say whose query it belongs to, and
@@ -44,7 +46,6 @@ class Listener:
         self.key_ids = _NO_KEYS
         self.asked = 0
         self.has_channel = False
-        dispatcher.listeners[ticket or self] = self
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""

@@ -146,11 +146,8 @@ def _wait_in_queues(
         if queue.note_if_first(waiter, now):
             ticket = Ticket(engine, queue, template, waiter.new_token)
             dispatcher = dispatcher_for(engine, "queue")
-            try:
-                listener = dispatcher.listener_type(dispatcher, waiter.wake_event, ticket.value)
-            except BaseException:  # the dispatcher may have the listener already
-                dispatcher.listeners.pop(ticket.value, None)
-                raise
+            listener = dispatcher.listener_type(dispatcher, waiter.wake_event, ticket.value)
+            dispatcher.listeners[ticket.value] = listener
             waiter.listener = weakref.ref(listener)
             if len(queue.loop_monitors.senders) > 1:
                 until_ns = min(until_ns, queue.loop_monitors.check(queue, waiter, engine, now))

@@ -143,6 +143,7 @@ class Watch:
             if listener is not None:
                 self.close()
             listener = self.listener = dispatcher.listener_type(dispatcher, self._waiter.wake_event, name)
+            dispatcher.listeners[name or listener] = listener
             self._waiter.listener = weakref.ref(listener)
         return listener
 

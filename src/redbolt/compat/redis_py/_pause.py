@@ -113,6 +113,7 @@ class WaitingAcquire:
         if self._listener is None or self._listener.dispatcher is not dispatcher:
             self._stop_listening()
             self._listener = dispatcher.listener_type(dispatcher, self._wake_event)
+            dispatcher.listeners[self._listener] = self._listener
         return self._listener
 
     def _may_be_free(self, listener: Listener) -> bool:
