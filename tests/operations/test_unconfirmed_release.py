@@ -2,12 +2,15 @@
 
 import pickle
 from concurrent.futures import wait
+from contextlib import suppress
 
 import pytest
 
 import redbolt
 import redbolt.asyncio
 from redbolt._operations import unconfirmed
+from redbolt._pure.maintenance import Maintenance
+from tests.lock.test_interrupts import Interrupt, interrupted
 from tests.support.actors import Actors
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
@@ -178,6 +181,34 @@ def test_a_release_is_sent_before_a_child_of_multiprocessing_exits(valkey, engin
     with program("unconfirmed", "children", url=valkey.url, engine=engine_kind) as process:
         finish(process)
     eventually(lambda: raw(valkey, "KEYS", "*") == [])
+
+
+def test_a_release_is_written_without_the_agent(valkey, monkeypatch):
+    """A process may be frozen right after the block, before any other thread runs."""
+    with redbolt.Lock(valkey.url, "name", 600, engine="pure", confirm_release=False):
+        monkeypatch.setattr(Maintenance, "do_work", lambda self: None)
+    eventually(lambda: not raw(valkey, "EXISTS", "name"))
+    monkeypatch.undo()
+    settled()
+
+
+@pytest.mark.slow
+def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(valkey):
+    lock = redbolt.Lock(valkey.url, "name", 600, engine="pure", confirm_release=False, node_timeout=10)
+    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+        assert lock.acquire()
+        with Interrupt() as nowhere:
+            lock.release()
+
+    places = [place for place in nowhere.seen if "/_pure/" in place[0].co_filename]
+    assert any(place[0].co_name == "_send_undos" for place in places)
+    for place in places:
+        assert lock.acquire(blocking_timeout=20), place
+        assert raw(valkey, "GET", "name") == lock.lease.value
+        if interrupted(place, lock.release):
+            with suppress(redbolt.LockNotOwned):
+                lock.release()  # an interrupted release can be repeated
+        eventually(lambda: not raw(valkey, "EXISTS", "name"), what=f"it is free after {place}")
 
 
 def test_the_option_survives_a_pickle_and_reaches_a_decorator(valkey, proxy):

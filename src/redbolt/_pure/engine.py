@@ -48,7 +48,7 @@ from redbolt._pure.request import (
 from redbolt._pure.resp import PREPARED
 from redbolt._pure.votes import Votes
 from redbolt._pure.wake_event import WakeEvent
-from redbolt._redis.commands import RELEASE, Command
+from redbolt._redis.commands import RELEASE, TTL, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
 from redbolt._redis.timeouts import fixed_ns, patient_ns, smoothed_ns
@@ -194,14 +194,42 @@ class Engine:
         command: Command = RELEASE,
         extra: tuple[bytes, ...] = (),
     ) -> None:
-        """Queue a token-checked delete to the ``maybe_written`` nodes, without waiting for replies."""
+        """Send a token-checked delete to the ``maybe_written`` nodes, without waiting for replies."""
         process.check_process()
         prepared, arguments = PREPARED[command.index], (key, token, *extra)
         check(prepared, arguments)
         self._pool.maintenance.undos.append((undo_for(prepared, arguments), maybe_written))
-        self._pool.wake()
+        try:
+            self._send_undos()
+        finally:
+            self._pool.wake()
         if AGENT.missing:
             self._pool.do_alone(token)
+
+    def _send_undos(self) -> None:
+        """Write the queued undos now, since the process may be frozen before the agent runs. Without an idle
+        connection they are left to the agent.
+        """
+        pool = self._pool
+        if pool.lock._is_owned():  # type: ignore[attr-defined]
+            return  # a finalizer or a signal handler has interrupted the pool
+
+        owner = Request(PREPARED[TTL.index], (b"",), 0, 0, self._size)  # it is never sent
+        try:
+            if not pool.lock.acquire(timeout=0.25):  # a finalizer may hold a lock that the owner waits for
+                return
+            if pool.idle and not pool.closed_ns:
+                now = now_ns()
+                conn_set = pool.check_out(owner, True)
+                # Only the agent may write to a connection set that it has not checked out.
+                unconnected = ~_ready_nodes(conn_set) & ((1 << self._size) - 1)
+                if not unconnected or not any(_ready_nodes(other) & unconnected for other in pool.idle):
+                    pool.maintenance.send_undos(now, conn_set)
+                pool.put_back(conn_set, now, POST_LIMIT_NS)
+            pool.lock.release()
+        except BaseException:
+            self._give_up(Votes(), owner)
+            raise
 
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
         """Send a command along with the next one to each ready node, or alone a little later."""
@@ -805,3 +833,8 @@ def _is_readable(fd: int) -> bool:
     poll = greenlets.poll()
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(0))
+
+
+def _ready_nodes(conn_set: ConnectionSet) -> int:
+    """Return a bit for each node to which a connection set can write now."""
+    return sum(1 << conn.node.index for conn in conn_set.conns if conn is not None and conn.state == READY)

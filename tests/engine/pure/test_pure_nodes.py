@@ -75,7 +75,8 @@ def test_an_error_in_the_agent_is_logged_and_it_goes_on(
     care = engine._pool.maintenance
     with monkeypatch.context() as patch:
         patch.setattr(type(care), "_undo", lambda *_: 1 / 0)
-        engine.undo(KEY, TOKEN)
+        with engine._pool.lock:  # as in a finalizer, which leaves its undo to the agent
+            engine.undo(KEY, TOKEN)
         eventually(lambda: "ZeroDivisionError" in caplog.text)
     eventually(lambda: raw(valkey, "EXISTS", KEY) == 0)
 
