@@ -9,6 +9,7 @@ import pytest
 from redis.crc import key_slot
 from redis.exceptions import BusyLoadingError, ResponseError
 
+import redbolt
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
 from redbolt.local import LocalCluster
@@ -173,8 +174,6 @@ def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, mo
     with ExitStack() as stack:
         scenes = []
         for lock_type, callers in zip(TYPES, cycle(turns)):
-            if not lock_type.confirms_release:
-                continue  # as docs/locks.md says, its key may stay when the slot gets another server
             if lock_type.needs in REDIS and lock_type.name != "compat":  # which is redis-py's in a cluster
                 keys = stack.enter_context(closing(MovingKeys(cluster, [cluster.url])))
                 scenes.append(stack.enter_context(closing(Scene(lock_type, keys, REDIS, callers, "{shop}"))))
@@ -191,3 +190,11 @@ def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, mo
                 errors.append(error)
         if errors:
             raise ExceptionGroup("rules were broken", errors)
+
+
+@pytest.mark.gate
+def test_an_unconfirmed_release_reaches_the_new_primary(engine_kind, cluster):
+    slot = key_slot(b"order")
+    with redbolt.Lock(cluster.url, "order", 600, engine=engine_kind, confirm_release=False, node_timeout=10):
+        failover(cluster, slot)
+    eventually(lambda: not raw(owner(cluster, slot), "EXISTS", "order"))

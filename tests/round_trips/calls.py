@@ -9,6 +9,7 @@ from .worker import LEASE, new_name
 CALLS = {}
 INSTALLED = "`with` on a lock of redis-py after `install()`"
 ON_A_QUORUM = "`with` on a `RedLock` or `ReentrantRedLock`"
+UNCONFIRMED = "`with` on a `Lock` with `confirm_release=False`"
 OF_A_LOCKER = "a call of a `Locker`"
 
 
@@ -27,7 +28,7 @@ def plain_lock(worker):
     worker.count_block(worker.lock())
 
 
-@row("`with` on a `Lock` with `confirm_release=False`")
+@row(UNCONFIRMED)
 def unconfirmed_release(worker):
     worker.count_block(worker.lock(confirm_release=False))
     eventually(lambda: not unconfirmed._state.pending, 20)  # as in a real pause, the reply arrives in time

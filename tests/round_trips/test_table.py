@@ -8,7 +8,7 @@ import redbolt.compat
 from tests.conftest import KINDS
 from tests.support.actors import WAYS
 
-from .calls import CALLS, INSTALLED, ON_A_QUORUM, calls_on
+from .calls import CALLS, INSTALLED, ON_A_QUORUM, UNCONFIRMED, calls_on
 from .servers import CountedServers
 from .table import FIRST_LOCK, ON_DATABASES, ON_ZOOKEEPER, PROMISED
 from .worker import Worker, new_name
@@ -82,10 +82,11 @@ def test_each_row_is_counted():
 
 @each_case
 def test_each_call_takes_the_promised_round_trips(worker, server):
+    promised = {**PROMISED, UNCONFIRMED: 2} if server == "cluster" else PROMISED
     wrong = [
         f"{row}, call {number}: {count}"
         for row, calls in calls_on(server).items()
         for number, count in enumerate(counts_of(worker, row, calls))
-        if count.round_trips != PROMISED[row]
+        if count.round_trips != promised[row]
     ]
     assert not wrong, "\n".join(wrong)

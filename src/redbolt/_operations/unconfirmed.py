@@ -98,6 +98,9 @@ def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
     """Send the release of a valid lease for which nobody in this process waits. Return False, and change
     nothing, if the caller has to wait for the reply.
     """
+    if lock._lock_engine.slot is not None:  # in a cluster the reply may be a redirection
+        return False
+
     global was_used
     was_used = True
     state = _state
