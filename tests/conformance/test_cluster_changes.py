@@ -192,9 +192,17 @@ def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, mo
             raise ExceptionGroup("rules were broken", errors)
 
 
+def move_away(cluster, slot):
+    source = owner(cluster, slot)
+    move(cluster, slot, source, next(node for node in primaries(cluster) if node is not source))
+
+
 @pytest.mark.gate
 def test_an_unconfirmed_release_reaches_the_new_primary(engine_kind, cluster):
     slot = key_slot(b"order")
-    with redbolt.Lock(cluster.url, "order", 600, engine=engine_kind, confirm_release=False, node_timeout=10):
-        failover(cluster, slot)
+    lock = redbolt.Lock(cluster.url, "order", 600, engine=engine_kind, confirm_release=False, node_timeout=10)
+    assert not lock.locked()  # so that the acquire is not redirected
+    with lock:
+        move_away(cluster, slot)
+        assert raw(owner(cluster, slot), "EXISTS", "order")
     eventually(lambda: not raw(owner(cluster, slot), "EXISTS", "order"))

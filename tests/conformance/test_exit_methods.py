@@ -5,8 +5,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from unittest import mock
 
+import pytest
+
+from redbolt._holders.statements import WatchedExit
 from tests.conformance.cases import rule
 from tests.conformance.test_block_ends import NO_ERROR, has_no_client, manager
+
+
+@pytest.fixture(autouse=True)
+def _binding_of_the_engine(scene, engine_kind, monkeypatch):
+    """The first native lock of the test process has replaced the pure version for all locks."""
+    if engine_kind == "pure":
+        monkeypatch.setattr(WatchedExit, "__get__", WatchedExit._bind)
 
 
 @rule(callers=["threads"])

@@ -80,7 +80,7 @@ class WatchedExit:
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self.__wrapped__(*arguments, **keywords)
 
-    def __get__(self, manager: object, kind: object = None) -> Callable[..., Any]:
+    def _bind(self, manager: object, kind: object = None) -> Callable[..., Any]:
         if manager is None:
             return self.__wrapped__
         bound = bind(self.__wrapped__, manager)
@@ -88,6 +88,8 @@ class WatchedExit:
         if frame is not None and frame.f_code.co_code[frame.f_lasti] in WITH_OPCODES:
             bound_exits.last = weakref.ref(bound)
         return bound
+
+    __get__ = _bind
 
 
 def watched(method: F) -> F:
