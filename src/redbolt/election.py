@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.background import Foreground
 from redbolt._base.log import Survivor
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
@@ -52,8 +53,8 @@ class Leader(LeaderBase):
         self._closed = False
         self._holds: Lease | None = None  # until it is given back
         self._waiter: Waiter | None = None
-        self._watcher: threading.Thread | None = None
-        self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
+        self._watcher: Foreground | None = None
+        self._thread = Foreground(self._work, f"redbolt leader {name!r}")
         atexit.register(self._at_exit)
         self._thread.start()
 
@@ -115,7 +116,7 @@ class Leader(LeaderBase):
             self._leading.notify_all()
 
     def _in_callback(self) -> bool:
-        return threading.current_thread() in (self._thread, self._watcher)
+        return any(thread is not None and thread.is_current() for thread in (self._thread, self._watcher))
 
     def __enter__(self) -> Self:
         return self
@@ -184,9 +185,7 @@ class Leader(LeaderBase):
     def _serve(self) -> None:
         """Tell the application of the beginning and the end of a term."""
         returned = threading.Event()
-        self._watcher = threading.Thread(
-            target=self._watch, args=(returned,), name=f"{self._thread.name} watcher", daemon=True
-        )
+        self._watcher = Foreground(lambda: self._watch(returned), f"{self._thread.name} watcher")
         with self._leading:  # the watcher must not find the lease missing
             self._watcher.start()
             self._lease = self.lock._own_leases.get(ANYBODY)

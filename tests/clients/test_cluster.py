@@ -344,7 +344,7 @@ def test_close_ends_the_thread_that_looks_after_leases(engine_kind: str, cluster
     assert lock.acquire()
     known = lock._lock_engine._cluster
     known.refresh()
-    thread = known._renewing
+    thread = known._renewing.thread
     redbolt.close()
     eventually(lambda: not thread.is_alive())
     known.refresh()  # as by a lookup that was under way

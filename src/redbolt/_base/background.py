@@ -29,7 +29,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from redbolt._base import greenlets, process
 from redbolt._base.greenlets import original
@@ -38,9 +38,12 @@ from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
 
 __all__ = [
-    "Background", "Foreground", "OnDemand", "Signal", "in_foreground", "is_side_thread", "real_lock",
-    "real_rlock", "shared_rlock", "start_helper", "usable_wait",
+    "Background", "Foreground", "OnDemand", "RealThread", "Signal", "in_foreground", "is_side_thread",
+    "real_lock", "real_rlock", "shared_rlock", "start_helper", "usable_wait",
 ]  # fmt: skip
+
+RealThread: TypeAlias = "threading.Thread"
+"""For annotations in other modules, which may not name that class."""
 
 _Call = Callable[[], object]
 _TURN_S: Final = 0.001  # for so long a side thread waits, or lets its helpers run, while it has any

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process, system
+from redbolt._base.background import is_side_thread
 
 __all__ = [
     "NEVER",
@@ -23,6 +25,7 @@ NEVER: Final = 1 << 62
 
 _CLOCK_ID = system.CLOCK_ID
 _gettime_ns = system.clock_gettime_ns
+_POLL_S = 0.05
 _offset_ns = 0
 _moved = threading.Condition()
 _hooks: list[Callable[[int], None]] = []
@@ -61,9 +64,18 @@ def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> N
     """Sleep until the clock reads ``deadline_ns`` or later, or until ``unless()`` is true after
     `wake_sleepers`.
     """
+    if is_side_thread():  # the condition belongs to the program's greenlets
+        _sleep(deadline_ns, unless, time.sleep, _POLL_S)
+        return
     with (moved := _moved):
-        while (left := deadline_ns - now_ns()) > 0 and not (unless is not None and unless()):
-            moved.wait(min(left / 1e9, system.LONGEST_WAIT))
+        _sleep(deadline_ns, unless, moved.wait, system.LONGEST_WAIT)
+
+
+def _sleep(
+    deadline_ns: int, unless: Callable[[], bool] | None, wait: Callable[[float], object], longest: float
+) -> None:
+    while (left := deadline_ns - now_ns()) > 0 and not (unless is not None and unless()):
+        wait(min(left / 1e9, longest))
 
 
 def wake_sleepers() -> None:

@@ -4,6 +4,7 @@ blocks.
 
 from __future__ import annotations
 
+import _socket
 import threading
 from importlib import import_module
 from typing import Any, Protocol
@@ -11,7 +12,7 @@ from typing import Any, Protocol
 from redbolt._base import process
 from redbolt._base.system import WINDOWS, select
 
-__all__ = ["Poll", "allow_waits_here", "blocking_poll", "original", "poll"]
+__all__ = ["Poll", "allow_waits_here", "blocking_poll", "original", "poll", "shut_down"]
 
 
 class Poll(Protocol):
@@ -30,6 +31,14 @@ def original(module: str, name: str) -> Any:
     if library == "eventlet":
         return getattr(import_module("eventlet.patcher").original(module), name)
     return getattr(import_module(module), name)
+
+
+def shut_down(sock: Any, how: int) -> None:
+    """Shut down the TCP connection of a socket, from any thread. TLS and the socket's hub take no part."""
+    for name in ("fd", "_sock"):  # where the wrappers of eventlet and of gevent keep the socket
+        sock = getattr(sock, name, sock)
+    if isinstance(sock, _socket.socket):  # else gevent has closed it
+        _socket.socket.shutdown(sock, how)
 
 
 def blocking_poll() -> Poll:

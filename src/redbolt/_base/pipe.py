@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 
-from redbolt._base.system import files
+from redbolt._base.system import files, unpatched_files
 
 __all__ = ["Pipe"]
 
@@ -40,17 +40,17 @@ class Pipe:
             return False
 
     def wake(self) -> None:
-        """End the poll that runs, or else the next one."""
+        """End the poll that runs, or else the next one. It switches no greenlets."""
         if self.is_ours():
             try:
-                files.write(self._ends[0][1], b"\0")
+                unpatched_files.write(self._ends[0][1], b"\0")
             except (OSError, IndexError):
                 pass  # the pipe is full, so the poll ends anyway; or it was just closed
 
     def drain(self) -> None:
-        """Empty the pipe, so that the next poll waits again. It must be readable, or eventlet would block."""
+        """Empty the pipe, so that the next poll waits again."""
         try:
-            files.read(self._ends[0][0], 65_536)
+            unpatched_files.read(self._ends[0][0], 65_536)
         except BlockingIOError:
             pass
 

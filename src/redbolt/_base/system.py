@@ -14,25 +14,20 @@ import struct
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from queue import SimpleQueue
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+from typing import Any, Final
 
 __all__ = [
     "AF_UNIX", "CLOCK_ID", "CONNECTING_ERRORS", "ENGINE_VARIABLE", "ENVIRONMENT", "LINGER_RESET",
-    "LONGEST_WAIT", "WINDOWS", "clock_gettime_ns", "files", "register_at_fork", "require_posix", "select",
-    "strerror", "watcher_for",
+    "LONGEST_WAIT", "POLL_ERROR", "POLL_IN", "POLL_INVALID", "POLL_OUT", "WINDOWS", "SelectPoll",
+    "clock_gettime_ns", "files", "register_at_fork", "require_posix", "select", "socket_pair", "strerror",
+    "unpatched_files",
 ]  # fmt: skip
 
 WINDOWS: Final = sys.platform == "win32"
 
-_IN, _OUT, _ERROR, _INVALID = 1, 4, 8, 32  # the events of `_Poll`
+POLL_IN, POLL_OUT, POLL_ERROR, POLL_INVALID = 1, 4, 8, 32  # the events of `SelectPoll`
 # Windows words these errors differently, and in the user's language. Causes are recognised by their text.
 _WINSOCK_ERRORS: Final = {
     10051: "Network is unreachable",
@@ -57,7 +52,7 @@ def strerror(code: int, default: str | None = None) -> str:
     return default or (errno.errorcode.get(code, str(code)) if code > 10_000 else os.strerror(code))
 
 
-class _Poll:
+class SelectPoll:
     """`select.poll`, built on `select.select`. Another thread may change it during a wait, for the next."""
 
     def __init__(self) -> None:
@@ -81,12 +76,12 @@ class _Poll:
 
 
 def _ready(wanted: dict[int, int], seconds: float | None) -> list[tuple[int, int]]:
-    reading = [fd for fd, events in wanted.items() if events & _IN]
-    writing = [fd for fd, events in wanted.items() if events & _OUT]
+    reading = [fd for fd, events in wanted.items() if events & POLL_IN]
+    writing = [fd for fd, events in wanted.items() if events & POLL_OUT]
     found: dict[int, int] = {}
     # A connect that has failed is only in the third list.
     lists = _select.select(reading, writing, writing, seconds)
-    for fds, event in zip(lists, (_IN, _OUT, _ERROR), strict=True):
+    for fds, event in zip(lists, (POLL_IN, POLL_OUT, POLL_ERROR), strict=True):
         for fd in fds:
             found[fd] = found.get(fd, 0) | event
     return list(found.items())
@@ -96,7 +91,7 @@ def _ready_or_invalid(fd: int, events: int) -> list[tuple[int, int]]:
     try:
         return _ready({fd: events}, 0)
     except OSError:
-        return [(fd, _INVALID)]
+        return [(fd, POLL_INVALID)]
 
 
 class _SocketFiles:
@@ -106,7 +101,7 @@ class _SocketFiles:
         self._ends: dict[int, socket.socket] = {}
 
     def pipe(self) -> tuple[int, int]:
-        reader, writer = _socket_pair()
+        reader, writer = socket_pair()
         self._ends |= {reader.fileno(): reader, writer.fileno(): writer}
         return reader.fileno(), writer.fileno()
 
@@ -128,116 +123,16 @@ class _SocketFiles:
         return os.stat_result((0,) * 10)
 
 
-def _socket_pair() -> tuple[socket.socket, socket.socket]:
+def socket_pair() -> tuple[socket.socket, socket.socket]:
     reader, writer = socket.socketpair()
     writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a byte may wait 200 ms for an ACK
     writer.setblocking(False)
     return reader, writer
 
 
-class _Watcher:
-    """`add_reader` and `add_writer` for a proactor loop, which has neither. Only for the loop's thread.
-
-    While there are sockets to watch, a thread waits until one is ready, and has the loop call back. The
-    thread keeps neither this object nor the loop alive.
-    """
-
-    _poll: _Poll
-    _writer: socket.socket  # a byte has the thread look at `_poll` again
-
-    def __init__(self, loop: AbstractEventLoop) -> None:
-        self._loop = weakref.ref(loop)
-        self._callbacks: dict[tuple[int, int], Callable[[], object]] = {}  # by socket and event
-        self._stop: Callable[[], object] | None = None
-
-    def add_reader(self, fd: int, callback: Callable[[], object]) -> None:
-        self._callbacks[fd, _IN] = callback
-        self._update(fd)
-
-    def add_writer(self, fd: int, callback: Callable[[], object]) -> None:
-        self._callbacks[fd, _OUT] = callback
-        self._update(fd)
-
-    def remove_reader(self, fd: int) -> None:
-        if self._callbacks.pop((fd, _IN), None):
-            self._update(fd)
-
-    def remove_writer(self, fd: int) -> None:
-        if self._callbacks.pop((fd, _OUT), None):
-            self._update(fd)
-
-    def _update(self, fd: int) -> None:
-        if self._stop is None:
-            self._start()
-        if events := sum(event for event in (_IN, _OUT) if (fd, event) in self._callbacks):
-            self._poll.register(fd, events)
-        else:
-            self._poll.unregister(fd)
-        with suppress(BlockingIOError):  # enough bytes are waiting
-            self._writer.send(b"\0")
-        if not self._callbacks and self._stop is not None:
-            self._stop()
-            self._stop = None
-
-    def _start(self) -> None:
-        reader, self._writer = _socket_pair()
-        self._poll = _Poll()
-        self._poll.register(reader.fileno(), _IN)
-        served: SimpleQueue[None] = SimpleQueue()
-        arguments = weakref.ref(self), self._poll, reader, served
-        threading.Thread(target=_watch, args=arguments, name="redbolt-watcher", daemon=True).start()
-        self._stop = weakref.finalize(self, _end_watch, self._writer, served)
-
-    def ask_loop(self, served: SimpleQueue[None]) -> None:
-        """Have the loop call back. For the watching thread."""
-        if (loop := self._loop()) is not None:
-            with suppress(RuntimeError):  # it is closed
-                loop.call_soon_threadsafe(self._serve, served)
-
-    def _serve(self, served: SimpleQueue[None]) -> None:
-        # Poll again, and check each callback before its call: a number may be another socket's by now.
-        callbacks = self._callbacks.copy()
-        try:
-            for fd, events in self._poll.poll(0):
-                for event in (_IN, _OUT):
-                    callback = callbacks.get((fd, event))
-                    is_due = events & (event | _ERROR | _INVALID)
-                    if is_due and callback and callback is self._callbacks.get((fd, event)):
-                        callback()
-        finally:
-            served.put(None)
-
-
-def _watch(
-    known: weakref.ref[_Watcher], poll: _Poll, reader: socket.socket, served: SimpleQueue[None]
-) -> None:
-    with reader, suppress(ConnectionError):
-        while True:
-            ready = dict(poll.poll())
-            if ready.pop(reader.fileno(), 0):
-                if not reader.recv(65_536):
-                    return
-            elif (watcher := known()) is not None:
-                watcher.ask_loop(served)
-                del watcher
-                served.get()  # the sockets stay ready until then
-
-
-def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
-    writer.close()
-    served.put(None)
-
-
-def watcher_for(loop: AbstractEventLoop) -> _Watcher | None:
-    """What watches sockets for an event loop; None if the loop does so itself."""
-    from asyncio.proactor_events import BaseProactorEventLoop  # programs with threads do not import asyncio
-
-    return _Watcher(loop) if isinstance(loop, BaseProactorEventLoop) else None
-
-
 if sys.platform == "win32":
-    select = SimpleNamespace(poll=_Poll, POLLIN=_IN, POLLOUT=_OUT)
-    files = _SocketFiles()
+    select = SimpleNamespace(poll=SelectPoll, POLLIN=POLL_IN, POLLOUT=POLL_OUT)
+    files = unpatched_files = _SocketFiles()
     AF_UNIX = 1  # Winsock's number; no socket has it, since `Node` refuses a path
     CONNECTING_ERRORS = frozenset((errno.EWOULDBLOCK,))
     LINGER_RESET = struct.pack("HH", 1, 0)
@@ -253,6 +148,7 @@ if sys.platform == "win32":
 
 else:
     import os as files
+    import posix as unpatched_files  # eventlet has `os.read` and `os.write` switch greenlets
     import select
     from os import register_at_fork
     from socket import AF_UNIX

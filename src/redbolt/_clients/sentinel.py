@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
-import threading
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from queue import Empty, Queue
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlencode
@@ -17,6 +17,7 @@ from redis.exceptions import NoPermissionError, RedisError
 from redis.retry import Retry
 from redis.utils import str_if_bytes
 
+from redbolt._base.background import start_helper
 from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
 from redbolt._clients.key_names import is_for_asyncio
@@ -143,7 +144,7 @@ class SentinelPrimary:
 
         for sentinel in order:
             try:
-                threading.Thread(target=ask, args=(sentinel,), name="redbolt-discovery", daemon=True).start()
+                start_helper(partial(ask, sentinel), "redbolt-discovery")
             except RuntimeError:  # the process can start no more threads
                 ask(sentinel)
         results: dict[Address, _Answer | Exception] = {}

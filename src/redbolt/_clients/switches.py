@@ -5,7 +5,6 @@ happened: after a failover that was asked for, it learns only seconds later that
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Any, Final
@@ -14,6 +13,9 @@ import redis
 from redis.exceptions import NoPermissionError, RedisError
 
 from redbolt._base import process
+from redbolt._base.background import Background, in_foreground
+from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.greenlets import shut_down
 from redbolt._base.log import Survivor
 from redbolt._clients.sentinel import SentinelPrimary
 
@@ -32,9 +34,9 @@ class _Watch:
     def __init__(self, primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
         self._primary = primary
         self._on_switch = on_switch
-        self._over = threading.Event()
+        self._is_over = False
         self._listening: Any = None
-        self._thread = threading.Thread(target=self._run, name="redbolt-sentinel", daemon=True)
+        self._thread = Background(self._run, "redbolt-sentinel")
 
     def start(self) -> None:
         """Start the thread."""
@@ -42,13 +44,13 @@ class _Watch:
 
     def _run(self) -> None:
         survivor = Survivor(f"the thread that listens to {self._primary.label}")
-        while not self._over.is_set():
+        while not self._is_over:
             for address in self._primary.in_order():
                 with survivor, suppress(RedisError, OSError, ValueError):  # the next one may answer
                     self._listen(address)
-                if self._over.is_set():
+                if self._is_over:
                     return
-            self._over.wait(_PAUSE)
+            sleep_until(now_ns() + int(_PAUSE * 1e9), unless=lambda: self._is_over)
 
     def _listen(self, address: tuple[str, int]) -> None:
         try:
@@ -64,7 +66,7 @@ class _Watch:
             self._listening = pubsub
             pubsub.subscribe(*channels)
             silences = 0
-            while not self._over.is_set() and silences < 2:
+            while not self._is_over and silences < 2:
                 message = pubsub.get_message(timeout=_SILENCE)
                 silences = silences + 1 if message is None else 0
                 if message is None:
@@ -81,16 +83,16 @@ class _Watch:
 
     def end(self) -> None:
         """End the thread, which may be reading."""
-        self._over.set()
+        self._is_over = True
+        in_foreground(wake_sleepers)
         connection = getattr(self._listening, "connection", None)
         reading = getattr(connection, "_sock", None)
         if reading is not None:
             try:
-                reading.shutdown(socket.SHUT_RDWR)
+                shut_down(reading, socket.SHUT_RDWR)
             except OSError:
                 pass  # it has ended by itself
-        if self._thread.is_alive():  # else another thread is just about to start it
-            self._thread.join(_PAUSE)
+        self._thread.join(_PAUSE)
 
 
 _watches: dict[SentinelPrimary, _Watch] = {}
@@ -101,7 +103,11 @@ def watch(primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
     if primary not in _watches:
         made = _Watch(primary, on_switch)
         if _watches.setdefault(primary, made) is made:  # several threads may come here at once
-            made.start()
+            try:
+                made.start()
+            except RuntimeError:  # no thread can be started: the next search for the primary tries again
+                _watches.pop(primary, None)
+                raise
 
 
 def end_watches(keep: Container[object] = ()) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 from typing import Final
 
 from redis.crc import key_slot
 
 from redbolt._base import process
+from redbolt._base.background import Background, shared_rlock
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.log import Survivor
 from redbolt._base.weak import copy_members, copy_values
@@ -30,9 +30,9 @@ class Cluster:
     def __init__(self, node: Node) -> None:
         """``node``: the cluster, with its seeds and the login for all servers."""
         self.node = node
-        self._lock = threading.RLock()
-        self._asking = threading.RLock()  # while the servers are asked, which may take long
-        self._renewing: threading.Thread | None = None
+        self._lock = shared_rlock()
+        self._asking = shared_rlock()  # while the servers are asked, which may take long
+        self._renewing: Background | None = None
         self._read_ns = 0  # when the slots were last asked for
         self.refreshed_ns = 0  # when that last ended, with or without an answer
         self._seeds: list[Address] = [*getattr(node.discovery, "addresses", ())]
@@ -44,9 +44,13 @@ class Cluster:
 
     def after_fork(self) -> None:
         """Forget the threads of the parent, and locks that they may hold."""
-        self._lock = threading.RLock()
-        self._asking = threading.RLock()
+        self.replace_mutexes()
         self._renewing = None
+
+    def replace_mutexes(self) -> None:
+        """Create mutexes for the kind of threads that the process has now."""
+        self._lock = shared_rlock()
+        self._asking = shared_rlock()
 
     def close(self) -> None:
         """Stop renewing leases, since the engines of the servers end their renewals."""
@@ -132,20 +136,26 @@ class Cluster:
             for engine in copy_values(self._engines):
                 engine.follow()
             if self._renewing is None and self._renewals():
-                self._renewing = threading.Thread(
-                    target=self._renew_moving, name="redbolt-cluster", daemon=True
-                )
-                self._renewing.start()
+                self._start_renewing()
+
+    def _start_renewing(self) -> None:
+        thread: Background = Background(lambda: self._renew_moving(thread), "redbolt-cluster")
+        try:
+            self._renewing = thread
+            thread.start()
+        except BaseException:
+            self._renewing = None
+            raise
 
     def _renewals(self) -> list[SlotRenewal]:
         engines = copy_values(self._engines)
         return [each for engine in engines for each in copy_members(engine.renewals) if not each.is_stopped]
 
-    def _renew_moving(self) -> None:
+    def _renew_moving(self, thread: Background) -> None:
         """Renew leases whose keys are migrating between servers, which the agent cannot do. This continues
         until no renewal has failed for a whole lease.
         """
-        failed_ns, thread = now_ns(), threading.current_thread()
+        failed_ns = now_ns()
         survivor = Survivor("the renewal of locks whose slots move")
         while self._renewing is thread:
             renewals = self._renewals()
@@ -176,10 +186,16 @@ def _after_fork() -> None:
         cluster.after_fork()
 
 
+def _after_patch() -> None:
+    for cluster in copy_values(_clusters):
+        cluster.replace_mutexes()
+
+
 def _close() -> None:
     for cluster in copy_values(_clusters):
         cluster.close()
 
 
 process.on_fork(_after_fork)
+process.on_patch(_after_patch)
 on_close(_close)

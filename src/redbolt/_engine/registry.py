@@ -7,15 +7,15 @@ connections, and are freed as soon as no lock refers to them.
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from operator import itemgetter
 from typing import Final
 
 from redbolt._base import process
+from redbolt._base.background import OnDemand, shared_rlock
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
-from redbolt._base.log import Survivor
 from redbolt._base.system import register_at_fork
 from redbolt._base.weak import copy_members
 from redbolt._engine.contract import Engine
@@ -32,13 +32,12 @@ _MAX_KEPT: Final = (
 )
 _END_S: Final = 0.1  # longest wait for the end of the thread
 
-_lock = threading.RLock()  # reentrant: a signal handler may create a lock while its thread creates one
+_lock = shared_rlock()  # reentrant: a signal handler may create a lock while its thread creates one
 _engines: dict[Hashable, dict[tuple[Node, ...], Engine]] = {}  # by kind, servers and databases
 _all: weakref.WeakSet[Engine] = weakref.WeakSet()  # includes closed engines that only older locks use
 _closing: list[Callable[[], object]] = []
 _idling: list[Callable[[Callable[[Engine], bool]], object]] = []
 _freeing: list[Callable[[], object]] = []
-_sweeper: threading.Thread | None = None  # runs while some servers have more than `_FEW` engines
 
 
 def get_or_create(
@@ -142,50 +141,35 @@ def _free(logins: dict[tuple[Node, ...], Engine], old: list[tuple[Node, ...]]) -
             hook()
 
 
+def _crowded() -> list[dict[tuple[Node, ...], Engine]]:
+    """The engines of those servers that have more than a few."""
+    return [logins for logins in _engines.copy().values() if len(logins) > _FEW]
+
+
+def _sweep_later() -> None:
+    sleep_until(now_ns() + _CHECK_NS, unless=_sweeper.is_ended)
+    if not _sweeper.is_ended():
+        for logins in _crowded():
+            _sweep(logins, _MAX_KEPT)
+
+
+_sweeper: Final = OnDemand("redbolt-idle", "the thread that closes idle connections", _sweep_later, _crowded)
+
+
 def _start_sweeper() -> None:
-    """Start the thread if it does not run. The mutex is held."""
-    global _sweeper
-    if (_sweeper is None or not _sweeper.is_alive()) and not process.is_subinterpreter():
-        _sweeper = threading.Thread(target=_keep_sweeping, name="redbolt-idle", daemon=True)
-        try:
+    if not process.is_subinterpreter():
+        with suppress(RuntimeError):  # the process can start no more threads
             _sweeper.start()
-        except RuntimeError:  # the process can start no more threads
-            _sweeper = None
-
-
-def _keep_sweeping() -> None:
-    global _sweeper
-    survivor = Survivor("the thread that closes idle connections")
-    while True:
-        sleep_until(now_ns() + _CHECK_NS, unless=_is_ended)
-        with _lock:
-            if _is_ended():
-                return
-            crowded = [logins for logins in _engines.values() if len(logins) > _FEW]
-            if not crowded:
-                _sweeper = None
-                return
-        while crowded:
-            with survivor:
-                _sweep(crowded.pop(), _MAX_KEPT)
-
-
-def _is_ended() -> bool:
-    return _sweeper is not threading.current_thread()
 
 
 def _end_sweeper() -> None:
     """End the thread, also before a fork, of which Python would warn. The next new engine starts another."""
-    global _sweeper
-    thread, _sweeper = _sweeper, None
-    if thread is not None and thread.is_alive() and thread is not threading.current_thread():
-        wake_sleepers()
-        thread.join(_END_S)
+    _sweeper.end(wake_sleepers, _END_S)
 
 
 def _new_mutex() -> None:
     global _lock
-    _lock = threading.RLock()
+    _lock = shared_rlock()
 
 
 register_at_fork(before=_end_sweeper)

@@ -15,7 +15,7 @@ from types import CodeType, FrameType
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._base.background import real_rlock, start_helper
+from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns
 from redbolt._holders.blocks import Block
 from redbolt.errors import quoted
@@ -39,22 +39,17 @@ class _Seen:
 
 
 _blocks: dict[Block[Any], _Seen] = {}
-_mutex = real_rlock()
-_is_running = False
 
 
 def add(lock: Any, block: Block[Any], frame: FrameType) -> None:
     """Start monitoring a block in the generator of this frame."""
-    global _is_running
     lease_ns = lock._renewed_lease_ns()
     if not lease_ns or _is_context_manager(frame):
         return
 
-    with _mutex, suppress(RuntimeError):  # no thread can be started
-        _blocks[block] = _Seen(lock._server_key, frame.f_lineno, lease_ns, now_ns())
-        if not _is_running:
-            start_helper(_look, "redbolt-idle-blocks")
-            _is_running = True
+    _blocks[block] = _Seen(lock._server_key, frame.f_lineno, lease_ns, now_ns())
+    with suppress(RuntimeError):  # no thread can be started
+        _monitor.start()
 
 
 def _is_context_manager(frame: FrameType) -> bool:
@@ -64,22 +59,14 @@ def _is_context_manager(frame: FrameType) -> bool:
 
 
 def _look() -> None:
-    global _is_running
-    generation = process.generation
-    while generation == process.generation:
-        time.sleep(_PAUSE_S)
-        for block, seen in _blocks.copy().items():
-            try:
-                if not _needs_another_look(block, seen):
-                    del _blocks[block]
-            except Exception:
-                _blocks.pop(block, None)
-                _log.exception("cannot tell whether the block of lock %s goes on", quoted(seen.name))
-
-        with _mutex:
-            if not _blocks:
-                _is_running = False
-                return
+    time.sleep(_PAUSE_S)
+    for block, seen in _blocks.copy().items():
+        try:
+            if not _needs_another_look(block, seen):
+                del _blocks[block]
+        except Exception:
+            _blocks.pop(block, None)
+            _log.exception("cannot tell whether the block of lock %s goes on", quoted(seen.name))
 
 
 def _needs_another_look(block: Block[Any], seen: _Seen) -> bool:
@@ -135,11 +122,5 @@ def _is_stream(code: CodeType) -> bool:
     return kind == _AFTER_YIELD_FROM or any(one.argval <= offset < one.offset for one in loops)
 
 
-def _after_fork() -> None:
-    global _mutex, _is_running
-    _mutex = real_rlock()
-    _is_running = False
-    _blocks.clear()
-
-
-process.on_fork(_after_fork)
+_monitor: Final = OnDemand("redbolt-idle-blocks", "the thread that finds idle blocks", _look, lambda: _blocks)
+process.on_fork(_blocks.clear)

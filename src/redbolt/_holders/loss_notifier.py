@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import atexit
 import logging
-import threading
 import weakref
 from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process
+from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
-from redbolt._base.log import Survivor
 from redbolt._engine import Engine, WakeEvent
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -39,10 +38,15 @@ class Losses:
 
     def __init__(self, wake_event: WakeEvent) -> None:
         self.wake_event = wake_event
-        self._lock = threading.RLock()  # reentrant: a signal handler may acquire a lock, too
         # The callbacks of each lease, and the lease itself if it must stay alive until its loss is reported.
         self._known: dict[weakref.ref[Lease], tuple[tuple[OnLost, ...], Lease | None]] = {}
-        self._thread: threading.Thread | None = None
+        self._thread = OnDemand(
+            "redbolt-lost",
+            "the thread that reports lost locks",
+            step=self._wait_and_notify,
+            has_work=lambda: self._known or self._was_woken,
+        )
+        self._was_woken = False
         self._over = False
 
     def listen(self, lease: Lease, on_lost: OnLost) -> None:
@@ -54,23 +58,12 @@ class Losses:
 
         if lease.found_lost:  # lost after it was handed off, before this callback was added
             self.wake_event.wake()
-        if self._thread is None:
-            self._start()
+        if not self._over:
+            self._thread.start()
 
     def wake_tasks_at_loss(self, lease: Lease) -> None:
         """Wake the tasks that wait for the loss of a lease when it is found lost, before any callback."""
         self.listen(lease, _wake_sleepers)
-
-    def _start(self) -> None:
-        with self._lock:
-            if self._thread is None and not self._over:
-                thread = threading.Thread(target=self._run, name="redbolt-lost", daemon=True)
-                self._thread = thread
-                try:
-                    thread.start()
-                except BaseException:
-                    self._thread = None
-                    raise
 
     def forget(self, lease: Lease) -> None:
         """Stop monitoring a lease that was released or belongs to another lock. A loss that was found before
@@ -84,18 +77,9 @@ class Losses:
         elif found is not None and _wake_sleepers in found[0] and lease.is_claimed():
             self.wake_tasks_at_loss(lease)  # they wait for the lease, whichever lock it belongs to
 
-    def _run(self) -> None:
-        survivor = Survivor("the thread that reports lost locks")
-        while not self._over:
-            woken = self.wake_event.wait(now_ns() + _LINGER_NS)
-            with survivor:
-                self._notify()
-            if not woken and not self._known:
-                with self._lock:
-                    self._thread = None  # first: a concurrent `listen` sees this, or its lease is seen here
-                    if not self._known:
-                        return
-                    self._thread = threading.current_thread()
+    def _wait_and_notify(self) -> None:
+        self._was_woken = self.wake_event.wait(now_ns() + _LINGER_NS)
+        self._notify()
 
     def _notify(self) -> None:
         for known, (listeners, kept) in list(self._known.items()):
@@ -116,10 +100,7 @@ class Losses:
     def end(self) -> None:
         """Stop the thread when the interpreter exits."""
         self._over = True
-        thread = self._thread
-        if thread is not None:
-            self.wake_event.wake()
-            thread.join(_JOIN_S)
+        self._thread.end(self.wake_event.wake, _JOIN_S)
 
 
 def _wake_sleepers(lease: Lease, reason: str) -> None:

@@ -14,7 +14,7 @@ import time
 from typing import Final, Protocol
 
 from redbolt._base import clock, greenlets, process
-from redbolt._base.background import Background, real_lock, usable_wait
+from redbolt._base.background import Background, RealThread, real_lock, usable_wait
 from redbolt._base.clock import NEVER
 from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
@@ -67,8 +67,8 @@ class Agent:
         self._only_one = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
         self.ident = 0  # id of the thread, once it runs
-        self._started: threading.Thread | None = None  # the last one started; if two start at once, one ends
-        self._thread: threading.Thread | None = None  # the last thread that acquired `_only_one`
+        self._started: RealThread | None = None  # the last one started; if two start at once, one ends
+        self._thread: RealThread | None = None  # the last thread that acquired `_only_one`
         self._ready: set[int] = set()  # descriptors with events
         self._called = False  # `due` was called since the last check whether the thread may end
         self._hurried = False  # it ends as soon as nothing is left to do
@@ -275,7 +275,7 @@ def _is_quiet(job: Job) -> bool:
     return job.due_ns == job.surplus_ns == NEVER and not job.descriptors
 
 
-def _is_there(thread: threading.Thread) -> bool:
+def _is_there(thread: RealThread) -> bool:
     """Whether the thread still runs, for Python or for the operating system."""
     return thread.is_alive() or os.path.exists(f"/proc/self/task/{thread.native_id}")
 

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import Any, TypeGuard
 
 from redbolt._base import process
 from redbolt._base.background import start_helper
@@ -170,7 +170,7 @@ class Dialing:
             if self._speaks_3 and str(connection.protocol) == "2":
                 self._says_hello = False  # redis-py itself has tried again without HELLO
             sock = getattr(connection, "_sock", None)
-            if not isinstance(sock, socket.socket):
+            if not _is_socket(sock):
                 raise _Unfit(f"{self._dialer.name} has no socket that a lock can use")
             if _has_unread(connection):
                 raise _Unfit(f"{self._dialer.name} has left something unread after connecting")
@@ -205,6 +205,10 @@ class _Unfit(Exception):
     """The connection class does not create a usable connection."""
 
 
+def _is_socket(value: object) -> TypeGuard[socket.socket]:
+    return isinstance(value, (socket.socket, ssl.SSLSocket))  # under eventlet, the two are unrelated
+
+
 def _names(error: BaseException) -> set[str]:
     return {base.__name__ for base in type(error).__mro__}
 
@@ -236,7 +240,7 @@ def _before_fork() -> None:
     for dial in dials:
         frame: FrameType | None = frames.get(dial.thread)
         while frame is not None:
-            _inherited.extend(value for value in frame.f_locals.values() if isinstance(value, socket.socket))
+            _inherited.extend(value for value in frame.f_locals.values() if _is_socket(value))
             frame = frame.f_back
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import socket
 import ssl
 
 from redbolt._base.background import real_lock
+from redbolt._base.greenlets import shut_down
 
 __all__ = ["TlsSocket"]
 
@@ -52,7 +52,7 @@ class TlsSocket:
         No TLS close_notify is sent: OpenSSL would wait for the server's, and treat replies that come first as
         an error. Servers still execute the commands that came before the end.
         """
-        socket.socket.shutdown(self._sock, how)
+        shut_down(self._sock, how)
 
     def close(self) -> None:
         """Close the descriptor. Nothing is sent, so a forked child can call this too."""

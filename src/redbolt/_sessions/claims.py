@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from redbolt._base import process
+from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._holders.callers import Caller, Name
@@ -91,38 +92,29 @@ class _Supervisor:
     def __init__(self) -> None:
         self._claims: dict[Claim, OnLost | None] = {}
         self._changed = threading.Event()
-        self._looks = Lane(1)
+        self._looks = OnDemand(
+            "redbolt-claims", "the thread that reports lost locks", self._look, lambda: self._claims
+        )
         self._calls = Lane(_CALLBACK_THREADS)
-        self._mutex = threading.RLock()
-        self._is_looking = False
+        self._survivor = Survivor("the thread that reports lost locks")
 
     def add(self, claim: Claim, on_lost: OnLost | None) -> None:
         claim.grant.on_over = self._changed.set
-        with self._mutex:
-            self._claims[claim] = on_lost
-            if not self._is_looking:
-                self._looks.book(self._look)
-                self._is_looking = True
+        self._claims[claim] = on_lost
+        self._looks.start()
         if claim.grant.valid_until_ns() < now_ns() + _CHECK_NS:
             self._changed.set()
 
     def _look(self) -> None:
-        survivor = Survivor("the thread that reports lost locks")
-        while True:
-            self._changed.clear()
-            until_ns = now_ns() + _CHECK_NS
-            for claim in self._claims.copy():
-                with survivor:
-                    if claim.held:
-                        until_ns = min(until_ns, claim.grant.valid_until_ns())
-                    else:
-                        self._end(claim, self._claims.pop(claim))
-
-            with self._mutex:
-                if not self._claims:
-                    self._is_looking = False
-                    return
-            self._changed.wait((until_ns - now_ns()) / 1e9)
+        self._changed.clear()
+        until_ns = now_ns() + _CHECK_NS
+        for claim in self._claims.copy():
+            with self._survivor:  # an error must not hide the loss of another claim
+                if claim.held:
+                    until_ns = min(until_ns, claim.grant.valid_until_ns())
+                else:
+                    self._end(claim, self._claims.pop(claim))
+        self._changed.wait((until_ns - now_ns()) / 1e9)
 
     def _end(self, claim: Claim, on_lost: OnLost | None) -> None:
         if claim.ended:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from redbolt._base.background import Foreground
 from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._base.system import CLOCK_ID, clock_gettime_ns
@@ -130,7 +131,7 @@ class Lane:
     def _find_thread(self) -> None:
         self._changed.notify()
         if self._idle < max(1, len(self._ready)) and self._threads < self._size:
-            threading.Thread(target=self._work, name="redbolt call", daemon=True).start()
+            Foreground(self._work, "redbolt call").start()
             self._threads += 1
 
     def _work(self) -> None:

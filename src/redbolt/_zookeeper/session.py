@@ -21,6 +21,7 @@ from kazoo.protocol.serialization import CheckVersion, Delete, GetChildren, GetD
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from redbolt._base import process
+from redbolt._base.background import Foreground
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import Survivor, warn_once
 from redbolt._sessions.backend import Unavailable
@@ -71,7 +72,7 @@ class Session(Connection):
         self._next_look_ns = 0
         self._closed = False
         self._work = threading.Event()
-        self.thread = threading.Thread(target=self._beat, name=f"redbolt zookeeper {hosts}", daemon=True)
+        self.thread = Foreground(self._beat, f"redbolt zookeeper {hosts}")
         self.thread.start()
 
     @property

@@ -1,0 +1,118 @@
+"""Watches sockets for the default event loop of Windows, which cannot do so itself."""
+
+from __future__ import annotations
+
+import socket
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING
+
+from redbolt._base.background import Foreground
+from redbolt._base.system import POLL_ERROR, POLL_IN, POLL_INVALID, POLL_OUT, SelectPoll, socket_pair
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+__all__ = ["watcher_for"]
+
+
+class _Watcher:
+    """`add_reader` and `add_writer` for a proactor loop, which has neither. Only for the loop's thread.
+
+    While there are sockets to watch, a thread waits until one is ready, and has the loop call back. The
+    thread keeps neither this object nor the loop alive.
+    """
+
+    _poll: SelectPoll
+    _writer: socket.socket  # a byte has the thread look at `_poll` again
+
+    def __init__(self, loop: AbstractEventLoop) -> None:
+        self._loop = weakref.ref(loop)
+        self._callbacks: dict[tuple[int, int], Callable[[], object]] = {}  # by socket and event
+        self._stop: Callable[[], object] | None = None
+
+    def add_reader(self, fd: int, callback: Callable[[], object]) -> None:
+        self._callbacks[fd, POLL_IN] = callback
+        self._update(fd)
+
+    def add_writer(self, fd: int, callback: Callable[[], object]) -> None:
+        self._callbacks[fd, POLL_OUT] = callback
+        self._update(fd)
+
+    def remove_reader(self, fd: int) -> None:
+        if self._callbacks.pop((fd, POLL_IN), None):
+            self._update(fd)
+
+    def remove_writer(self, fd: int) -> None:
+        if self._callbacks.pop((fd, POLL_OUT), None):
+            self._update(fd)
+
+    def _update(self, fd: int) -> None:
+        if self._stop is None:
+            self._start()
+        if events := sum(event for event in (POLL_IN, POLL_OUT) if (fd, event) in self._callbacks):
+            self._poll.register(fd, events)
+        else:
+            self._poll.unregister(fd)
+        with suppress(BlockingIOError):  # enough bytes are waiting
+            self._writer.send(b"\0")
+        if not self._callbacks and self._stop is not None:
+            self._stop()
+            self._stop = None
+
+    def _start(self) -> None:
+        reader, self._writer = socket_pair()
+        self._poll = SelectPoll()
+        self._poll.register(reader.fileno(), POLL_IN)
+        served: SimpleQueue[None] = SimpleQueue()
+        Foreground(partial(_watch, weakref.ref(self), self._poll, reader, served), "redbolt-watcher").start()
+        self._stop = weakref.finalize(self, _end_watch, self._writer, served)
+
+    def ask_loop(self, served: SimpleQueue[None]) -> None:
+        """Have the loop call back. For the watching thread."""
+        if (loop := self._loop()) is not None:
+            with suppress(RuntimeError):  # it is closed
+                loop.call_soon_threadsafe(self._serve, served)
+
+    def _serve(self, served: SimpleQueue[None]) -> None:
+        # Poll again, and check each callback before its call: a number may be another socket's by now.
+        callbacks = self._callbacks.copy()
+        try:
+            for fd, events in self._poll.poll(0):
+                for event in (POLL_IN, POLL_OUT):
+                    callback = callbacks.get((fd, event))
+                    is_due = events & (event | POLL_ERROR | POLL_INVALID)
+                    if is_due and callback and callback is self._callbacks.get((fd, event)):
+                        callback()
+        finally:
+            served.put(None)
+
+
+def _watch(
+    known: weakref.ref[_Watcher], poll: SelectPoll, reader: socket.socket, served: SimpleQueue[None]
+) -> None:
+    with reader, suppress(ConnectionError):
+        while True:
+            ready = dict(poll.poll())
+            if ready.pop(reader.fileno(), 0):
+                if not reader.recv(65_536):
+                    return
+            elif (watcher := known()) is not None:
+                watcher.ask_loop(served)
+                del watcher
+                served.get()  # the sockets stay ready until then
+
+
+def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
+    writer.close()
+    served.put(None)
+
+
+def watcher_for(loop: AbstractEventLoop) -> _Watcher | None:
+    """What watches sockets for an event loop; None if the loop does so itself."""
+    from asyncio.proactor_events import BaseProactorEventLoop  # programs with threads do not import asyncio
+
+    return _Watcher(loop) if isinstance(loop, BaseProactorEventLoop) else None

@@ -1,0 +1,59 @@
+"""The loop whose thread runs only while there is work."""
+
+from __future__ import annotations
+
+import threading
+from unittest import mock
+
+import pytest
+
+from redbolt._base.background import OnDemand
+from tests.support.clients import eventually
+
+
+def test_work_that_comes_while_the_thread_ends_is_done():
+    work, late = ["first"], ["second"]
+
+    def has_work() -> bool:
+        answer = bool(work)
+        if late:
+            work.append(late.pop())
+            loop.start()
+        return answer
+
+    loop = OnDemand("loop", "the loop", work.pop, has_work)
+    loop.start()
+    eventually(lambda: not (late or work or loop.is_running))
+
+
+def test_the_loop_goes_on_after_an_error(caplog):
+    divisors = [1, 0]
+    loop = OnDemand("loop", "the loop", lambda: 1 / divisors.pop(), lambda: divisors)
+    loop.start()
+    eventually(lambda: not loop.is_running)
+    assert not divisors
+    assert caplog.messages == ["the loop continues after an error"]
+    caplog.clear()
+
+
+@pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
+def test_a_failed_start_can_be_repeated(error):
+    work = ["first"]
+    loop = OnDemand("loop", "the loop", work.pop, lambda: work)
+    with mock.patch.object(threading.Thread, "start", side_effect=error), pytest.raises(error):
+        loop.start()
+    loop.start()
+    eventually(lambda: not work)
+
+
+def test_one_thread_runs_until_it_is_ended():
+    def threads() -> int:
+        return sum(thread.name == "endless" for thread in threading.enumerate())
+
+    woken = threading.Event()
+    loop = OnDemand("endless", "the loop", woken.wait, lambda: True)
+    loop.start()
+    loop.start()
+    assert threads() == 1
+    loop.end(woken.set, 30)
+    assert threads() == 0

@@ -1,0 +1,99 @@
+"""Programs under gevent or eventlet whose servers the test disturbs. Threads are patched before they run."""
+
+from __future__ import annotations
+
+import itertools
+import select
+import ssl
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import redbolt
+from redbolt._base.background import Background, Foreground, shared_rlock
+from redbolt._base.pipe import Pipe
+from tests.support.clients import SLACK, eventually
+from tests.support.programs import main
+
+LEASE = 4 * SLACK
+
+
+def holds(url: str, key: str, is_blocked: bool) -> bool:
+    """Hold a lock until a line comes, and return whether it was kept. Meanwhile either all greenlets are
+    blocked, or twenty of them use other locks.
+    """
+    is_over = False
+    tls_classes = ssl.SSLContext, ssl.SSLSocket
+
+    def work(worker: int) -> None:
+        for number in itertools.count():
+            with suppress(redbolt.LockError), redbolt.Lock(url, f"{{{key}}}:{worker}:{number}"):
+                if is_over:
+                    return
+            time.sleep(0.02)
+
+    with redbolt.Lock(url, key, LEASE, renew=True) as lock, ThreadPoolExecutor(20) as pool:
+        workers = [pool.submit(work, worker) for worker in range(0 if is_blocked else 20)]
+        print("holding", flush=True)
+        if not is_blocked:
+            select.select([sys.stdin], [], [])
+        sys.stdin.readline()  # neither library patches it
+        is_over = True
+        for worker in workers:
+            worker.result()
+        is_kept = lock.owned()
+    redbolt.close()
+    assert (ssl.SSLContext, ssl.SSLSocket) == tls_classes
+    return is_kept
+
+
+def starts_from_background() -> bool:
+    """Whether a `Foreground` runs in the application's thread, though a `Background` has started it."""
+    threads: list[int] = []
+    foreground = Foreground(lambda: threads.append(threading.get_native_id()), "foreground")
+    Background(foreground.start, "background").start()
+    eventually(lambda: threads)
+    return threads == [threading.get_native_id()]
+
+
+def wakes_without_switching() -> bool:
+    """Whether other greenlets stand still while a pipe is used."""
+    pipe, has_run = Pipe(), threading.Event()
+    pipe.open()
+    Foreground(has_run.set, "other").start()
+    for _ in range(5):
+        pipe.wake()
+        pipe.drain()
+    return not has_run.is_set()
+
+
+def shares_a_mutex() -> bool:
+    """Whether threads of both kinds exclude one another, though the holder switches greenlets."""
+    mutex, count = shared_rlock(), 0
+
+    def add() -> None:
+        nonlocal count
+        for _ in range(10):
+            with mutex:
+                with mutex:
+                    before = count
+                time.sleep(0.001)
+                count = before + 1
+
+    threads = [kind(add, "adder") for kind in (Background, Foreground) * 2]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(20 * SLACK)
+    return count == 40
+
+
+if __name__ == "__main__":
+    main(
+        {
+            each.__name__: each
+            for each in (holds, starts_from_background, wakes_without_switching, shares_a_mutex)
+        }
+    )
