@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process, system
-from redbolt._base.background import is_side_thread
+from redbolt._base.background import Signal, is_side_thread
 
 __all__ = [
     "NEVER",
@@ -65,7 +64,7 @@ def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> N
     `wake_sleepers`.
     """
     if is_side_thread():  # the condition belongs to the program's greenlets
-        _sleep(deadline_ns, unless, time.sleep, _POLL_S)
+        _sleep(deadline_ns, unless, Signal().wait, _POLL_S)
         return
     with (moved := _moved):
         _sleep(deadline_ns, unless, moved.wait, system.LONGEST_WAIT)

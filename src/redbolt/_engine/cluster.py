@@ -22,6 +22,7 @@ from redbolt.node import Node
 __all__ = ["Cluster", "cluster_of"]
 
 _CHECKS: Final = 20  # how often renewals are checked per lease
+_END_S: Final = 0.2  # longest wait for the end of the thread
 
 
 class Cluster:
@@ -55,10 +56,12 @@ class Cluster:
     def close(self) -> None:
         """Stop renewing leases, since the engines of the servers end their renewals."""
         with self._lock:
-            self._renewing = None
+            thread, self._renewing = self._renewing, None
             for engine in copy_values(self._engines):
                 engine.renewals.clear()
         wake_sleepers()
+        if thread is not None:
+            thread.join(_END_S)
 
     def engine(self, key: bytes, kind: str, make: MakeEngine) -> SlotEngine:
         """The engine for a key. ``make`` returns that of a server."""
