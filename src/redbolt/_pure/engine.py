@@ -33,6 +33,7 @@ from redbolt._pure.node_state import NodeState
 from redbolt._pure.pool import Pool
 from redbolt._pure.renewal import Renewal
 from redbolt._pure.request import (
+    CLEAN_UP_TRIES,
     DELETE_LIFE_NS,
     ENDLESS_NS,
     HOLD_NS,
@@ -221,6 +222,7 @@ class Engine:
             if pool.idle and not pool.closed_ns:
                 now = now_ns()
                 conn_set = pool.check_out(owner, True)
+                self._take_spares(conn_set, now)
                 # Only the agent may write to a connection set that it has not checked out.
                 unconnected = ~_ready_nodes(conn_set) & ((1 << self._size) - 1)
                 if not unconnected or not any(_ready_nodes(other) & unconnected for other in pool.idle):
@@ -347,15 +349,19 @@ class Engine:
 
     def hold(self, conn_set: ConnectionSet, request: Request, now: int) -> None:
         """Queue a command that is sent with the next one."""
-        for node in self._nodes:
-            if node.sharing.spares and conn_set.conns[node.index] is None:
-                self._pool.open(conn_set, node, now, request.node_timeout_ns)
+        self._take_spares(conn_set, now)
         with conn_set.lock:
             for conn in conn_set.conns:
                 if conn is not None and conn.state == READY and conn.backlog <= conn.most_backlog:
                     conn.busy = True
                     self._post_on(conn, request, now)
                     conn.busy = False
+
+    def _take_spares(self, conn_set: ConnectionSet, now: int) -> None:
+        """Get sockets to full nodes for a command that does not wait for one."""
+        for node in self._nodes:
+            if node.sharing.spares and conn_set.conns[node.index] is None:
+                self._pool.open(conn_set, node, now, POST_LIMIT_NS)
 
     def _post_on(self, conn: Connection, request: Request, now: int) -> None:
         prepared, node = request.command, conn.node
@@ -808,7 +814,7 @@ class Engine:
         if request.generation != process.generation:
             votes.verdict = UNDECIDED
             return  # the request and all that it wrote belong to the parent process
-        while True:
+        for _ in CLEAN_UP_TRIES:
             try:
                 votes.verdict = UNDECIDED
                 self._pool.leave_to_agent(request)

@@ -23,6 +23,7 @@ from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import HELD_UP_NS, ConnectionSet
 from redbolt._pure.request import (
+    CLEAN_UP_TRIES,
     DELETE_LIFE_NS,
     ENDLESS_NS,
     HOLD_NS,
@@ -693,7 +694,7 @@ class LoopConnections:
         """
         if self._is_foreign():
             return
-        while True:
+        for _ in CLEAN_UP_TRIES:
             try:
                 self._interrupted = True
                 placeholder = self._placeholder

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
 
 __all__ = [
+    "CLEAN_UP_TRIES",
     "DELETE_LIFE_NS",
     "ENDLESS_NS",
     "HOLD_NS",
@@ -42,6 +43,7 @@ __all__ = [
 PendingUndo: TypeAlias = tuple[int, tuple[bytes, ...]]
 """A delete that still has to reach a node: the index of its command, and its arguments (key, token ...)."""
 
+CLEAN_UP_TRIES = range(100)  # an exception that comes more often is no interrupt, and would never end
 DELETE_LIFE_NS = 60_000_000_000
 ENDLESS_NS = 86_400_000_000_000  # how long the undo of a key without a TTL is remembered
 POST_LIMIT_NS = 1_000_000_000

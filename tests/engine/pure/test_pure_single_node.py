@@ -12,7 +12,7 @@ from redbolt._redis.commands import ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of, now
 from tests.support.clients import raw
-from tests.support.requests import KEY, TOKEN, ask, attempt, causes, said, warmed_up
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said, warmed_up
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import handshake
@@ -137,3 +137,16 @@ def test_a_command_that_is_queued_meanwhile_stays_in_the_backlog():
         assert [request for request, _, _ in conn.unanswered] == [later]
         assert conn.backlog == conn.unanswered[0][2]
         engine.close()
+
+
+def test_a_clean_up_that_always_fails_is_given_up(monkeypatch):
+    def fail(*arguments):
+        raise RuntimeError("no interrupt")
+
+    with scripted(OK) as node:
+        engine = engine_of(node.url)
+        with monkeypatch.context() as patch:
+            patch.setattr(engine._pool, "check_out", fail)
+            patch.setattr(engine._pool, "leave_to_agent", fail)
+            with pytest.raises(RuntimeError, match="no interrupt"):
+                InBackground(lambda: attempt(engine)).result()
