@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, overload
+from typing import Any, Self, overload
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
+from redbolt._lock.resumed import Resumed, keep_resume_of_mixin
 from redbolt._lock.sync import SyncLock
 from redbolt._operations.by_key import acquire_key_in_thread
 
@@ -74,6 +75,31 @@ class Lock(SyncLock):
         ValueError, TypeError: an argument is invalid; nothing is sent.
         ImportError: the forced engine is not installed.
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        keep_resume_of_mixin(cls, Lock)
+
+    def resume(self, token: str | bytes) -> Resumed[Self]:
+        """Return a context manager that takes over the lock from whoever has acquired it with this token.
+
+            with lock.resume(token):
+                ...
+
+        The server exchanges the token for a new one in one step. So the lock is never free in between, and of
+        several callers with the same token only one enters; on a `RedLock`, rivals may all be refused. From
+        then on it is a usual block, with the options of this lock. Nothing waits.
+
+        Args:
+            token: from `Locker.acquire` or `RedLock.lock`, or ``local.token`` of a lock of redis-py.
+
+        Raises:
+            LockNotOwned: the token has expired, was used already, or is wrong. The lock stays as it is.
+            NodesUnavailable, SetupError: no quorum has answered. If the exchange was executed, the lock is
+                released; otherwise the token stays valid.
+            ValueError, TypeError: the token is empty, or None; nothing was sent.
+        """
+        return Resumed(self, token)
 
 
 class RedLock(QuorumLock, Lock):

@@ -68,7 +68,7 @@ asyncio.run(main())
     ids=["locked", "idempotent"],
 )
 def test_the_task_of_a_killed_celery_process_is_finished(valkey, tmp_path, call, name, runs):
-    recipe = block_with("docs/recipes.md", "acks_late").replace("redis://localhost:6379", valkey.url)
+    recipe = block_with("docs/recipes.md", "task_acks_late").replace("redis://localhost:6379", valkey.url)
     recipe = recipe.replace("print(", "work(); print(").replace("retry_delay=10", "retry_delay=0.2")
 
     with CeleryWorker(tmp_path, recipe + WORK) as worker:

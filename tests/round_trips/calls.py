@@ -93,6 +93,13 @@ def locker(worker):
     assert worker.count(locker.release, name, token)
 
 
+@row("`with` on `resume(token)`")
+def resumed(worker):
+    first = worker.lock()
+    assert worker.do(lambda: first.acquire(token="passed on"))
+    worker.count_block(worker.make("Lock", first.name, LEASE).resume("passed on"))
+
+
 @row("a call of a `PlainSemaphore` or `CountDownLatch`")
 def counters(worker):
     seats = worker.make("PlainSemaphore", new_name())

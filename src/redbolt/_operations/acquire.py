@@ -28,6 +28,7 @@ from redbolt._operations.once import OnceLayout, acquire_run
 from redbolt._operations.ownership import is_held_by
 from redbolt._operations.queries import find_holder
 from redbolt._operations.reenter import acquire_again
+from redbolt._operations.resume import ResumeOptions, exchange
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
@@ -59,6 +60,8 @@ def acquire(acquisition: Acquisition) -> Operation[bool]:
     """
     lock = acquisition.lock
     lease = acquisition.lease
+    if type(acquisition.options) is ResumeOptions:
+        return _Acquire(acquisition, acquisition.options).resume()
     if acquisition.spec is None and lease._votes is None and lease._table.queues:
         turn = take_hot_turn(acquisition, _take_general_path)
         if turn is not None:
@@ -76,7 +79,7 @@ def acquire(acquisition: Acquisition) -> Operation[bool]:
 def _take_general_path(acquisition: Acquisition, place: QueuePlace | None) -> Operation[bool]:
     """Continue an acquire that has left the fast path; see `redbolt._operations.hot_turn.GeneralPath`."""
     rest = _Acquire(acquisition, acquisition.options or acquisition.lock._acquire_options())
-    return rest.run() if place is None else rest.resume(place)
+    return rest.run() if place is None else rest.run_from(place)
 
 
 class _Acquire:
@@ -140,7 +143,13 @@ class _Acquire:
             elif not self._has_time() or self._was_run_by_holder():
                 return False
 
-    def resume(self, place: QueuePlace) -> Operation[bool]:
+    def resume(self) -> Operation[bool]:
+        """Take over the lock that has the token of the options."""
+        token = self._options.token
+        assert token is not None
+        return (yield from exchange(self._lock, self._engine, self._lease, token)) and (yield from self.run())
+
+    def run_from(self, place: QueuePlace) -> Operation[bool]:
         """Acquire the lock for a caller that has already joined the queues at this place."""
         self._first = None
         self._write_lease = None

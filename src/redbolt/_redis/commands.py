@@ -74,6 +74,7 @@ __all__ = [
     "REENTRANT_UNDO",
     "REENTRANT_UNDO_HAND_OFF",
     "RELEASE",
+    "RESUME",
     "RUN_AND_COMMIT",
     "SERVER_TIME",
     "SET_TIME",
@@ -187,6 +188,8 @@ HAND_OFF = _attempt(
     undo=UNDO_HAND_OFF,
     after=2,
 )
+# The same exchange by somebody who was given the old token. If it fails, that token stays.
+RESUME = _attempt("resume", HAND_OFF.variants, undo=RELEASE, after=2)
 # These two for a reentrant lock. Arguments: 1 new owner, 2 channel, 3 old owner.
 REENTRANT_UNDO_HAND_OFF = _delete(
     "reentrant undo hand off", script("reentrant_undo_hand_off", 1, 3, keys=(2,))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, overload
+from typing import Any, Self, overload
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
+from redbolt._lock.resumed import keep_resume_of_mixin
+from redbolt._lock.resumed_in_task import AsyncResumed
 from redbolt._operations.by_key import acquire_key
 
 __all__ = ["Grant", "Lock", "RedLock"]
@@ -37,6 +39,14 @@ class Lock(AsyncLock):
         ValueError, TypeError: an argument is invalid; nothing is sent.
         ImportError: the forced engine is not installed.
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        keep_resume_of_mixin(cls, Lock)
+
+    def resume(self, token: str | bytes) -> AsyncResumed[Self]:
+        """Return a context manager for ``async with`` that takes over the lock; see `redbolt.Lock.resume`."""
+        return AsyncResumed(self, token)
 
 
 class RedLock(QuorumLock, Lock):

@@ -228,6 +228,11 @@ MUTANTS = (
         tests=("tests/engine/test_client_limit.py::test_a_lease_is_renewed_on_the_only_connection",),
     ),
     _both(
+        "resume skips the exchange, and goes on with the token that it was given",
+        Change("src/redbolt/_operations/resume.py", "(spec.key, new_token, spec", "(spec.key, token, spec"),
+        tests=("tests/lock/test_resume.py::test_the_token_is_exchanged_and_serves_once",),
+    ),
+    _both(
         "quorum N/2: half of the nodes are enough",
         Change(ARGUMENTS, "majority = nodes // 2 + 1", "majority = max(1, nodes // 2)"),
         tests=(f"{RULES}::test_two_of_four_nodes_do_not_grant_a_lock",),

@@ -1,0 +1,72 @@
+"""The context manager of `Lock.resume`. Only its start differs from a ``with`` on the lock itself."""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import Any, Generic, TypeVar
+
+from redbolt._engine.drivers import run
+from redbolt._holders.blocks import forget_block
+from redbolt._holders.statements import watched
+from redbolt._lock.attributes import UnsupportedMethod
+from redbolt._lock.base import LockBase
+from redbolt._lock.sync import SyncLock
+from redbolt._operations.leases import undo
+from redbolt._operations.resume import ResumeOptions, raise_not_resumed
+from redbolt.errors import quoted
+
+__all__ = ["Resumed", "keep_resume_of_mixin", "resume_options"]
+
+LockT = TypeVar("LockT", bound=SyncLock)
+
+
+def resume_options(lock: LockBase, token: str | bytes | None) -> ResumeOptions:
+    """Check the argument of ``resume``."""
+    if token is None:
+        raise TypeError(
+            f"cannot resume lock {quoted(lock._server_key)}: the token is None. Locker.acquire() returns that"
+            " if the lock is taken, so check its result before you pass it on"
+        )
+    return ResumeOptions(*lock._acquire_options(blocking=False, token=token))
+
+
+def keep_resume_of_mixin(subclass: Any, ours: Any) -> None:
+    """Let a subclass keep a ``resume`` that it inherits from a base class behind ``ours``."""
+    first, *others = [base for base in subclass.__mro__ if "resume" in vars(base)]
+    if first is ours and others:
+        subclass.resume = vars(others[0])["resume"]
+
+
+class Resumed(Generic[LockT]):
+    """The block of a thread that takes over a lock. ``as`` gives the lock."""
+
+    def __init__(self, lock: LockT, token: str | bytes) -> None:
+        self._lock = lock
+        self._options = resume_options(lock, token)
+
+    def __enter__(self) -> LockT:
+        lock = self._lock
+        steps, engine = lock._lock_steps, lock._lock_engine
+        bound = steps.exit_of_statement(self)
+        block, lease = steps.new_block(lock)
+        try:
+            if not steps.acquire_lease(lock, lease, self._options):
+                run(raise_not_resumed(lock, engine), engine)
+            steps.begin_block(lock, block, lease)
+            steps.watch_block(bound, lock, block)
+            return lock
+        except BaseException:
+            block.watch = None
+            forget_block(lock, block)
+            undo(lock, lease, engine)
+            raise
+
+    @watched
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        SyncLock.__exit__(self._lock, kind, error, traceback)
+
+    __aenter__ = __aexit__ = UnsupportedMethod(
+        "this lock blocks its thread; for 'async with', use the class of the same name in redbolt.asyncio"
+    )

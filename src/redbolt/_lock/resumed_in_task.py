@@ -1,0 +1,59 @@
+"""The context manager of `resume` for tasks; see `redbolt._lock.resumed`."""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import Generic, TypeVar
+
+from redbolt._engine.drivers import run_async
+from redbolt._holders.blocks import (
+    forget_block,
+)
+from redbolt._holders.helpers import number_acquire
+from redbolt._holders.statements import watched
+from redbolt._holders.tasks import awaiting
+from redbolt._lock.asyncio import AsyncLock
+from redbolt._lock.attributes import UnsupportedMethod
+from redbolt._lock.resumed import resume_options
+from redbolt._operations.in_task import acquire_lease
+from redbolt._operations.leases import undo
+from redbolt._operations.resume import raise_not_resumed
+
+__all__ = ["AsyncResumed"]
+
+LockT = TypeVar("LockT", bound=AsyncLock)
+
+
+class AsyncResumed(Generic[LockT]):
+    """The block of a task that takes over a lock. ``as`` gives the lock."""
+
+    def __init__(self, lock: LockT, token: str | bytes) -> None:
+        self._lock = lock
+        self._options = resume_options(lock, token)
+
+    async def __aenter__(self) -> LockT:
+        lock = self._lock
+        steps = lock._lock_steps
+        bound = steps.exit_of_statement(self)
+        caller, engine = awaiting(lock)
+        block, lease = steps.new_block(lock, caller)
+        lease._number = number_acquire(caller)
+        try:
+            if not await acquire_lease(lock, engine, lease, self._options):
+                await run_async(raise_not_resumed(lock, engine), engine)
+            steps.begin_block(lock, block, lease)
+            steps.watch_block(bound, lock, block)
+            return lock
+        except BaseException:
+            block.watch = None
+            forget_block(lock, block)
+            undo(lock, lease, engine)
+            raise
+
+    @watched
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await AsyncLock.__aexit__(self._lock, kind, error, traceback)
+
+    __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")

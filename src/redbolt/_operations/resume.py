@@ -1,0 +1,69 @@
+"""Takes over a lock from whoever has passed on its token, by exchanging that token for a new one."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Attempt, Operation, Sender
+from redbolt._engine.outcomes import unavailable_error
+from redbolt._operations.late_grants import hold_if_valid
+from redbolt._operations.leases import label_of
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import is_held_by
+from redbolt._operations.queries import find_holder
+from redbolt._profile.options import AcquireOptions
+from redbolt._redis.commands import RESUME
+from redbolt._redis.quorum import FAULT, OPEN, REFUSED
+from redbolt.errors import LockError, quoted
+from redbolt.lease import Lease
+
+__all__ = ["ResumeOptions", "exchange", "raise_not_resumed"]
+
+
+class ResumeOptions(AcquireOptions):
+    """The options of an acquire whose ``token`` is the one to replace. It does not block."""
+
+    __slots__ = ()
+
+
+def exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Operation[bool]:
+    """Replace the token by that of a new lease. Return False if the servers do not have it."""
+    previous = lock._lock_steps.lease_of(lock, lease._caller)
+    if previous is not None and is_held_by(lease._caller, previous):
+        return False
+
+    spec = lock._lock_spec
+    label = lease._label or label_of(lock, lease._caller)
+    new_token = lock._lock_steps.new_token(label) if label else None
+    votes = lease._votes = spec.votes(engine)  # so that an interrupt can undo a grant
+    if not (yield Attempt(votes, (spec.key, new_token, spec._replace(command=RESUME), (token,)))):
+        lease._pop_votes()
+        if votes.verdict == REFUSED:
+            return False
+        raise unavailable_error(engine, votes, spec, "cannot resume")
+
+    hold_if_valid(lock, lease, votes)
+    if missed := _missed_nodes(votes):
+        spec.undo(engine, token, missed)
+    return True
+
+
+def _missed_nodes(votes: Votes) -> int:
+    """A bit for each node that may keep the old token: it has failed, or has not answered yet."""
+    return sum(1 << index for index, (vote, _) in enumerate(votes.outcomes()) if vote in (FAULT, OPEN))
+
+
+def raise_not_resumed(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:
+    """Raise the error for a token that the servers do not have, with the state of the lock."""
+    try:
+        holder = yield from find_holder(lock, engine)
+        state = "The lock is free" if holder is None else f"The lock is held: {holder}"
+    except LockError:
+        state = "The servers do not tell who holds the lock"
+
+    key = lock._server_key
+    raise lock._lock_errors.LockNotOwned(
+        f"cannot resume lock {quoted(key)}: the token has expired, was used already, or is wrong. {state}",
+        key,
+    )

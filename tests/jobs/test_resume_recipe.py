@@ -1,0 +1,75 @@
+"""The recipe for a Celery task that is locked from the moment it is queued, with a real worker."""
+
+import pytest
+
+from tests.support.celery_worker import CeleryWorker
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.docs import block_with
+
+pytestmark = pytest.mark.slow
+LIMIT = 60 * SLACK
+WORK = """
+import os
+from celery.signals import task_retry, task_success
+
+task_retry.connect(lambda **_: client.incr("retried"), weak=False)
+task_success.connect(lambda **_: client.incr("succeeded"), weak=False)
+
+def work():
+    client.rpush("runs", os.getpid())
+    while not (order := client.blpop("orders", 1)):
+        pass
+    if order[1] == b"fail":
+        raise OSError
+"""
+FAILED_DELAY = """
+from unittest import mock
+import pytest
+with mock.patch.object(export, "delay", side_effect=OSError), pytest.raises(OSError):
+    queue_export(17)
+"""
+RIVALS = """
+from concurrent.futures import ThreadPoolExecutor
+with ThreadPoolExecutor(10) as threads:
+    assert sum(threads.map(queue_export, [17] * 10)) == 1
+"""
+
+
+@pytest.fixture
+def worker(valkey, tmp_path):
+    recipe = block_with("docs/recipes.md", "queue_export").replace("redis://localhost:6379", valkey.url)
+    recipe = recipe.partition("[queue_export")[0].replace('print("exporting", account)', "work()")
+    return CeleryWorker(tmp_path, recipe.replace("retry_delay=10", "retry_delay=0.2") + WORK)
+
+
+def finish(valkey, *orders, deliveries=1):
+    """Let the runs end, and return how many have begun."""
+    raw(valkey, "RPUSH", "orders", *orders)
+    eventually(lambda: raw(valkey, "GET", "succeeded") == b"%d" % deliveries, LIMIT)
+    assert not raw(valkey, "EXISTS", "export:17")
+    return raw(valkey, "LLEN", "runs")
+
+
+def test_a_failed_delay_frees_the_lock_and_a_failed_run_is_retried(valkey, worker):
+    worker.run(FAILED_DELAY + RIVALS)
+    with worker:
+        assert finish(valkey, "fail", "end") == 2
+
+
+def test_a_second_delivery_does_not_run(valkey, worker):
+    worker.run(RIVALS + "export.delay(17, client.get('export:17').decode())")
+    with worker:
+        eventually(lambda: raw(valkey, "EXISTS", "runs", "retried") == 2, LIMIT)
+        assert finish(valkey, "end", deliveries=2) == 1
+
+
+def test_the_task_of_a_killed_process_runs_when_its_lease_has_ended(valkey, worker):
+    worker.run(RIVALS)
+    with worker:
+        worker.kill_child(int(eventually(lambda: raw(valkey, "LINDEX", "runs", 0), LIMIT)))
+        raw(valkey, "PERSIST", "export:17")
+        eventually(lambda: raw(valkey, "EXISTS", "retried"), LIMIT)
+        assert raw(valkey, "LLEN", "runs") == 1
+
+        raw(valkey, "PEXPIRE", "export:17", 1)
+        assert finish(valkey, "end") == 2
