@@ -83,7 +83,8 @@ def trace(
 
     Args:
         provider: the tracer provider. None (the default): the global one.
-        group: derives the attribute ``redbolt.group`` from the name of a lock, as for `export`.
+        group: derives the attribute ``redbolt.group`` from the name of a lock, as for `export`. The group
+            of a rate limiter is the name of its class, unless you pass both a function and ``names=True``.
         names: True adds the whole name, and the messages of errors, which contain it. Default False.
 
     Returns:
@@ -91,12 +92,14 @@ def trace(
     """
     tracer = (provider or get_tracer_provider()).get_tracer("redbolt", redbolt.__version__)
     label = label_for(group)
+    groups_private_names = names and group is not group_of
 
     def note(call: Span) -> None:
         if call.outcome == "released":
             return
         ended_ns = time.time_ns()
-        attributes = attributes_of(call, label(call.name), names)
+        hides_name = call.is_name_private and not groups_private_names
+        attributes = attributes_of(call, call.type if hides_name else label(call.name), names)
         title = f"{call.operation} {attributes['redbolt.group']}"
         began_ns = ended_ns - int(call.seconds * 1e9)
 

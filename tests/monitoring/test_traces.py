@@ -126,6 +126,36 @@ def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
     assert "user:7" not in traces.spans[1].to_json()
 
 
+@each_way
+@pytest.mark.parametrize("options", [{}, {"group": str}], ids=["default", "own group"])
+def test_no_span_shows_the_key_of_a_limiter(actors, valkey, options):
+    limiter = actors.classes.RateLimiter(valkey.url, "login:ann@shop", "1/h", engine=actors.engine_kind)
+    with closing(Traces(**options)) as traces:
+        limiter.acquire()
+        limiter.peek()
+        limiter.reset()
+    assert [span.name for span in traces.spans] == [
+        f"{call} RateLimiter" for call in ("acquire", "peek", "reset")
+    ]
+    assert not any("ann@" in span.to_json() for span in traces.spans)
+
+
+@pytest.mark.parametrize("names", [False, True])
+def test_limiters_do_not_use_up_the_groups_of_spans(valkey, monkeypatch, names):
+    monkeypatch.setattr("redbolt.monitoring._MAX_GROUPS", 1)
+    with closing(Traces(names=names)) as traces:
+        with redbolt.RateLimiter(valkey.url, "login:ann", "1/h"), redbolt.Lock(valkey.url, "order:17"):
+            pass
+    assert [span.name for span in traces.spans] == ["acquire RateLimiter", "acquire order:*"]
+    assert ("login:ann" in traces.spans[0].to_json()) == names
+
+
+def test_a_program_that_shows_names_can_group_its_limiters(valkey):
+    with closing(Traces(names=True, group=lambda name: name.partition(":")[0])) as traces:
+        redbolt.RateLimiter(valkey.url, "login:ann", "1/h").acquire()
+    assert traces.told() == [("acquire login", "done", None)]
+
+
 @pytest.mark.gate
 @pytest.mark.usefixtures("counting")
 def test_a_lock_on_a_database_has_spans_and_waiters(traces, database, background):  # noqa: F811

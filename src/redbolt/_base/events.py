@@ -131,6 +131,7 @@ class Span(NamedTuple):
         name, type, seconds: as in an `Event` or a `Call`.
         lock: knows the servers.
         error: the exception that the caller gets, if any.
+        is_name_private: whether the name often identifies a user, so that even its group must not be shown.
     """
 
     operation: str
@@ -140,6 +141,7 @@ class Span(NamedTuple):
     seconds: float
     lock: Any
     error: BaseException | None
+    is_name_private: bool = False
 
 
 class WaitChange(NamedTuple):

@@ -43,6 +43,8 @@ _OPTION_NAMES: Final = frozenset(RateLimiterKeywords.__annotations__)
 class LimiterBase(ScriptBase):
     """The part of a rate limiter that is the same for threads and tasks."""
 
+    _is_name_private = True
+
     @constructor_of("RateLimiter")
     @lists_options(Lock)
     def __init__(

@@ -62,7 +62,8 @@ class CallReport:
         call = Call(self._call, outcome, name, type_name, seconds, faults, self._source)
         events.notify(events.call_observers, call)
         if events.span_observers:
-            span = events.Span(self._call, outcome, name, type_name, seconds, lock, error)
+            is_private = self._source._is_name_private
+            span = events.Span(self._call, outcome, name, type_name, seconds, lock, error, is_private)
             events.notify(events.span_observers, span)
 
 

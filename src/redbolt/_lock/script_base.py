@@ -16,6 +16,7 @@ class ScriptBase:
     """
 
     _lock_type: ClassVar[type[LockBase]]
+    _is_name_private: ClassVar[bool] = False  # see `redbolt._base.events.Span`
     _lock: LockBase
 
     def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
