@@ -1,7 +1,10 @@
 """Each recipe of docs/recipes.md, as it is printed, with more requests than workers."""
 
 import asyncio
+import os
+import signal
 import socket
+import struct
 import subprocess
 import sys
 from collections import Counter
@@ -11,6 +14,7 @@ from unittest import mock
 
 import httpx
 import pytest
+from prometheus_client import CollectorRegistry, multiprocess
 
 import redbolt
 from tests.support.clients import SLACK, eventually, raw
@@ -34,6 +38,14 @@ django.conf.settings.configure(
 )
 urlpatterns = [django.urls.path("orders/<int:order>/pay", pay)]
 app = django.core.wsgi.get_wsgi_application()
+"""
+WAITER = """
+import os, pathlib, redbolt.prometheus
+redbolt.prometheus.export()
+
+def app(environ, start_response):
+    pathlib.Path("pid").write_text(str(os.getpid()))
+    redbolt.Lock({url!r}, "order").acquire()
 """
 LOGIN = """
 import types
@@ -207,6 +219,25 @@ def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatc
         asyncio.run(pay_all(url))
         scraped = httpx.get(f"{url}/metrics", timeout=LIMIT, trust_env=False).text
     assert f'redbolt_hold_seconds_count{{lock="lock:order:*",type="Lock"}} {REQUESTS}.0' in scraped
+
+
+def test_prometheus_forgets_a_waiter_that_was_killed(recipe, valkey, tmp_path, monkeypatch):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    (tmp_path / "shop.py").write_text(WAITER.format(url=valkey.url))
+    registry = CollectorRegistry()
+    multiprocess.MultiProcessCollector(registry)
+
+    def waiting():
+        with suppress(struct.error):  # a worker has created its file, but not filled it yet
+            return registry.get_sample_value("redbolt_waiting", {"lock": "order", "type": "Lock"}) or 0
+
+    config = recipe("multiprocess.mark_process_dead", "pass")
+    with redbolt.Lock(valkey.url, "order"), gunicorn(tmp_path, config) as url:
+        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as buyer:
+            buyer.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            eventually(lambda: waiting() == 1, LIMIT)
+            os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
+            eventually(lambda: waiting() == 0)
 
 
 def test_django_redis_and_redbolt_exclude_each_other(recipe, valkey):
