@@ -54,7 +54,7 @@ class Lock(SyncLock):
             Renewal ends with the release, with the lock object, with the thread that holds the lock (if
             ``thread_local``), and with the process.
         max_hold: seconds after which renewal stops and the lease is lost, in case the holder hangs. At least
-            one lease length. None (the default): no limit.
+            ``timeout``; without one, the lease is shortened to fit. None (the default): no limit.
         on_lost: called once as ``on_lost(lease, reason)``, in a thread of its own, when a lease is lost while
             it is held. For a renewed lease, the call comes before the lease runs out; for a fixed lease, when
             it runs out. Default: none.

@@ -196,6 +196,19 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scene, clock):
     assert_lost_and_freed(scene, visits)
 
 
+@rule(features={"max_hold", "renewal"})
+def test_max_hold_may_be_shorter_than_the_default_lease(scene, clock):
+    scene.use(max_hold=20)
+    visits = scene.enter_side_by_side(scene.ways)
+    scene.servers.wait_for_writes()
+    assert all(0 < left <= 20 for left in ask_holders(visits, lambda lock: lock.left()))
+    clock(20)
+    assert not any(ask_holders(visits, lambda lock: lock.held))
+    if "redis" in scene.offers:
+        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the agent has ended it")
+    assert_lost_and_freed(scene, visits)
+
+
 @rule(features={"max_hold"}, lacks={"renewal"})
 def test_a_lock_of_a_session_is_lost_after_max_hold(scene):
     """The time is real, since a jump of the clock would disturb the session."""

@@ -230,7 +230,7 @@ def test_counting_while_renewals_run(reentrant: Deployment) -> None:
     [
         ({"timeout": 10, "max_hold": 20}, ValueError, "max_hold is for leases that are renewed"),
         ({"renew": False, "max_hold": 60}, ValueError, "max_hold is for leases that are renewed"),
-        ({"max_hold": 29.9}, ValueError, "max_hold must not be shorter than a lease, 30 s"),
+        ({"max_hold": 0.001}, ValueError, "max_hold of 0.001 seconds leaves no validity"),
         ({"timeout": 1, "renew": True, "max_hold": 0.9}, ValueError, "must not be shorter than a lease, 1 s"),
         ({"max_hold": 0}, ValueError, "max_hold"),
         ({"max_hold": -1}, ValueError, "max_hold"),

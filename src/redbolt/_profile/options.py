@@ -99,6 +99,20 @@ def _check_agent() -> None:
         )
 
 
+def _lease_length_ms(timeout: Seconds | None, hold_ns: int, drift_factor: float) -> int:
+    """The length of a lease, which is never longer than ``max_hold``."""
+    if timeout is None and hold_ns < _DEFAULT_LEASE * 1e9:
+        return lease_ms(hold_ns / 1e9, drift_factor, "max_hold")
+
+    length_ms = lease_ms(_DEFAULT_LEASE if timeout is None else timeout, drift_factor)
+    if hold_ns < length_ms * 1_000_000:
+        raise ValueError(
+            f"max_hold must not be shorter than a lease, {length_ms / 1000:.13g} s: shorten the timeout, or"
+            " leave it out"
+        )
+    return length_ms
+
+
 def with_timeout(
     common: Mapping[str, Any], timeout: Seconds | None, options: Mapping[str, Any]
 ) -> dict[str, Any]:
@@ -224,9 +238,7 @@ class LockOptions(NamedTuple):
         if renewed:
             _check_agent()
         drift_factor = check_drift(drift_factor)
-        length_ms = lease_ms(_DEFAULT_LEASE if timeout is None else timeout, drift_factor)
-        if hold_ns < length_ms * 1_000_000:
-            raise ValueError(f"max_hold must not be shorter than a lease, {length_ms / 1000:.13g} s")
+        length_ms = _lease_length_ms(timeout, hold_ns, drift_factor)
         quorum = check_quorum(given.get("quorum"), len(nodes))
         node_timeout = given["node_timeout"]
         if node_timeout is None and "quorum" not in given:
