@@ -13,7 +13,7 @@ from redbolt._lock.call_reports import CallReport
 from redbolt._stock import changes, reads, sales
 from redbolt._stock.answers import Locked
 from redbolt._stock.base import StockBase
-from redbolt._stock.names import Article, Name
+from redbolt._stock.names import Article, Name, Quantity
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.results import Count, Order
 from redbolt.errors import LockLost, ReleaseUnconfirmed
@@ -64,7 +64,7 @@ class Stock(StockBase):
 
     _lock_type = Lock
 
-    def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+    def add(self, cart: Mapping[Article, Quantity], *, id: Name | None = None) -> dict[Article, int]:
         """Add goods, as after a delivery. Returns the new count of each article in the cart.
 
         Args:
@@ -75,11 +75,11 @@ class Stock(StockBase):
 
     def take(
         self,
-        cart: Mapping[Article, int],
+        cart: Mapping[Article, Quantity],
         *,
         id: Name | None = None,
         customer: Name | None = None,
-        limit: int | None = None,
+        limit: Quantity | None = None,
     ) -> dict[Article, int]:
         """Sell a whole cart, or nothing. Returns how much of each of its articles is still for sale.
 
@@ -101,12 +101,12 @@ class Stock(StockBase):
 
     def reserve(
         self,
-        cart: Mapping[Article, int],
+        cart: Mapping[Article, Quantity],
         *,
         id: Name,
         ttl: Seconds = "15m",
         customer: Name | None = None,
-        limit: int | None = None,
+        limit: Quantity | None = None,
     ) -> dict[Article, int]:
         """Reserve a whole cart, or nothing. The result and the errors are those of `take`.
 
@@ -134,7 +134,7 @@ class Stock(StockBase):
         """
         self._run_steps("extend", changes.extend, id, ttl)
 
-    def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
+    def change(self, id: Name, cart: Mapping[Article, Quantity]) -> dict[Article, int]:
         """Replace the cart of the reservation ``id``. Returns how much of each article in it is for sale.
 
         If the new cart cannot be reserved in full, the reservation keeps its old cart. The expiry time and
@@ -167,7 +167,7 @@ class Stock(StockBase):
         return self._run_steps("cancel", changes.cancel, id)
 
     def refund(
-        self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
+        self, order: Name, cart: Mapping[Article, Quantity], *, id: Name | None = None
     ) -> dict[Article, int]:
         """Put part of a sold order back on sale. Returns the new counts.
 
@@ -185,7 +185,7 @@ class Stock(StockBase):
         """
         return self._run_steps("refund", changes.refund, order, cart, id)
 
-    def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+    def set(self, counts: Mapping[Article, Quantity], *, id: Name | None = None) -> dict[Article, int]:
         """Set how much is on the shelf, including reserved goods. Returns how much is for sale.
 
         Open reservations are kept. If they hold more than is on the shelf, nothing is for sale until enough
@@ -197,7 +197,9 @@ class Stock(StockBase):
         """
         return self._run_steps("set", changes.set_counts, counts, id)
 
-    def adjust(self, differences: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+    def adjust(
+        self, differences: Mapping[Article, Quantity], *, id: Name | None = None
+    ) -> dict[Article, int]:
         """Change how much is on the shelf by a difference. Returns how much is for sale.
 
         Unlike `set`, it is safe while the stock sells. Open reservations are kept, as with `set`.

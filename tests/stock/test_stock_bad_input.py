@@ -1,5 +1,7 @@
 """A `Stock` refuses bad input as a whole, and says which article is meant."""
 
+from decimal import Decimal
+
 import pytest
 
 from redbolt import SetupError
@@ -39,10 +41,32 @@ def test_a_bad_quantity_names_its_article(calls, valkey):
     for name, call in calls.items():
         for quantity in 1.0, float("nan"), "1,200", True, None, [1]:
             assert "'lamp'" in str(refusal(TypeError, call, {"chair": 1, "lamp": quantity}))
-        for quantity in -1 if name == "set" else 0, -3, 10**15 + 1, 10**5000:
+        for text in "2.5", "1." + "0" * 40 + "1", "NaN", "sNaN", "Infinity":
+            error = refusal(TypeError, call, {"chair": 1, "lamp": Decimal(text)})
+            assert "'lamp' must be a whole number" in str(error)
+        for quantity in (
+            -1 if name == "set" else 0,
+            -3,
+            10**15 + 1,
+            10**5000,
+            Decimal(-3),
+            Decimal("1e999999999"),
+        ):
             assert "'lamp'" in str(refusal(ValueError, call, {"chair": 1, "lamp": quantity}))
 
     assert data(valkey) == before
+
+
+def test_a_whole_decimal_is_a_quantity(stock):
+    two = {"desk": Decimal("2.00")}
+    assert stock.set({"desk": Decimal("1E+1")}) == {"desk": 10}
+    assert stock.add(two) == {"desk": 12}
+    assert stock.take(two, id="order") == {"desk": 10}
+    assert stock.take({"desk": 2}, id="order") == {"desk": 10}  # the same cart, so a repeat
+    assert stock.refund("order", two) == {"desk": 12}
+    assert stock.reserve(two, id="cart", customer="ann", limit=Decimal(3)) == {"desk": 10}
+    assert stock.change("cart", {"desk": Decimal(1)}) == {"desk": 11}
+    assert stock.adjust({"desk": Decimal(-4)}) == {"desk": 7}
 
 
 def test_a_bad_article_is_named(calls, stock, valkey):

@@ -22,7 +22,7 @@ from redbolt._redis.commands import (
 )
 from redbolt._stock.answers import counts_in, details_of
 from redbolt._stock.exactly_once import send_change
-from redbolt._stock.names import MAX_QUANTITY, Name, checked_name
+from redbolt._stock.names import MAX_QUANTITY, Name, Quantity, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
     NO_CART,
@@ -55,7 +55,7 @@ _quiet_until_ns = 0
 
 
 def add(
-    engine: Sender, profile: StockProfile, cart: Mapping[Any, int], id: Name | None
+    engine: Sender, profile: StockProfile, cart: Mapping[Any, Quantity], id: Name | None
 ) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(cart), {})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
@@ -63,7 +63,7 @@ def add(
 
 
 def set_counts(
-    engine: Sender, profile: StockProfile, counts: Mapping[Any, int], id: Name | None
+    engine: Sender, profile: StockProfile, counts: Mapping[Any, Quantity], id: Name | None
 ) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(counts, least=0), {"sets": True})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
@@ -71,7 +71,7 @@ def set_counts(
 
 
 def adjust(
-    engine: Sender, profile: StockProfile, differences: Mapping[Any, int], id: Name | None
+    engine: Sender, profile: StockProfile, differences: Mapping[Any, Quantity], id: Name | None
 ) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(differences, least=-MAX_QUANTITY), {"adjusts": True})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
@@ -121,14 +121,14 @@ def release(engine: Sender, profile: StockProfile, id: Name) -> Operation[bool]:
 
 
 def change(
-    engine: Sender, profile: StockProfile, id: Name, cart: Mapping[Any, int]
+    engine: Sender, profile: StockProfile, id: Name, cart: Mapping[Any, Quantity]
 ) -> Operation[dict[Any, int]]:
     details, request = yield from _change_order(engine, profile, STOCK_CHANGE, id, checked_cart(cart), {})
     return counts_in(details, request)
 
 
 def refund(
-    engine: Sender, profile: StockProfile, order: Name, cart: Mapping[Any, int], id: Name | None
+    engine: Sender, profile: StockProfile, order: Name, cart: Mapping[Any, Quantity], id: Name | None
 ) -> Operation[dict[Any, int]]:
     sale = checked_name(order, "order")
     refund_id = _optional_id(id)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Final, TypeAlias, TypeVar
 from uuid import UUID
 
 from redbolt._base.arguments import _encoded, whole
 
-__all__ = ["LONGEST_NAME", "MAX_QUANTITY", "Article", "Name", "checked_name", "checked_quantity"]
+__all__ = ["LONGEST_NAME", "MAX_QUANTITY", "Article", "Name", "Quantity", "checked_name", "checked_quantity"]
 
 Name: TypeAlias = str | int | bytes | UUID
 """An article, the id of an order, or a customer. ``7`` and ``"7"`` are the same."""
 Article = TypeVar("Article", bound=Name)
+Quantity: TypeAlias = int | Decimal
+"""A whole number. Database drivers return a ``SUM`` as a ``Decimal``."""
 
 LONGEST_NAME: Final = 4096
 MAX_QUANTITY: Final = 10**15  # numbers in Lua are exact up to 2**53
@@ -39,9 +42,19 @@ def checked_name(value: object, what: str) -> bytes:
 
 
 def checked_quantity(value: object, what: str, least: int = 1) -> int:
-    number = whole(value, what)
+    """Check a `Quantity`, and return it as an int."""
+    number = _whole_decimal(value, what) if isinstance(value, Decimal) else whole(value, what)
     if not least <= number <= MAX_QUANTITY:
         given = f", not {number}" if -MAX_QUANTITY <= number < least else ""
         lowest = "-10**15" if least < 0 else least
         raise ValueError(f"{what} must be from {lowest} to 10**15{given}")
-    return number
+    return int(number)  # only now, since a Decimal with a huge exponent takes long to convert
+
+
+def _whole_decimal(value: Decimal, what: str) -> Decimal:
+    if not value.is_finite() or value != value.to_integral_value():
+        raise TypeError(
+            f"{what} must be a whole number, not {value!r:.60}: count fractions in a smaller unit, such as"
+            " grams"
+        )
+    return value

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._redis.packing import MAX_PACKED, pack_arguments
-from redbolt._stock.names import LONGEST_NAME, checked_name, checked_quantity
+from redbolt._stock.names import LONGEST_NAME, Quantity, checked_name, checked_quantity
 from redbolt._stock.profile import ARTICLE, StockProfile
 from redbolt.errors import quoted
 
@@ -42,7 +42,7 @@ CUSTOMER: Final = b"%b$%d\r\n%b\r\n"
 """Joins the tail of a `Request`, the length of a customer, and the customer."""
 
 Options: TypeAlias = Mapping[str, str | int]
-Terms: TypeAlias = tuple[Seconds | None, int | None, bool]
+Terms: TypeAlias = tuple[Seconds | None, Quantity | None, bool]
 """The ``ttl`` and the ``limit`` of a sale as they were given, and whether it has a customer."""
 
 
@@ -74,7 +74,7 @@ class Request(NamedTuple):
     tail: bytes
 
 
-def checked_cart(cart: Mapping[Any, int], least: int = 1) -> Cart:
+def checked_cart(cart: Mapping[Any, Quantity], least: int = 1) -> Cart:
     """Check a cart whose quantities must be ``least`` or more."""
     if not isinstance(cart, Mapping):
         raise TypeError(f"cart must be a dict such as {{'chair': 2}}, not {type(cart).__name__}")
@@ -176,7 +176,7 @@ def request_without_cart(profile: StockProfile, uses_fast_path: bool) -> Request
 
 def sale_request(
     profile: StockProfile,
-    cart: Mapping[Any, int],
+    cart: Mapping[Any, Quantity],
     terms: Terms,
     options: Options,
 ) -> Request:

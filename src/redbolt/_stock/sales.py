@@ -21,7 +21,7 @@ from redbolt._stock.exactly_once import (
     sequence_numbers,
     take_producer_id,
 )
-from redbolt._stock.names import Name, checked_name
+from redbolt._stock.names import Name, Quantity, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
     CUSTOMER,
@@ -43,10 +43,10 @@ _ABANDONED: Final = " abandoned"
 def sell(
     engine: Sender,
     profile: StockProfile,
-    cart: Mapping[Any, int],
+    cart: Mapping[Any, Quantity],
     id: Name | None,
     customer: Name | None,
-    limit: int | None,
+    limit: Quantity | None,
     ttl: Seconds | None = None,
 ) -> Operation[dict[Any, int]]:
     """Take a cart, or with ``ttl`` reserve it. Returns what is left of its articles.
@@ -108,10 +108,10 @@ def sell(
 def reserve(
     engine: Sender,
     profile: StockProfile,
-    cart: Mapping[Any, int],
+    cart: Mapping[Any, Quantity],
     id: Name,
     customer: Name | None,
-    limit: int | None,
+    limit: Quantity | None,
     ttl: Seconds,
 ) -> Operation[dict[Any, int]]:
     """Reserve a cart. Checks that the id and the TTL are given, since `sell` would otherwise make a plain
@@ -127,10 +127,10 @@ def reserve(
 def _sell(
     engine: Sender,
     profile: StockProfile,
-    cart: Mapping[Any, int],
+    cart: Mapping[Any, Quantity],
     order: bytes,
     buyer: bytes,
-    limit: int | None,
+    limit: Quantity | None,
     ttl: Seconds | None,
     first: FirstAttempt | None = None,
 ) -> Operation[dict[Any, int]]:

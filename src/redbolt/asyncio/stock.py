@@ -14,7 +14,7 @@ from redbolt._lock.call_reports import CallReport
 from redbolt._stock import changes, reads, sales
 from redbolt._stock.answers import Locked
 from redbolt._stock.base import StockBase
-from redbolt._stock.names import Article, Name
+from redbolt._stock.names import Article, Name, Quantity
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.results import Count, Order
 from redbolt.asyncio.lock import Lock
@@ -36,29 +36,29 @@ class Stock(StockBase):
 
     _lock_type = Lock
 
-    async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+    async def add(self, cart: Mapping[Article, Quantity], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.add`."""
         return await self._run_steps("add", changes.add, cart, id)
 
     async def take(
         self,
-        cart: Mapping[Article, int],
+        cart: Mapping[Article, Quantity],
         *,
         id: Name | None = None,
         customer: Name | None = None,
-        limit: int | None = None,
+        limit: Quantity | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.take`."""
         return await self._run_steps("take", sales.sell, cart, id, customer, limit)
 
     async def reserve(
         self,
-        cart: Mapping[Article, int],
+        cart: Mapping[Article, Quantity],
         *,
         id: Name,
         ttl: Seconds = "15m",
         customer: Name | None = None,
-        limit: int | None = None,
+        limit: Quantity | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.reserve`."""
         return await self._run_steps("reserve", sales.reserve, cart, id, customer, limit, ttl)
@@ -71,7 +71,7 @@ class Stock(StockBase):
         """As `redbolt.Stock.extend`."""
         await self._run_steps("extend", changes.extend, id, ttl)
 
-    async def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
+    async def change(self, id: Name, cart: Mapping[Article, Quantity]) -> dict[Article, int]:
         """As `redbolt.Stock.change`."""
         return await self._run_steps("change", changes.change, id, cart)
 
@@ -84,17 +84,17 @@ class Stock(StockBase):
         return await self._run_steps("cancel", changes.cancel, id)
 
     async def refund(
-        self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
+        self, order: Name, cart: Mapping[Article, Quantity], *, id: Name | None = None
     ) -> dict[Article, int]:
         """As `redbolt.Stock.refund`."""
         return await self._run_steps("refund", changes.refund, order, cart, id)
 
-    async def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+    async def set(self, counts: Mapping[Article, Quantity], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.set`."""
         return await self._run_steps("set", changes.set_counts, counts, id)
 
     async def adjust(
-        self, differences: Mapping[Article, int], *, id: Name | None = None
+        self, differences: Mapping[Article, Quantity], *, id: Name | None = None
     ) -> dict[Article, int]:
         """As `redbolt.Stock.adjust`."""
         return await self._run_steps("adjust", changes.adjust, differences, id)
