@@ -477,7 +477,7 @@ def clients_that_cannot_be_copied() -> Iterator[tuple[str, Any]]:
 
 CANNOT = dict(clients_that_cannot_be_copied())
 INSTEAD = {
-    "stall_checker": "server itself",
+    "sentinel object": "sentinel://",
     "replicas": "use master_for()",
     "cluster": "cluster://host:port",
     "pipeline": "client itself",

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import redis.asyncio
 import redis.sentinel
 
 import redbolt
@@ -58,6 +59,35 @@ def test_a_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", node.port) for node in group.sentinels])
     with Lock(sentinel.master_for("main"), "name", engine=engine_kind) as lock:
         assert raw(group.primary, "EXISTS", "name") == 1
+
+
+@on_loop
+async def test_min_other_sentinels_is_honoured(engine_kind: str, group: LocalSentinels) -> None:
+    addresses = [("127.0.0.1", node.port) for node in group.sentinels]
+    others = len(addresses) - 1
+    client = redis.sentinel.Sentinel(addresses, min_other_sentinels=others).master_for("main")
+    with Lock(client, "name", engine=engine_kind):
+        assert raw(group.primary, "EXISTS", "name") == 1
+
+    client = redis.asyncio.Sentinel(addresses, min_other_sentinels=others).master_for("main")
+    async with redbolt.asyncio.Lock(client, "name", engine=engine_kind):
+        assert raw(group.primary, "EXISTS", "name") == 1
+    await redbolt.asyncio.close()
+
+    client = redis.sentinel.Sentinel(addresses, min_other_sentinels=others + 1).master_for("main")
+    with pytest.raises(NodesUnavailable, match=f"min_other_sentinels is {others + 1}"):
+        Lock(client, "name", engine=engine_kind).acquire(blocking=False)
+
+
+def test_the_advice_for_custom_discovery_follows_a_failover(group: LocalSentinels) -> None:
+    class Custom(redis.sentinel.Sentinel):
+        pass
+
+    client = Custom([("127.0.0.1", node.port) for node in group.sentinels]).master_for("main")
+    with pytest.raises(TypeError, match=r"custom server discovery: .* sentinel://"):
+        Lock(client, "name")
+    with pytest.raises(ValueError, match="write it as sentinel://"):
+        Lock(group.url.replace("sentinel://", "sentinel+redis://"), "name")
 
 
 def test_a_name_that_the_sentinels_do_not_know(engine_kind: str, group: LocalSentinels) -> None:

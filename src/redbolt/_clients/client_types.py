@@ -151,7 +151,7 @@ def refusal(thing: object) -> str:
         return f"a {kind.__name__} of valkey-glide is not a node: pass its configuration"
     for word, instead in (
         ("Cluster", "this client was not initialized; pass the URL of the cluster, cluster://host:port"),
-        ("entinel", "pass the URL, or a plain client, of the server itself, not of its sentinels"),
+        ("entinel", "pass the URL of the sentinels, sentinel://host1,host2,host3/name"),
         ("Pipeline", "pass the client itself, not its pipeline"),
         ("ConnectionPool", "pass the client itself, not its pool"),
     ):  # fmt: skip

@@ -34,6 +34,7 @@ _MAX_TEXT: Final = 200
 _LIMIT: Final = 0.5  # seconds for one sentinel to answer, if the program names none
 _GRACE: Final = 0.02  # seconds for the next sentinel, once there is a usable answer
 _NAMES: Final = ("sentinelMasterId", "master_name", "service_name")  # as other clients spell it in a query
+_MIN_OTHERS: Final = "min_other_sentinels"
 _FORM: Final = "sentinel://host1,host2,host3/name"
 
 _Answer: TypeAlias = tuple[int, Address, Address]
@@ -72,7 +73,8 @@ class SentinelPrimary:
     Args:
         name: the name of the group of servers.
         sentinels: the addresses of the sentinels.
-        options: further arguments of redis-py for connections to them, as names and values.
+        options: further arguments of redis-py for connections to them, and ``min_other_sentinels``, as
+            names and values.
     """
 
     name: str
@@ -97,7 +99,8 @@ class SentinelPrimary:
 
     def settings(self) -> dict[str, Any]:
         """The arguments for connections to the sentinels. None is tried twice: another may answer."""
-        return {"retry": Retry(NoBackoff(), 0), **dict(self.options)}
+        given = {name: value for name, value in self.options if name != _MIN_OTHERS}
+        return {"retry": Retry(NoBackoff(), 0), **given}
 
     def switched(self, sentinel: Address) -> None:
         """This sentinel has reported another primary. The others may not know it yet."""
@@ -178,10 +181,20 @@ class SentinelPrimary:
             names = ", ".join(map(repr, sorted(known))) or "none"
             raise LookupError(f"the sentinels know no primary with the name {self.name!r}; they know {names}")
 
+        self._check_other_sentinels(known[self.name])
         found = self._address(named, known[self.name])
         if found is None:
             raise LookupError(f"the sentinels report no primary of {self.name!r} that is up")
         return known[self.name]["config-epoch"], sentinel, found
+
+    def _check_other_sentinels(self, state: Mapping[str, Any]) -> None:
+        """Reject the answer of a sentinel that knows fewer others than the client demands."""
+        least = dict(self.options).get(_MIN_OTHERS)
+        if least and state["num-other-sentinels"] < least:
+            raise LookupError(
+                f"a sentinel of {self.name!r} knows {state['num-other-sentinels']} others, but"
+                f" {_MIN_OTHERS} is {least}: start more sentinels, or lower that number"
+            )
 
     def _failure(self, errors: list[Exception]) -> Exception:
         """The most useful of the reasons why no sentinel has named a primary."""
@@ -296,10 +309,12 @@ def primary_of_pool(pool: Any, neutral: frozenset[str]) -> tuple[str, dict[str, 
         )
     if type(manager).__name__ != "Sentinel" or kind not in _MANAGED or "discover_master" in vars(manager):
         return None
-    if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
+    if getattr(manager, "_force_master_ip", None):
         return None
     given = with_borrowed_provider(manager.sentinel_kwargs, is_for_asyncio(manager))
     options = {name: value for name, value in given.items() if value is not None and name not in neutral}
+    if manager.min_other_sentinels:
+        options[_MIN_OTHERS] = manager.min_other_sentinels
     places = [client.connection_pool.connection_kwargs for client in manager.sentinels]
     sentinels = tuple(sorted((str(place["host"]), int(place["port"])) for place in places))
     settings = {name: value for name, value in pool.connection_kwargs.items() if name != "connection_pool"}

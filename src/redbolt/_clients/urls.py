@@ -100,7 +100,7 @@ def _problem(url: str) -> str:
         if is_database(url):
             return "it points to a database; use a lock of redbolt.sql, or redbolt.connect(url)"
         if "sentinel" in scheme:
-            return "it points to sentinels; pass the URL of the server itself"
+            return "it points to sentinels; write it as sentinel://host1,host2,host3/name"
         return "it has to begin with redis://, rediss:// (for TLS) or unix://"
     try:
         parts = urlsplit(url)

@@ -619,6 +619,16 @@ MUTANTS = (
         tests=(f"{DIFFERENTIAL}::test_a_question_waits_once_for_the_default_timeout",),
     ),
     _both(
+        "a sentinel that knows too few others is believed",
+        Change("src/redbolt/_clients/sentinel.py", "self._check_other_sentinels(known[self.name])", "pass"),
+        tests=("tests/clients/test_sentinel.py::test_min_other_sentinels_is_honoured",),
+    ),
+    _both(
+        "a fractional quantity is rounded down",
+        Change("src/redbolt/_stock/names.py", "value != value.to_integral_value()", "False"),
+        tests=("tests/stock/test_stock_bad_input.py::test_a_bad_quantity_names_its_article",),
+    ),
+    _both(
         "the client's retry_on_error is ignored",
         Change(
             f"{COMPAT}/_repeats.py",
