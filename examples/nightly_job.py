@@ -1,6 +1,7 @@
 """Three hosts have the same crontab. The nightly report is sent once; when it fails, another host tries."""
 
 import threading
+from datetime import UTC, datetime
 
 import redbolt
 from redbolt.local import LocalNodes
@@ -12,9 +13,11 @@ def main() -> None:
     with LocalNodes() as nodes:
         url = nodes[0].url
         seen: list[str] = []
-        at_two = threading.Barrier(len(HOSTS))
+        on_time = threading.Barrier(len(HOSTS))
+        now = datetime.now(UTC)
+        daily = f"{now.minute} {now.hour} * * *"  # due right now; yours might be "0 2 * * *"
 
-        @redbolt.once(url, "report", cron="0 2 * * *", otherwise="nothing to do")
+        @redbolt.once(url, "report", cron=daily, otherwise="nothing to do")
         def report(host: str) -> str:
             seen.append(host)
             if len(seen) == 1:
@@ -22,7 +25,7 @@ def main() -> None:
             return "sent the report"
 
         def cron(host: str) -> None:
-            at_two.wait()
+            on_time.wait()
             for _ in range(2):  # the scheduler retries once
                 try:
                     print(f"{host}: {report(host)}")

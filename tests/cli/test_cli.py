@@ -37,7 +37,7 @@ def call(valkey: LocalNode):
 
 def test_who(call, valkey: LocalNode) -> None:
     assert call("who", "order:17").exit_code == 1
-    assert call("who", "order:17").output.endswith(": free\n")
+    assert call("who", "order:17").stdout.endswith(": free\n")
     with redbolt.Lock(valkey.url, "order:17", 10):
         done = call("who", "order:17")
         assert done.exit_code == 0
@@ -114,7 +114,7 @@ def test_ls_reads_only_the_beginning_of_other_keys(call, valkey: LocalNode) -> N
     raw(valkey, "SET", "page", "x" * 1_000_000)
     raw(valkey, "HSET", "table", *[part for number in range(900) for part in (number, "x" * 1000)])
     before = sent(valkey)
-    assert call("ls").output == ""
+    assert call("ls").stdout == ""
     assert sent(valkey) - before < 100_000
 
 
@@ -156,7 +156,7 @@ def test_data_is_at_most_a_guess_and_stays(call, valkey: LocalNode, data, expire
         raw(valkey, "EXPIRE", "data", 600)
     listed = call("ls")
     assert listed.exit_code == 0
-    assert not listed.output or "a guess" in listed.output
+    assert not listed.stdout or "a guess" in listed.output
     assert call("unlock", "data", "--yes").exit_code != 0
     assert raw(valkey, "EXISTS", "data") == 1
 

@@ -108,7 +108,7 @@ def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, capl
     assert losses == ["its token is gone from the servers"]
     assert events == ["acquired", "released", "lost"]
     assert caplog.messages == [
-        "lock 'name' was lost before it was released: its token is gone from the servers"
+        "LockLost: lock 'name' was lost before it was released: its token is gone from the servers"
     ]
 
 

@@ -66,6 +66,8 @@ def test_an_example_shows_what_it_says(name: str) -> None:
         env={**os.environ, "PYTHONWARNINGS": "ignore"},
     )
     assert done.returncode == 0, done.stdout
+    if name == "nightly_job.py":
+        assert "runs may be skipped" not in done.stdout
     for wanted in SHOWS[name]:
         pattern = wanted if ".." in wanted or ".*" in wanted else re.escape(wanted)
         assert re.search(pattern, done.stdout), done.stdout

@@ -10,7 +10,7 @@ from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
-__all__ = ["Held", "Usage", "set_holder", "shown"]
+__all__ = ["Held", "Usage", "is_count", "set_holder", "shown"]
 
 
 class Usage(TypedDict):
@@ -122,6 +122,11 @@ def _usage_text(usage: Usage) -> str:
         parts.append(f"{usage['ahead']} waiting for up to {seconds_text(usage['booked_for'])}")
     parts.append("never expires" if usage["left"] is None else f"ends in {seconds_text(usage['left'])}")
     return ", ".join(parts)
+
+
+def is_count(held: Held) -> bool:
+    """Whether the key holds a number, as those of semaphores, latches and stocks do."""
+    return held.needs_force and (held.token or "").removeprefix("-").isdecimal()
 
 
 def shown(name: bytes) -> str:

@@ -8,20 +8,21 @@ from typing import Any
 
 import redis
 
-from redbolt._admin.held import Held, set_holder, shown
+from redbolt._admin.held import Held, is_count, set_holder, shown
 from redbolt._admin.job_records import read_record, reset_job, times_of
 from redbolt._admin.limiters import read_limiter, reset_leftover_quotas, reset_limiter
-from redbolt._admin.servers import address, reason, server_for, servers
+from redbolt._admin.servers import address, location, reason, server_for, servers
 from redbolt._base.arguments import key_bytes
 from redbolt._base.tokens import read_label
 from redbolt._profile.layout import related_key
+from redbolt._redis.keys import tagged
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.lock import RedLock
 from redbolt.node import NodeLike
 from redbolt.read_write import ReadWriteLock
 from redbolt.reentrant import FairLock, ReentrantLock
 
-__all__ = ["address", "evict", "find", "matching", "reason", "reset"]
+__all__ = ["address", "evict", "find", "location", "matching", "reason", "reset"]
 
 _RANDOM = re.compile(
     rb"[0-9a-f]{32}|[0-9a-f]{40}|[0-9A-Za-z]{22}|[0-9A-Za-z+/]{22}==|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -154,8 +155,21 @@ def _whole_token(url: str, name: str | bytes, held: Held) -> bytes | None:
     return value if value is not None and shown(value[:_SHOWN]) == held.token else None
 
 
+def _count_permits(url: str, key: bytes) -> int:
+    """How many permits of a `Semaphore` with this key are recorded as taken."""
+    with server_for(url, key) as server:
+        try:
+            return int(server.client.zcard(tagged(key) + b":timeout"))
+        except redis.ResponseError:  # the user may not read that key, or it is no semaphore's
+            return 0
+
+
 def evict(url: str, name: str | bytes, held: Held) -> bool:
-    """Release a lock, if it still has this holder."""
+    """Release a lock, if it still has this holder. Raises ValueError for a semaphore that is in use."""
+    if is_count(held) and _count_permits(url, key_bytes("", name)):
+        raise ValueError(
+            "nothing was freed: it is a semaphore. Stop its holders, and their permits end with their leases"
+        )
     if held.kind == "lock":
         token = _whole_token(url, name, held) if held.guess else held.token
         return token is not None and bool(RedLock([url], node_timeout=2).unlock(name, token))

@@ -15,7 +15,7 @@ from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address
 from redbolt.node import Node, NodeLike, as_node
 
-__all__ = ["Server", "address", "literal_pattern", "reason", "server_for", "servers"]
+__all__ = ["Server", "address", "literal_pattern", "location", "reason", "server_for", "servers"]
 
 _LIMIT = 2.0  # seconds that a server may take to answer
 
@@ -41,6 +41,12 @@ class Server(NamedTuple):
 def address(target: NodeLike) -> str:
     """The address of a server, without its password."""
     return as_node(target).address
+
+
+def location(target: NodeLike) -> str:
+    """The address of a server, and the number of the database."""
+    node = as_node(target)
+    return f"{node.address}, database {node.db}"
 
 
 def reason(target: NodeLike, error: Exception) -> str:

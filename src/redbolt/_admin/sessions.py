@@ -10,11 +10,12 @@ from typing import Any, cast
 from redbolt._admin.held import Held, set_holder, shown
 from redbolt._admin.job_records import times_of
 from redbolt._backends import backend_of
+from redbolt._clients.client_types import is_database
 from redbolt._sessions.backend import Entry
 from redbolt._sessions.threads import ThreadLock
-from redbolt.errors import LockError
+from redbolt.errors import LockError, quoted
 
-__all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset"]
+__all__ = ["address", "evict", "examine", "find", "location", "matching", "reason", "reset"]
 
 _LIMIT = 4.0  # seconds that the servers may take to answer
 
@@ -26,6 +27,15 @@ def _lock(target: Any, name: str | bytes) -> ThreadLock:
 def address(target: Any) -> str:
     """The servers of a URL."""
     return _lock(target, "any")._hosts
+
+
+def location(target: Any) -> str:
+    """The servers of a URL, and the schema or the path under which they keep locks."""
+    lock: Any = _lock(target, "any")
+    if not is_database(target):
+        return f"{lock._hosts}, path {lock._folder.rpartition('/')[0]}"
+    schema = lock._address.schema
+    return f"{lock._hosts}, " + ("default schema" if schema is None else f"schema {quoted(schema)}")
 
 
 def reason(target: Any, error: Exception) -> str:

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
@@ -17,13 +18,14 @@ import redis
 import redbolt
 from redbolt import admin
 from redbolt._admin.backends import admin_for
-from redbolt._admin.held import Held
+from redbolt._admin.held import Held, is_count
 from redbolt._backends import backend_of
-from redbolt._cli.output import say, show
+from redbolt._cli.output import say, say_where, show
 from redbolt._cli.parameters import Duration, Name, json_option, node_option, schema_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
 from redbolt._cli.stock import stock_commands
+from redbolt._cli.watch import Sample, take_sample
 from redbolt.errors import NodesUnavailable, RedboltError, quoted
 
 __all__ = ["cli"]
@@ -34,6 +36,7 @@ _OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold", "cron": "--cron", "tz"
 """The options of ``run`` for arguments of a lock."""
 
 logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
+logging.getLogger("redbolt.lost").addHandler(logging.NullHandler())
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -171,12 +174,14 @@ def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     is 1 if nobody holds the lock, and 69 if too few servers answer.
     """
     found = [admin.who(url, name)[0] for url in nodes]
-    _show_held(found, as_json)
+    _show_held(nodes, found, as_json)
     sys.exit(_code(found))
 
 
-def _show_held(found: list[Held], as_json: bool) -> None:
+def _show_held(nodes: tuple[str, ...], found: list[Held], as_json: bool) -> None:
     show(as_json, [one.as_dict() for one in found], lambda row: f"{row['node']}: {Held(**row)}")
+    if not all(one.kind or one.next_run or one.limiter for one in found):
+        say_where(as_json, nodes)
 
 
 def _code(found: list[Held]) -> int:
@@ -199,7 +204,7 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
         node = f"{row['node']}: " if len(nodes) > 1 else ""
         return f"{node}{quoted(row['name'])}  {Held(**row)}"
 
-    failed = 0
+    failed = listed = 0
     for url in nodes:
         for held in admin.ls(url, pattern):
             if held.error and not held.name:
@@ -207,6 +212,9 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
                 failed += 1
             else:
                 show(as_json, [held.as_dict()], line)
+                listed += 1
+    if not listed:
+        say_where(as_json, nodes)
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
 
 
@@ -219,22 +227,26 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     "--interval", type=Duration(), default="0.5s", show_default=True, help="Time between two checks."
 )
 def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: float) -> None:
-    """Show each change of the lock NAME until you press Ctrl-C."""
-    before: dict[str, tuple[Any, ...]] = {}
+    """Show each holder, renewal and number of waiters of the lock NAME, until you press Ctrl-C."""
+    before: dict[str, Sample] = {}
     with suppress(KeyboardInterrupt):
         while True:
             for url in nodes:
-                [held] = admin.who(url, name)
-                booked = held.limiter and (held.limiter["used"], held.limiter["ahead"])
-                now = held.token, held.kind, held.error, held.holds, held.next_run, booked
-                if before.get(url) != now:
-                    before[url] = now
-                    at = time.strftime("%H:%M:%S")
-                    if as_json:
-                        click.echo(json.dumps({"at": at, **held.as_dict()}))
-                    else:
-                        say(f"{at} {held.node}: {held}")
+                sample = take_sample(url, name)
+                earlier = before.get(url)
+                before[url] = sample
+                is_renewed = earlier is not None and sample.is_renewal_of(earlier)
+                if earlier is None or is_renewed or sample.state != earlier.state:
+                    _show_change(sample.held, is_renewed, as_json)
+                if earlier is None and sample.held.kind is None:
+                    say_where(as_json, [url])
             time.sleep(interval)
+
+
+def _show_change(held: Held, is_renewed: bool, as_json: bool) -> None:
+    at = time.strftime("%H:%M:%S")
+    row = {"at": at, **held.as_dict(), "renewed": is_renewed}
+    show(as_json, [row], lambda _: f"{at} {held.node}: {held}{', renewed' if is_renewed else ''}")
 
 
 @cli.command()
@@ -251,7 +263,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     """
     found = [admin.who(url, name)[0] for url in nodes]
     if not any(one.kind for one in found):
-        _show_held(found, as_json)
+        _show_held(nodes, found, as_json)
         sys.exit(_code(found))
     locks = [(url, one) for url, one in zip(nodes, found, strict=True) if one.kind]
     if not force and (data := [one.node for _, one in locks if one.needs_force]):
@@ -261,7 +273,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
         )
         locks = [(url, one) for url, one in locks if not one.needs_force]
         if not locks:
-            _show_held(found, as_json)
+            _show_held(nodes, found, as_json)
             raise click.UsageError(advice)
         say(advice, err=True)
     if not yes:
@@ -274,12 +286,20 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
             done.append({"node": held.node, "released": admin_for(url).evict(url, name, held)})
         except (RedboltError, redis.RedisError, ValueError) as error:
             done.append({"node": held.node, "released": False, "error": admin_for(url).reason(url, error)})
-    show(as_json, done, _released)
-    sys.exit(0 if any(one["released"] for one in done) else FREE)
+    for (_, held), row in zip(locks, done, strict=True):
+        show(as_json, [row], partial(_released, held))
+    if not any(one["released"] for one in done):
+        say_where(as_json, nodes)
+        sys.exit(FREE)
 
 
-def _released(row: dict[str, Any]) -> str:
-    outcome = "released" if row["released"] else row.get("error", "it has another holder now")
+def _released(held: Held, row: dict[str, Any]) -> str:
+    if not row["released"]:
+        outcome = row.get("error", "it has another holder now")
+    elif is_count(held):
+        outcome = f"deleted the key, which held the number {held.token}"
+    else:
+        outcome = "released one permit" if held.kind == "permit" else "released"
     return f"{row['node']}: {outcome}"
 
 
@@ -306,6 +326,8 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
         except NodesUnavailable as error:
             [row["error"]] = error.causes.values()
     show(as_json, rows, line)
+    if not all(row["reset"] for row in rows):
+        say_where(as_json, nodes)
     if sum("error" not in row for row in rows) <= len(rows) // 2:
         sys.exit(UNAVAILABLE)
     sys.exit(0 if any(row["reset"] for row in rows) else FREE)
@@ -317,7 +339,7 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 @json_option
 def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
     """Check that the engine and the servers are ready for locks."""
-    from redbolt._cli.doctor import examine
+    from redbolt._cli.doctor import durability, examine
 
     found = examine(nodes)
     if as_json:
@@ -327,12 +349,16 @@ def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
         for node in found["nodes"]:
             trip = f", round trip {node['round_trip_us']} us" if "round_trip_us" in node else ""
             say(f"{node['node']}: {node.get('version', 'unknown version')}{trip}")
+            for text in durability(node):
+                say(f"  {text}")
             for text in node["problems"]:
                 say(f"  problem: {text}")
             for text in node["hints"]:
                 say(f"  hint: {text}")
         say("locks work here" if found["ok"] else "locks do not work everywhere")
-    sys.exit(0 if found["ok"] else FREE)
+    if not found["ok"]:
+        say_where(as_json, nodes, "redbolt:doctor:")
+        sys.exit(FREE)
 
 
 @cli.command()

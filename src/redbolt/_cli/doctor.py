@@ -6,6 +6,7 @@ import itertools
 import os
 import time
 from contextlib import suppress
+from datetime import timedelta
 from statistics import median
 from typing import Any
 
@@ -18,10 +19,16 @@ from redbolt._backends import backend_of
 from redbolt._cli.trials import unfit_types
 from redbolt.errors import RedboltError
 
-__all__ = ["examine", "examine_nodes", "examine_server"]
+__all__ = ["durability", "examine", "examine_nodes", "examine_server"]
 
 _PINGS = 20
 _FAR = 1.0  # seconds of clock skew that are worth reporting
+_AFTER_A_CRASH = {
+    "aof": "a crash loses the writes that are not yet on disk",
+    "snapshots": "a crash loses all locks, stocks and job records written since the last one",
+    "none": "a restart loses all locks, stocks and job records",
+    "no aof": "a crash loses all locks, stocks and job records that are in no snapshot",
+}
 
 
 def examine(urls: tuple[str, ...]) -> dict[str, Any]:
@@ -66,16 +73,9 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
     except redis.RedisError as error:
         problems.append(f"it does not answer: {reason(url, error)}")
         return found
-    try:
-        info: dict[str, Any] = client.info("server")
-        name = info.get("server_name", "redis")
-        found["version"] = f"{name} {info.get(f'{name}_version') or info.get('redis_version')}"
-        seconds, micros = client.time()
-        found["clock_ahead_s"] = round(seconds + micros / 1e6 - time.time(), 3)
-        if abs(found["clock_ahead_s"]) > _FAR:
-            hints.append("its clock differs from this machine's; this affects logs, not locks")
-    except redis.RedisError:
-        pass  # no permission for that; locks need none of it
+    found |= _self_description(client)
+    if abs(found.get("clock_ahead_s", 0)) > _FAR:
+        hints.append("its clock differs from this machine's; this affects logs, not locks")
     if (policy := _eviction_policy(client)) != "noeviction":
         hints.append(
             f"with maxmemory-policy {policy} it may drop locks when its memory is full{_for_stocks(policy)}"
@@ -96,6 +96,46 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
     if not problems:
         hints += unfit_types(url, name, client)
     return found
+
+
+def _self_description(client: Any) -> dict[str, Any]:
+    """The version, uptime, clock and persistence of a server, as far as the user may ask."""
+    found: dict[str, Any] = {}
+    try:
+        info: dict[str, Any] = client.info("server")
+        name = info.get("server_name", "redis")
+        found["version"] = f"{name} {info.get(f'{name}_version') or info.get('redis_version')}"
+        if "uptime_in_seconds" in info:
+            found["uptime_s"] = info["uptime_in_seconds"]
+        seconds, micros = client.time()
+        found["clock_ahead_s"] = round(seconds + micros / 1e6 - time.time(), 3)
+    except redis.RedisError:
+        pass  # no permission for that; locks need none of it
+    if persistence := _persistence(client):
+        found["persistence"] = persistence
+    return found
+
+
+def durability(node: dict[str, Any]) -> list[str]:
+    """The lines about the uptime and persistence of an examined server, as far as it has told them."""
+    lines = []
+    if "uptime_s" in node:
+        lines.append(f"uptime: {timedelta(seconds=node['uptime_s'])}")
+    if "persistence" in node:
+        lines.append(f"persistence: {node['persistence']}; {_AFTER_A_CRASH[node['persistence']]}")
+    return lines
+
+
+def _persistence(client: Any) -> str | None:
+    """A key of `_AFTER_A_CRASH`; None if the server does not tell."""
+    try:
+        if client.info("persistence")["aof_enabled"]:
+            return "aof"
+    except (redis.RedisError, KeyError):
+        return None
+    with suppress(redis.RedisError, KeyError):
+        return "snapshots" if client.config_get("save")["save"] else "none"
+    return "no aof"
 
 
 def _for_stocks(policy: str) -> str:

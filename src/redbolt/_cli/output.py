@@ -8,7 +8,10 @@ from typing import Any
 
 import click
 
-__all__ = ["say", "show"]
+from redbolt._admin.backends import admin_for
+from redbolt.errors import quoted
+
+__all__ = ["say", "say_where", "show"]
 
 
 def show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str, Any]], str]) -> None:
@@ -18,6 +21,15 @@ def show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str
             click.echo(json.dumps(row))
         else:
             say(line(row))
+
+
+def say_where(as_json: bool, nodes: Iterable[str], prefix: str | None = None) -> None:
+    """Tell a person where a negative answer comes from. ``prefix`` is None if the command adds none."""
+    if as_json:
+        return
+    places = "; ".join(admin_for(url).location(url) for url in nodes)
+    under = "no prefix but what you typed" if prefix is None else f"the prefix {quoted(prefix)}"
+    say(f"redbolt: looked on {places}, with {under}", err=True)
 
 
 def say(text: str, err: bool = False) -> None:

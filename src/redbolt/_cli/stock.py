@@ -13,7 +13,7 @@ import click
 import redbolt
 from redbolt._admin.backends import admin_for
 from redbolt._backends import backend_of
-from redbolt._cli.output import say, show
+from redbolt._cli.output import say, say_where, show
 from redbolt._cli.parameters import Duration, F, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt.errors import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, RedboltError, quoted
@@ -98,6 +98,8 @@ def show_counts(
 
     rows = ({"article": _text(article), **count._asdict()} for article, count in counts.items())
     show(as_json, rows, _count_line)
+    if any(count.available <= 0 for count in counts.values()):
+        say_where(as_json, nodes, prefix)
 
 
 @stock_commands.command("reservations")
@@ -112,6 +114,8 @@ def show_reservations(article: str | bytes, nodes: tuple[str, ...], prefix: str,
         orders = stock.reservations(article)
 
     show(as_json, map(_order_row, orders), _order_line)
+    if not orders:
+        say_where(as_json, nodes, prefix)
 
 
 @stock_commands.command("order")
@@ -138,6 +142,7 @@ def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bo
             [row],
             lambda _: f"{quoted(id)}  unknown: it was never made, or its id has been forgotten",
         )
+        say_where(as_json, nodes, prefix)
         sys.exit(_WRONG_ID)
     show(as_json, [_order_row(order)], _order_line)
 
@@ -254,6 +259,7 @@ def _stock_on(nodes: tuple[str, ...], prefix: str, as_json: bool, **options: Any
             click.echo(json.dumps({"node": _address(nodes), "error": str(error)}))
         else:
             say(f"redbolt: {error}", err=True)
+        say_where(as_json, nodes, prefix)
         sys.exit(_exit_code(error))
     except ValueError as error:
         raise click.UsageError(str(error)) from None

@@ -205,9 +205,9 @@ def release_block(
     block: Block[LeaseT],
     current: LeaseT | None,
     release: Callable[[LeaseT | None], object],
-    lost_error: Callable[[str], LockLost],
+    lost_error: Callable[[LeaseT, str], LockLost],
 ) -> Calls:
-    """Release the lease that a block owns at its end, and raise ``lost_error(reason)`` if it was lost
+    """Release the lease that a block owns at its end, and raise ``lost_error(lease, reason)`` if it was lost
     meanwhile.
 
     A block owns the lease that it began with. If that was released or handed over inside the block, it owns
@@ -232,5 +232,5 @@ def release_block(
     finally:
         if later is not None and not first.holds:
             yield partial(release, later)
-    if reason:
-        raise lost_error(reason)
+    if reason and lease is not None:
+        raise lost_error(lease, reason)

@@ -16,6 +16,7 @@ from redbolt._base import process
 from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
 from redbolt._engine import Engine, WakeEvent
+from redbolt._holders.loss_messages import explain_loss
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
@@ -96,6 +97,7 @@ class Losses:
                     on_lost(lease, reason)
                 except BaseException:
                     _log.exception("on_lost of lock %s has failed", quoted(lease.key))
+            explain_loss(lease, f"lock {quoted(lease.key)} was lost: {reason}")
 
     def end(self) -> None:
         """Stop the thread when the interpreter exits."""

@@ -394,6 +394,7 @@ class Guard(BlockGuard[Lease]):
     def _held(self) -> tuple[Lease, AwaitableLoss]:
         lease = self._lock.lease
         assert lease is not None
+        self._lease = lease
         return lease, self._lock._loss_of(lease)
 
     async def _exit(self, error: BaseException | None) -> None:
@@ -405,4 +406,4 @@ class Guard(BlockGuard[Lease]):
             await lock._end_block(find_block(lock, self._anchor, lock._current_caller(), True))
 
     def _error(self, reason: str) -> LockLost:
-        return self._lock._lost_meanwhile(reason)
+        return self._lock._lost_meanwhile(self._lease, reason)

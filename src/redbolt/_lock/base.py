@@ -18,6 +18,7 @@ from redbolt._engine.drivers import LockSpec
 from redbolt._holders.blocks import Block, forget_block, release_block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.calls import Calls
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import LocalToken, given_client, reduced, set_attribute, unexpected
 from redbolt._operations import steps
@@ -482,9 +483,10 @@ class LockBase(ABC):
         terms = self._lease_terms
         return terms.lease_ms * 1_000_000 if terms.renewed else 0
 
-    def _lost_meanwhile(self, reason: str) -> LockLost:
+    def _lost_meanwhile(self, lease: Lease, reason: str) -> LockLost:
         key = self._server_key
-        return self._lock_errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
+        message = explain_loss(lease, f"lock {key!r} was lost while its block ran: {reason}")
+        return self._lock_errors.LockLost(message, key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""

@@ -17,6 +17,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Round, RoundFields, Sender
 from redbolt._holders.callers import Caller
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.reports import ReleaseReport, report_acquire
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._lock.base import LockBase
@@ -278,9 +279,8 @@ def go_on_releasing(
 def _lost_error(pairs: Pairs) -> LockLost:
     names = ", ".join(quoted(lease.key) for _, lease in pairs)
     lock, first = pairs[0]
-    return lock._lock_errors.LockLost(
-        f"one of the locks {names} was lost before they were released", first.key
-    )
+    message = explain_loss(first, f"one of the locks {names} was lost before they were released")
+    return lock._lock_errors.LockLost(message, first.key)
 
 
 def _release_again(pairs: Pairs, engine: Sender) -> Operation[None]:

@@ -9,6 +9,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller
+from redbolt._holders.loss_messages import explain_loss, why_gone
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, lease_of_caller, required, through_engine_of
 from redbolt._operations.wait_for_renewal import wait_for_renewal
@@ -67,7 +68,8 @@ def _without_renewals(
         now = now_ns()
         if not lease.held:
             key = lock._server_key
-            raise lock._lock_errors.LockLost(f"cannot {what} lock {key!r}: its lease has ended", key)
+            message = explain_loss(lease, f"cannot {what} lock {key!r}: its lease has ended")
+            raise lock._lock_errors.LockLost(message, key)
         return (yield from _set_ttl(lock, engine, lease, length(now), now))
     finally:
         if renewal is not None:
@@ -107,9 +109,8 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
     if votes.verdict == REFUSED or (votes.verdict == GRANTED and not lease.held):
         lease.lose()
         lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
-        raise lock._lock_errors.LockLost(
-            f"lock {lock._server_key!r} is lost: its token is gone from the servers", lock._server_key
-        )
+        message = explain_loss(lease, f"lock {lock._server_key!r} is lost: {why_gone(lease)}")
+        raise lock._lock_errors.LockLost(message, lock._server_key)
     if votes.maybe_written:
         lease.note_unanswered(now, valid_until_ns)
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot extend")

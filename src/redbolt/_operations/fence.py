@@ -24,6 +24,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._redis.command import script
 from redbolt._redis.commands import RAISE_FENCE, Command
 from redbolt._redis.packing import pack_command
@@ -111,7 +112,8 @@ def count_again(
     if votes.verdict == UNDECIDED:
         raise unavailable_error(engine, votes, spec, "cannot get a fence for")
     if votes.verdict != GRANTED:
-        raise spec.errors.LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
+        message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it had a fence")
+        raise spec.errors.LockLost(message, spec.key)
 
     lease.fence, lease.fence_agreed = number_of(votes, 1)
 

@@ -14,6 +14,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller, lease_of
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, through_engine_of
@@ -183,9 +184,8 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[Non
             return
 
     _lose(lock, engine, lease)
-    raise lock._lock_errors.LockLost(
-        f"lock {lock._server_key!r} was lost before it was released", lock._server_key
-    )
+    message = explain_loss(lease, f"lock {lock._server_key!r} was lost before it was released")
+    raise lock._lock_errors.LockLost(message, lock._server_key)
 
 
 def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:

@@ -9,6 +9,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
+from redbolt._holders.loss_messages import explain_loss, why_gone
 from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEvidence, judge_release
 from redbolt._operations import leases
 from redbolt._operations.hand_off import HandOff, HandOffResult, hand_off
@@ -184,7 +185,7 @@ def release(
     queue = leases.queue_of(lease)
     if lease.ended and lease.found_lost:
         _forget_lost(lock, lease, queue)
-        raise _lost(lock, lease.found_lost)
+        raise _lost(lock, lease, lease.found_lost)
     if lease.count > 1:
         return (yield from release_once(lock, engine, lease))
 
@@ -207,14 +208,14 @@ def release(
             leases.interrupt_release(lock, lease)
             raise
         leases.end_release(lock, lease, engine)
-        raise _lost(lock, state.known_loss) from error
+        raise _lost(lock, lease, state.known_loss) from error
     except BaseException:
         state.interrupt()
         raise
 
     leases.end_release(lock, lease, engine)
     if state.known_loss or outcome is Outcome.LOST:
-        raise _lost(lock, state.known_loss or "its token is gone from the servers")
+        raise _lost(lock, lease, state.known_loss or why_gone(lease))
     return None
 
 
@@ -347,7 +348,6 @@ def _forget_lost(lock: RedisLock, lease: Lease, queue: Queue | None) -> None:
         leases.forget(lock, lease)
 
 
-def _lost(lock: RedisLock, reason: str) -> LockLost:
-    return lock._lock_errors.LockLost(
-        f"lock {lock._server_key!r} was lost before it was released: {reason}", lock._server_key
-    )
+def _lost(lock: RedisLock, lease: Lease, reason: str) -> LockLost:
+    message = explain_loss(lease, f"lock {lock._server_key!r} was lost before it was released: {reason}")
+    return lock._lock_errors.LockLost(message, lock._server_key)

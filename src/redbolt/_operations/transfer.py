@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from redbolt._holders.callers import Caller, lease_of
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.loss_notifier import losses_of
 from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
@@ -28,7 +29,8 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
             f"cannot hand over lock {key!r}: this lease is not held by this caller", key
         )
     if not lease.held:
-        raise lock._lock_errors.LockLost(f"cannot hand over lock {key!r}: {lease.lost_reason}", key)
+        message = explain_loss(lease, f"cannot hand over lock {key!r}: {lease.lost_reason}")
+        raise lock._lock_errors.LockLost(message, key)
 
     try:
         _offer(lock, lease)
@@ -71,7 +73,8 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
 
     if not lease.held:
         leases.forget(lock, lease)
-        raise errors.LockLost(f"cannot adopt the lease of lock {key!r}: {lease.lost_reason}", key)
+        message = explain_loss(lease, f"cannot adopt the lease of lock {key!r}: {lease.lost_reason}")
+        raise errors.LockLost(message, key)
 
 
 def _apply_terms(lock: RedisLock, lease: Lease) -> None:

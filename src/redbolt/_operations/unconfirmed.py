@@ -21,6 +21,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.contract import GONE
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._engine.registry import on_close
+from redbolt._holders.loss_messages import log_loss
 from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import COMMANDS
@@ -232,7 +233,7 @@ def _report_loss(one: _Pending) -> None:
     lock, lease = one.lock, one.lease
     lease._loss_code = GONE
     reason = lease.found_lost
-    _log.warning("lock %s was lost before it was released: %s", quoted(lease.key), reason)
+    log_loss(lease, f"lock {quoted(lease.key)} was lost before it was released: {reason}")
 
     if events.observers:
         now = now_ns()

@@ -11,6 +11,7 @@ from redbolt._base import process
 from redbolt._base.background import in_foreground
 from redbolt._base.clock import now_ns
 from redbolt._holders import dropped
+from redbolt._holders.loss_messages import log_loss
 from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEvidence, judge_release
 from redbolt._sessions.workers import Pauses, Wake, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
@@ -167,6 +168,11 @@ class SessionGrant:
         """Why the lock was lost; empty if it was not."""
         return "" if self.held else self.lost
 
+    def lost_in_block(self, name: str | bytes, reason: str) -> LockLost:
+        """Log that it was lost during a block, and return the error for that."""
+        message = log_loss(self, f"lock {quoted(name)} was lost while its block ran: {reason}")
+        return LockLost(message)
+
     def note_gone(self) -> None:
         """The servers no longer have it. That is a loss, unless it was released."""
         if not self.ended and not self.lost:
@@ -191,7 +197,8 @@ class SessionGrant:
 
         if reason or outcome is Outcome.LOST:
             self.lost = reason or self._gone
-            raise LockLost(f"lock {quoted(name)} was lost before it was released: {self.lost}", name)
+            message = log_loss(self, f"lock {quoted(name)} was lost before it was released: {self.lost}")
+            raise LockLost(message, name)
         if outcome is Outcome.UNCONFIRMED:
             raise ReleaseUnconfirmed(f"cannot confirm the release of {quoted(name)}: {IN_DOUBT}", name)
 

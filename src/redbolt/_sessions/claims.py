@@ -13,6 +13,7 @@ from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._holders.callers import Caller, Name
+from redbolt._holders.loss_messages import log_loss
 from redbolt._holders.requests import Request
 from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.workers import Lane
@@ -130,6 +131,7 @@ def _call(on_lost: OnLost, claim: Claim) -> None:
         on_lost(claim, claim.lost_reason)
     except Exception:
         _log.exception("on_lost of lock %s has failed", quoted(claim.key))
+    log_loss(claim.grant, f"lock {quoted(claim.key)} was lost: {claim.grant.lost}")
 
 
 def _new_supervisor() -> None:

@@ -134,7 +134,7 @@ class SessionLock(SessionBase):
             return claim if self._is_callers(claim, caller) else None
 
         if self._is_reentrant and self._is_callers(claim, caller):
-            raise self._lost_error(claim.lost_reason)
+            raise self._lost_error(claim, claim.lost_reason)
         claim.grant.abandon()
         return None
 
@@ -199,13 +199,13 @@ class SessionLock(SessionBase):
             if not grant.claims and not grant.ended:
                 yield partial(self._call_blocking, partial(self._release_grant, grant), grant)
             elif grant.reason:
-                raise self._lost_error(grant.reason)
+                raise self._lost_error(claim, grant.reason)
         except LockError as error:
             claim.found_lost = isinstance(error, LockLost)
             self._report_release(claim, error)
             raise
         except BaseException:  # it is given up all the same
-            self._report_release(claim, self._lost_error(grant.lost) if grant.lost else None)
+            self._report_release(claim, self._lost_error(claim, grant.lost) if grant.lost else None)
             raise
         finally:
             if not grant.claims and not grant.ended and not grant.is_with_worker:
@@ -216,8 +216,8 @@ class SessionLock(SessionBase):
         if events.observers and claim.ended:
             events.report(outcome_of_release(error), self, claim.acquired_ns, 0, error, is_release=True)
 
-    def _lost_error(self, reason: str) -> LockLost:
-        return LockLost(f"lock {quoted(self.name)} was lost while its block ran: {reason}")
+    def _lost_error(self, claim: Claim, reason: str) -> LockLost:
+        return claim.grant.lost_in_block(self.name, reason)
 
     # ---- blocks ----
 
@@ -290,7 +290,7 @@ class SessionLock(SessionBase):
             return
         while claim.count >= count:
             _drop(self, claim)
-            self._report_release(claim, self._lost_error(grant.reason) if grant.reason else None)
+            self._report_release(claim, self._lost_error(claim, grant.reason) if grant.reason else None)
         if not grant.claims and not grant.ended and not grant.is_with_worker:
             grant.abandon()
 

@@ -126,6 +126,9 @@ class _Guard(BlockGuard[L]):
         await await_calls(self._lock._enter_calls(self._anchor))
 
     def _held(self) -> tuple[L, Lost]:
+        claim = self._lock._own_claim()
+        assert claim is not None
+        self._grant = claim.grant
         return self._lock, self._lock.lost
 
     async def _exit(self, error: BaseException | None) -> None:
@@ -138,7 +141,7 @@ class _Guard(BlockGuard[L]):
             await self._exit(None)
 
     def _error(self, reason: str) -> LockLost:
-        return self._lock._lost_error(reason)
+        return self._grant.lost_in_block(self._lock.name, reason)
 
 
 class _WithBlocks:

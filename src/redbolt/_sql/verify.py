@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from redbolt._holders.calls import Calls
+from redbolt._holders.loss_messages import log_loss
 from redbolt._sessions.holding import SessionLock
 from redbolt._sql.drivers import (
     AlchemyResult,
@@ -71,7 +72,8 @@ def verify_calls(lock: SessionLock, connection: object, finish: Finish) -> Calls
         if failure is not None and grant.held:
             raise failure
         reason = grant.reason or _UNSEEN
-        raise LockLost(f"lock {quoted(lock.name)} cannot be verified: {reason}", grant.name) from failure
+        message = log_loss(grant, f"lock {quoted(lock.name)} cannot be verified: {reason}")
+        raise LockLost(message, grant.name) from failure
 
     yield from _require_transaction(connection, answer.driver, finish)
     transaction = Transaction(_reference_to(answer.driver), _only_value(answer.row), answer.framework)

@@ -103,7 +103,7 @@ class BlockTransaction(Transaction[Text_co]):
             if error is None and changes.size:
                 changes.check_size()
                 self._expect_unchanged(data or {})
-                commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
+                commit = self._commit = Commit(locks.lease, locks.lock._lock_profile.spec)
                 successor = locks.prepare_commit(engine, commit, changes)
                 votes = yield from commit.resolve(engine, successor, self._ask_until_ns)
                 locks.finish_commit(engine, commit, votes)

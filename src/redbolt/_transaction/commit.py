@@ -17,6 +17,7 @@ from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
 from redbolt._engine.drivers import LockSpec, Operation, Sender, Sleep, round_from
 from redbolt._engine.outcomes import causes
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
@@ -28,6 +29,7 @@ from redbolt.errors import (
     ReleaseUnconfirmed,
     quoted,
 )
+from redbolt.lease import Lease
 
 __all__ = ["IN_DOUBT", "NOT_WRITTEN", "WRITTEN", "Commit", "CommitState"]
 
@@ -102,17 +104,18 @@ class Commit:
     """
 
     __slots__ = (
-        "_key", "_receipt", "_sent_ns", "_spec", "_thread", "copies", "error", "piggyback", "script", "state",
+        "_lease", "_receipt", "_sent_ns", "_spec", "_thread", "copies", "error", "piggyback", "script",
+        "state",
     )  # fmt: skip
 
-    def __init__(self, key: bytes, spec: LockSpec) -> None:
+    def __init__(self, lease: Lease, spec: LockSpec) -> None:
         self.state: CommitState = IN_DOUBT
         self.error: LockError | None = None
         self.script: Script | None = None
         self.piggyback: Piggyback | None = None
         self._receipt: bytes | int | str | None = None
         self.copies: list[Votes] = []
-        self._key = key
+        self._lease = lease
         self._spec = spec
         self._thread = threading.get_ident()
         self._sent_ns = 0
@@ -163,7 +166,7 @@ class Commit:
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
-            yield round_from((votes, script.command, self._key, script.arguments, 1, timeout_ns, -1))
+            yield round_from((votes, script.command, self._lease.key, script.arguments, 1, timeout_ns, -1))
             age_ns = votes.ended_ns - self._sent_ns
             state = proven_state(self.copies, votes, age_ns)
             if self.state is not IN_DOUBT:  # another caller was faster
@@ -238,13 +241,14 @@ class Commit:
     # ---- errors ----
 
     def _refusal(self, script: Script, votes: Votes, text: str) -> LockError:
-        key = self._key
+        key = self._lease.key
         if votes.verdict != GRANTED:
             return self._failure(text, script.keys)
         if text == "LOST":
-            return self._spec.errors.LockLost(
-                f"lock {key!r} was lost before its transaction ended: nothing was written", key
+            message = explain_loss(
+                self._lease, f"lock {key!r} was lost before its transaction ended: nothing was written"
             )
+            return self._spec.errors.LockLost(message, key)
 
         outcome, number, *reason = text.split(" ", 2)
         if outcome == "FAILED":
@@ -262,18 +266,18 @@ class Commit:
         names = ", ".join([quoted(key) for key in keys[:5]]) + (", ..." if len(keys) > 5 else "")
         errors = self._spec.errors
         kind = errors.SetupError if is_setup_fault(text) else errors.TransactionError
-        key = self._key
+        key = self._lease.key
         text = text.removeprefix("ERR ")
         return kind(f"nothing of the transaction on lock {quoted(key)} was written: {names}: {text}", key)
 
     def _written_but(self, problem: str) -> ReleaseUnconfirmed:
-        key = self._key
+        key = self._lease.key
         return self._spec.errors.ReleaseUnconfirmed(
             f"the transaction on lock {quoted(key)} was written, but {problem}", key
         )
 
     def _unknown(self, why: str) -> ReleaseUnconfirmed:
-        key = self._key
+        key = self._lease.key
         return self._spec.errors.ReleaseUnconfirmed(
             f"whether the transaction on lock {key!r} was written is not known: {why}", key
         )

@@ -19,6 +19,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.callers import Caller, store_lease
+from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.reports import report_interrupt
 from redbolt._operations.leases import (
     acquired_since,
@@ -140,7 +141,8 @@ class HeldLocks:
 
         # The reads follow the check of the token, and another holder may have come between.
         if votes is not lease._votes and not lease.held:
-            raise lock._lock_errors.LockLost(f"lock {key!r} was lost before its data could be read", key)
+            message = explain_loss(lease, f"lock {key!r} was lost before its data could be read")
+            raise lock._lock_errors.LockLost(message, key)
         return _data_of(key, items, votes, lock._lock_errors)
 
     def check_holder(self) -> None:

@@ -222,7 +222,7 @@ class Update:
         entry = piggyback = self.entry
         assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
-            commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
+            commit = self._commit = Commit(locks.lease, locks.lock._lock_profile.spec)
             data = locks.data_at_hand(self.call.items, piggyback)  # for the row "update" of the meter
             if data is None:
                 data = yield from locks.read(engine, self.call.items, piggyback)

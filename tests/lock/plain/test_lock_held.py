@@ -299,7 +299,7 @@ def test_a_release_error_can_be_logged_instead(
         assert caplog.records == []
         with place.lock(raise_on_release_error=False) as lock:
             lose(place, lock, how, clock)
-    (record,) = caplog.records
+    (record,) = [one for one in caplog.records if one.name != "redbolt.lost"]
     assert (record.name, record.levelno) == ("redbolt", logging.WARNING)
     assert "was not released cleanly" in record.getMessage()
     assert "'name'" in record.getMessage()

@@ -185,7 +185,7 @@ def test_a_loss_can_be_logged_instead(spot: Spot, caplog: pytest.LogCaptureFixtu
                 pass
             assert caplog.records == []
             spot.ask("DEL", "name")
-    (record,) = caplog.records
+    (record,) = [one for one in caplog.records if one.name != "redbolt.lost"]
     assert "'name'" in record.getMessage()
     assert "lost" in record.getMessage()
 

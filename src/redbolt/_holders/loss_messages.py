@@ -1,0 +1,61 @@
+"""Explains the loss of a lock, and logs it, since the program may catch the error."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
+
+from redbolt._base.arguments import seconds_text
+from redbolt._base.clock import now_ns
+from redbolt.errors import quoted
+
+if TYPE_CHECKING:
+    from redbolt.lease import Lease
+
+__all__ = ["explain_loss", "log_loss", "why_gone"]
+
+_log: Final = logging.getLogger("redbolt.lost")
+_logged: Final[WeakSet[object]] = WeakSet()
+
+
+def log_loss(acquisition: object, message: str) -> str:
+    """Log a message, unless the loss of this lease or grant is in the log already. Returns the message."""
+    if acquisition not in _logged:
+        _logged.add(acquisition)
+        _log.warning("LockLost: %s", message)
+    return message
+
+
+def explain_loss(lease: Lease, message: str) -> str:
+    """Add any `_overrun` to the message about a lost lease, log it, and return it."""
+    if lease.inherited:  # the parent process still holds it
+        return message
+    message = message.replace(repr(lease.key), quoted(lease.key))
+    advice = _overrun(lease)
+    return log_loss(lease, f"{message}. {advice}" if advice else message)
+
+
+def why_gone(lease: Lease) -> str:
+    """The reason for a token that the servers no longer have."""
+    return "it ran out" if _overrun(lease) else "its token is gone from the servers"
+
+
+def _overrun(lease: Lease) -> str:
+    """A sentence for a holder that has outlasted a fixed lease; empty for any other."""
+    lock = lease.lock
+    if lease.renewed or (lock is not None and lock._lease_terms.renewed):
+        return ""
+
+    began_ns = min(lease.acquired_ns, lease.started_ns)
+    held_ns = now_ns() - began_ns
+    allowed_ns = lease.started_ns - began_ns + lease.length_ms * 1_000_000
+    drift_ns = 0 if lock is None else lock._lease_terms.drift_ns
+    if held_ns < allowed_ns - drift_ns:
+        return ""
+
+    timeout = "a timeout of" if lease.started_ns == began_ns else "a timeout that was extended to"
+    return (
+        f"It was held for {seconds_text(held_ns / 1e9)}, with {timeout} {seconds_text(allowed_ns / 1e9)}:"
+        " pass renew=True, or a longer timeout"
+    )

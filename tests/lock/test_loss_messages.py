@@ -1,0 +1,61 @@
+"""What the error and the log say about a lost lock."""
+
+import re
+
+import pytest
+
+import redbolt
+from redbolt import LockLost
+from tests.support.actors import each_way
+from tests.support.clients import PATIENT, eventually, raw
+
+OVERRUN = r"held for [\d.]+ s, with a timeout of 40 s: pass renew=True"
+
+
+def losses(caplog):
+    return [record.getMessage() for record in caplog.records if record.name == "redbolt.lost"]
+
+
+@each_way
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
+@pytest.mark.parametrize("call", ["release", "reacquire"])
+def test_a_holder_that_outlasts_its_timeout_is_told_so(actors, valkey, clock, caplog, lock_type, call):
+    actors.server = valkey
+    lock = actors.lock(lock_type, 40, **({"permits": 1} if lock_type == "Semaphore" else {}))
+    assert actors.do(lock.acquire)
+    clock(50)
+    actors.ask("FLUSHALL")
+    with pytest.raises(LockLost, match=OVERRUN) as caught:
+        actors.do(getattr(lock, call))
+    assert "gone" not in str(caught.value)
+    if call != "release":
+        with pytest.raises(LockLost):
+            actors.do(lock.release)
+    assert losses(caplog) == [f"LockLost: {caught.value}"]
+
+
+@pytest.mark.parametrize("way", ["block", "transaction", "multi"])
+@pytest.mark.parametrize(("seconds", "renew"), [(50, False), (0, False), (50, True)])
+def test_only_a_fixed_lease_that_is_over_is_blamed(valkey, engine_kind, clock, caplog, way, seconds, renew):
+    options = {"renew": renew, "engine": engine_kind, "node_timeout": PATIENT}
+    lock, other = (redbolt.Lock(valkey.url, name, 40, **options) for name in ("name", "other"))
+    block = {"block": lock, "transaction": lock.transaction("data"), "multi": redbolt.MultiLock(lock, other)}
+
+    def work():
+        with block[way] as data:
+            if way == "transaction":
+                data["data"] = 1
+            raw(valkey, "DEL", "name")
+            clock(seconds)
+
+    with pytest.raises(LockLost) as caught:
+        work()
+    assert bool(re.search(OVERRUN, str(caught.value))) == (seconds > 0 and not renew)
+    assert f"LockLost: {caught.value}" in losses(caplog)
+
+
+def test_a_loss_that_only_on_lost_hears_of_is_logged(valkey, caplog):
+    lock = redbolt.Lock(valkey.url, "name", 40, on_lost=lambda *_: None, node_timeout=PATIENT)
+    assert lock.acquire()
+    lock.lease.shorten(1)
+    eventually(lambda: losses(caplog) == ["LockLost: lock 'name' was lost: it ran out"])
