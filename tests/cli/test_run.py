@@ -81,6 +81,7 @@ def test_a_taken_lock(node: LocalNode) -> None:
             done = redbolt_run("backup", *options, "--", "echo", "no")
             assert (done.returncode, done.stdout) == (75, "")
             assert f"'backup' is taken: process {os.getpid()} on " in done.stderr
+            assert "looked on 127.0.0.1" in done.stderr
 
 
 @pytest.mark.slow
@@ -232,7 +233,7 @@ class Lock(redbolt.Lock):
         os.kill(os.getpid(), signal.SIGTERM)
 
 lock = Lock(sys.argv[1], "job", 30)
-sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipped=75, succeeded=bool))
+sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipped=75, refused=print, succeeded=bool))
 """
     assert subprocess.run([sys.executable, "-c", program, node.url]).returncode == 128 + signal.SIGTERM
     assert raw(node, "EXISTS", "job") == 0

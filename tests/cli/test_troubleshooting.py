@@ -23,6 +23,7 @@ from tests.support.databases import postgresql  # noqa: F401
 from tests.support.rivals import Rivals
 
 PAGE = (Path(__file__).parents[2] / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+ARTICLES = [f"article number {number}" for number in range(20)]
 
 
 def on_page(words):
@@ -170,6 +171,25 @@ def test_doctor_shows_the_crash_that_has_taken_jobs_and_goods(own_server):
     assert node["uptime_s"] <= time.monotonic() - crashed_at + 1
 
 
+def test_the_log_has_a_loss_in_a_failover(own_server, valkey, proxy, caplog):
+    with suppress(redbolt.LockLost), new_lock(proxy.url):
+        proxy.redirect(own_server)  # the new primary has not got the lock
+        raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
+        eventually(lambda: not proxy.open_connections())
+        assert "'name'" not in step(proxy.url, "ls '*PART*'")
+    assert on_page("LockLost") in caplog.text
+
+
+@pytest.mark.optional
+def test_a_release_before_the_commit_leaves_no_loss_in_the_log(valkey, postgresql, caplog):  # noqa: F811
+    with closing(postgresql.connect()) as first, closing(postgresql.connect()) as second:
+        with new_lock(valkey.url):
+            first.execute("CREATE TABLE uncommitted ()")
+        with new_lock(valkey.url):
+            assert second.execute("SELECT to_regclass('uncommitted')").fetchone() == (None,)
+    assert on_page("LockLost") not in caplog.text
+
+
 def test_doctor_tells_as_much_of_persistence_as_it_may_ask(own_server):
     raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all")
     url = own_server.url.replace("//", "//clerk:secret@")
@@ -288,7 +308,17 @@ def test_doctor_shows_a_full_server_and_its_policy(own_server):
 
 @pytest.mark.optional
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
-def test_bigkeys_finds_the_log_of_a_stock(valkey):
-    redbolt.Stock(valkey.url, log="changes").add({"chair": 3})
+@pytest.mark.parametrize(
+    ("fill", "found"),
+    [
+        (lambda url: redbolt.Stock(url, log="changes").add({"chair": 3}), "stream.*changes"),
+        (lambda url: redbolt.Stock(url).take(dict.fromkeys(ARTICLES, 1), id="order17"), ".*order17"),
+        (lambda url: redbolt.idempotent(url, "pay", keep=600)(lambda: "x" * 5000)(), ".*redbolt_result"),
+    ],
+    ids=["log", "order", "result"],
+)
+def test_bigkeys_finds_what_is_large(valkey, fill, found):
+    redbolt.Stock(valkey.url).add(dict.fromkeys(ARTICLES, 1))
+    fill(valkey.url)
     command = on_page("redis-cli -u URL --bigkeys").replace("URL", valkey.url).split()
-    assert re.search("Biggest +stream.*changes", subprocess.check_output(command, text=True))
+    assert re.search(f"Biggest +{found}", subprocess.check_output(command, text=True))

@@ -144,6 +144,7 @@ def run(
             max_hold=max_hold or math.inf,
             skipped=0 if is_job else TAKEN,
             succeeded=succeeded,
+            refused=partial(say_where, False, nodes),
         )
     )
 

@@ -62,6 +62,7 @@ def run(
     max_hold: float,
     skipped: int,
     succeeded: Callable[[], object],
+    refused: Callable[[], object],
 ) -> int:
     """Acquire a lock, and run a command while it is held.
 
@@ -73,6 +74,7 @@ def run(
         max_hold: seconds after which the command is ended.
         skipped: the exit code if the lock was not acquired.
         succeeded: called before the release if the command has returned 0.
+        refused: called after the report that the lock is taken.
 
     Returns:
         The exit code: that of the command, or one of this module.
@@ -86,6 +88,7 @@ def run(
         if not acquired:
             if skipped:
                 report(f"{quoted(lock.name)} is taken: {_holder(lock)}")
+                refused()
             return skipped
         code = _run(backend, lock, command, ttl, max_hold)
         if code == 0:
