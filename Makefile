@@ -36,7 +36,7 @@ OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients
 
 .PHONY: setup test test-gate test-long lint format docs clean bench bench-micro instructions wheel release-check
 .PHONY: test-cases test-timing test-mysql test-newest test-oldest test-types test-windows test-all test-rest
-.PHONY: sanitize mutants peer-suites soak simulate history
+.PHONY: sanitize mutants peer-suites soak simulate history release-dist
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -201,10 +201,22 @@ wheel: setup
 	rm -rf dist
 	REDBOLT_REQUIRE_CORE=1 $(BIN)/python -m build
 
-# Installs nothing outside this folder. Takes the interpreters that it finds: ARGS="--pythons 3.13 3.14" names them.
-release-check: setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --group release
-	$(BIN)/python -m tests.long.release $(ARGS)
+# The tools of a release have an environment of their own: they need neither the extension nor what the tests need.
+RELEASE := $(VENV)-release
+
+$(RELEASE)/.deps: pyproject.toml
+	$(PYTHON) -m venv $(RELEASE)
+	$(RELEASE)/bin/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=25.1"
+	$(RELEASE)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --group release
+	@touch $@
+
+# Takes the interpreters that it finds: ARGS="--pythons 3.13 3.14" names them.
+release-dist: $(RELEASE)/.deps
+	PYTHONPATH="$(CURDIR)/src" $(RELEASE)/bin/python -m tests.long.release.dist $(ARGS)
+
+# Runs the steps of the release workflow, among them release-dist, in temporary clones. Publishes nothing.
+release-check: $(RELEASE)/.deps
+	PYTHONPATH="$(CURDIR)/src" $(RELEASE)/bin/python -m tests.long.release $(ARGS)
 
 clean:
 	rm -rf build dist src/*.egg-info src/redbolt/_core.*.so _core/hiredis .venv*/.core $(VENV)/.core

@@ -11,7 +11,7 @@ permissions:
 
 jobs:
   stages:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 5
     outputs:
       names: ${{ steps.list.outputs.names }}
@@ -25,7 +25,7 @@ jobs:
 
   stage:
     needs: stages
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
       fail-fast: false
@@ -48,7 +48,7 @@ jobs:
       - run: make test-long ARGS="$STAGE"
 
   servers: # the stages above run on the newest Valkey and on the Redis of Ubuntu
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 60
     strategy:
       fail-fast: false

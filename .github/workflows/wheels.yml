@@ -14,7 +14,7 @@ concurrency:
 
 jobs:
   sdist: # all wheels are built from this one
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
       contents: read
@@ -22,10 +22,13 @@ jobs:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
           persist-credentials: false
+          fetch-depth: 0 # the check installs from this clone by a git URL, which fails if it is shallow
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.13"
-      - run: make release-check # leaves the sdist and the pure wheel in dist, beside a native wheel
+      - run: make release-dist # leaves the sdist and the pure wheel in dist, beside a native wheel
+        env:
+          ARGS: --pythons 3.13
       - name: The tag is the version
         if: github.ref_type == 'tag'
         run: test -e "dist/redbolt-${GITHUB_REF_NAME#v}.tar.gz"
@@ -40,13 +43,13 @@ jobs:
   wheels: # each is tested on both engines after its installation; see pyproject.toml
     needs: sdist
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 120
     permissions:
       contents: read
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-latest, ubuntu-24.04-arm, macos-15-intel, macos-latest]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15-intel, macos-15]
     steps:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
@@ -75,7 +78,7 @@ jobs:
   publish:
     needs: [wheels, long]
     if: github.ref_type == 'tag'
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 15
     environment: pypi
     permissions:

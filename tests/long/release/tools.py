@@ -2,19 +2,46 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import subprocess
 import sys
+import time
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 ROOT = Path(__file__).parents[3]
 TOOLS = Path(sys.executable).parent  # where the dependency group `release` is installed
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+T = TypeVar("T")
 
 
 class Failure(Exception):
     """Something is not as a release needs it."""
+
+
+def parser_of(target: str, docstring: str) -> argparse.ArgumentParser:
+    """The options that both release targets of the Makefile take."""
+    parser = argparse.ArgumentParser(prog=f"make {target} ARGS=...", description=docstring.splitlines()[0])
+    parser.add_argument("--pythons", nargs="*", default=[], help="versions; default: all that are installed")
+    parser.add_argument(
+        "--no-tests", action="store_true", help="install the wheels, but run no tests on them"
+    )
+    return parser
+
+
+def step(title: str, action: Callable[..., T], *arguments: object) -> T:
+    """Do one step, and print what came of it."""
+    print(f"{title} ...", end=" ", flush=True)
+    started = time.monotonic()
+    result = action(*arguments)
+    print(
+        f"{result.name if isinstance(result, Path) else result} ({time.monotonic() - started:.0f} s)",
+        flush=True,
+    )
+    return result
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> str:
