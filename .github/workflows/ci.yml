@@ -24,11 +24,13 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
+      - name: Let the tests create network namespaces
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
 
   test: # each run covers both engines, with only the programs that the README asks for
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 20
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
@@ -46,4 +48,13 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           allow-prereleases: true
+      - name: Let the tests create network namespaces
+        if: runner.os == 'Linux'
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Leave out valkey-glide, which has no wheel for this Python
+        if: matrix.python == '3.15'
+        run: |
+          sed -i '/"valkey-glide/d' pyproject.toml
+          echo "OPTIONS=--ignore=tests/clients/test_glide.py --ignore=tests/clients/test_adoption.py" >>"$GITHUB_ENV"
+          make .venv/.deps # compiles lupa, so no build tool is hidden yet
       - run: .ci/bare make test

@@ -41,10 +41,12 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
-      - name: Install micromamba
+      - name: Install micromamba # the image ubuntu-24.04 has $CONDA; check that before you choose another
         run: |
           "$CONDA/bin/conda" create -q -y -p "$HOME/micromamba" --override-channels -c conda-forge micromamba
           sudo ln -s "$HOME/micromamba/bin/micromamba" /usr/local/bin
+      - name: Let the tests create network namespaces
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-long ARGS="$STAGE"
 
   servers: # the stages above run on the newest Valkey and on the Redis of Ubuntu
@@ -69,4 +71,6 @@ jobs:
           server=${IMAGE%%[:/]*}-server
           docker cp --follow-link "$(docker create "$IMAGE"):/usr/local/bin/$server" redis-server
           sudo install redis-server /usr/local/bin
+      - name: Let the tests create network namespaces
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-long ARGS="cases timing" OPTIONS="-k redis-"
