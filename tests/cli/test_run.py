@@ -233,7 +233,8 @@ class Lock(redbolt.Lock):
         os.kill(os.getpid(), signal.SIGTERM)
 
 lock = Lock(sys.argv[1], "job", 30)
-sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipped=75, refused=print, succeeded=bool))
+sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipped=75,
+             refused=bool, succeeded=bool))
 """
     assert subprocess.run([sys.executable, "-c", program, node.url]).returncode == 128 + signal.SIGTERM
     assert raw(node, "EXISTS", "job") == 0

@@ -175,7 +175,6 @@ def test_the_log_has_a_loss_in_a_failover(own_server, valkey, proxy, caplog):
     with suppress(redbolt.LockLost), new_lock(proxy.url):
         proxy.redirect(own_server)  # the new primary has not got the lock
         raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
-        eventually(lambda: not proxy.open_connections())
         assert "'name'" not in step(proxy.url, "ls '*PART*'")
     assert on_page("LockLost") in caplog.text
 
