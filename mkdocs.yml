@@ -55,7 +55,7 @@ nav:
       - Overview: index.md
       - installing.md
       - first-lock.md
-      - which-lock.md
+      - choosing.md
       - recipes.md
       - examples.md
       - compat.md
@@ -69,31 +69,21 @@ nav:
       - running-a-stock.md
       - rate-limits.md
       - asyncio.md
-      - streaming.md
       - errors.md
       - testing.md
   - Functions and jobs:
-      - decorator.md
       - jobs.md
       - idempotent.md
-      - leader.md
       - command-line.md
   - Lock types:
       - redlock.md
-      - reentrant.md
-      - read-write.md
-      - fair.md
-      - semaphores.md
-      - multi.md
+      - lock-types.md
       - redisson.md
       - zookeeper.md
       - sql.md
-      - sql-connections.md
   - Deployment:
       - connecting.md
-      - choosing.md
       - high-availability.md
-      - servers.md
       - permissions.md
       - monitoring.md
       - troubleshooting.md
@@ -118,11 +108,11 @@ nav:
       - compatibility.md
       - performance.md
       - round-trips.md
-      - how-it-works.md
       - CHANGELOG.md
   - Contributing:
       - CONTRIBUTING.md
-      - test-suite.md
-      - benchmarks.md
-      - releases.md
-      - dependencies.md
+      - internals/how-it-works.md
+      - internals/test-suite.md
+      - internals/benchmarks.md
+      - internals/releases.md
+      - internals/dependencies.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -41,14 +42,15 @@ def on_files(files: Files, config: Any) -> Files:
     return files
 
 
-def _site_link(link: re.Match[str]) -> str:
-    path = link[1].removeprefix("../")
+def _site_link(page: str, link: re.Match[str]) -> str:
+    to_top = "../" * page.count("/")
+    path = link[1].removeprefix(f"{to_top}../")
     if example := re.fullmatch(r"(?:examples/)?(\w+)\.py", path):
-        return f"](examples.md#{example[1]}"
-    return "](" + PAGES.get(path, link[1].removeprefix("docs/"))
+        return f"]({to_top}examples.md#{example[1]}"
+    return "](" + (to_top + PAGES[path] if path in PAGES else link[1].removeprefix("docs/"))
 
 
-def on_page_markdown(markdown: str, **_: Any) -> str:
+def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Point links at the site's pages, and unescape the pipes that GitHub needs escaped in table cells."""
-    markdown = re.sub(r"\]\(([^)#\s]+)", _site_link, markdown)
+    markdown = re.sub(r"\]\(([^)#\s]+)", partial(_site_link, page.file.src_uri), markdown)
     return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), markdown)

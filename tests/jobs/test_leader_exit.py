@@ -71,7 +71,7 @@ def example(valkey, page, word):
 
 
 def test_sigterm_as_in_the_docs(valkey):
-    code = example(valkey, "docs/leader.md", "SIGTERM").replace("break", "os.write(1, b'x'); time.sleep(0.1)")
+    code = example(valkey, "docs/jobs.md", "SIGTERM").replace("break", "os.write(1, b'x'); time.sleep(0.1)")
     with subprocess.Popen([sys.executable, "-c", f"import os, time\n{code}"], stdout=subprocess.PIPE) as host:
         assert host.stdout.read(1)
         host.terminate()

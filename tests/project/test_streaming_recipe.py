@@ -1,4 +1,4 @@
-"""The recipe of docs/streaming.md behind real uvicorn."""
+"""The recipe of docs/recipes.md behind real uvicorn."""
 
 import asyncio
 import socket
@@ -41,7 +41,7 @@ def shop(request, valkey, engine_kind, monkeypatch):
     """The port of the application, and the conversations whose generators were closed."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     names, closed = {}, []
-    exec(next(blocks("docs/streaming.md")).code.replace("redis://localhost:6379", valkey.url), names)
+    exec(next(blocks("docs/recipes.md")).code.replace("redis://localhost:6379", valkey.url), names)
     names["answer"] = request.param(closed)
 
     with socket.create_server(("127.0.0.1", 0)) as door:

@@ -19,7 +19,7 @@ ARTICLES = 10
 POOL = 20
 
 recipe = {}
-exec(block_with("docs/sql-connections.md", "def under_lock").replace('["locks"]', f'["{ALIAS}"]'), recipe)
+exec(block_with("docs/sql.md", "def under_lock").replace('["locks"]', f'["{ALIAS}"]'), recipe)
 login = {"HOST": "127.0.0.1", "PORT": PORT, "PASSWORD": "secret"}
 settings.configure(DATABASES={alias: given | login for alias, given in recipe["DATABASES"].items()})
 django.setup()

@@ -31,7 +31,7 @@ def redbolt_node(valkey):
 def errors_of_rush(database, alias, buyers):
     database.admin("CREATE TABLE stock AS SELECT id, 0 AS sold FROM generate_series(0, 9) id")
     database.admin("GRANT ALL ON stock TO shop")
-    with PgBouncer(database, block_with("docs/sql-connections.md", "[databases]")) as pooler:
+    with PgBouncer(database, block_with("docs/sql.md", "[databases]")) as pooler:
         command = [sys.executable, "-m", "tests.sql.django_rush", str(pooler.port), alias, str(buyers)]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False)
     assert (done.returncode, done.stderr) == (0, "")  # nor is there a warning about the transaction

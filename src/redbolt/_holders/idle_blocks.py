@@ -85,7 +85,7 @@ def _needs_another_look(block: Block[Any], seen: _Seen) -> bool:
     if _is_stream(frame.f_code):
         _log.warning(
             "lock %s is still renewed for the block at %s:%d, whose generator has not run for %g s. If nobody"
-            " reads a generator any more, close it; see docs/streaming.md",
+            " reads a generator any more, close it; see docs/recipes.md#streamed-responses",
             quoted(seen.name),
             frame.f_code.co_filename,
             seen.line,

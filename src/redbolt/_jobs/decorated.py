@@ -66,7 +66,7 @@ def check_function(function: Callable[..., Any], decorator: str) -> None:
         raise TypeError(
             f"@{decorator} cannot hold a lock for a generator, whose body runs after the call: use a `with`"
             " statement inside it, and see that it is closed if its consumer stops. For a streamed response,"
-            " docs/streaming.md has a recipe"
+            " docs/recipes.md#streamed-responses has a recipe"
         )
 
 

@@ -35,7 +35,7 @@ _HEIR_US: Final = 1_000_000  # for so long nobody else may acquire; a live waite
 _BUSY_NS: Final = 250 * _MS  # a row that is locked for longer belongs to a user's transaction
 _POOL_IS_FULL: Final = (
     ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
-    " callers: give the locks a pool of their own, as in docs/sql-connections.md"
+    " callers: give the locks a pool of their own, as in docs/sql.md"
 )
 _SWEEP_EVERY: Final = 101  # acquisitions, on average; a prime, since some clocks count in coarse steps
 

@@ -134,5 +134,5 @@ def variables(root):
 
 def documented(root):
     """The environment variables that the documentation mentions."""
-    files = [root / "setup.py", *root.glob("*.md"), *(root / "docs").glob("*.md")]
+    files = [root / "setup.py", *root.glob("*.md"), *(root / "docs").rglob("*.md")]
     return set(re.findall(r"REDBOLT_[A-Z_]+", "\n".join(file.read_text() for file in files)))
