@@ -22,6 +22,7 @@ LAYERS = [
     "_redis",
     "_clients",
     "_engine",
+    "_pure",
     "_waiting",
     "_holders",
     "_profile",
@@ -31,6 +32,16 @@ LAYERS = [
     "_stock",
     "_jobs",
     "_idempotent",
+    "_limiter",
+    "_sessions",
+    "_sql",
+    "_zookeeper",
+    "asyncio",
+    "compat",
+    "_admin",
+    "_local",
+    "_cli",
+    "_pyinstaller",
 ]
 """From the lowest to the highest layer."""
 
@@ -82,7 +93,10 @@ def test_imports_go_downward(graph) -> None:
         if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
     ]
     assert not upward, "\n".join(upward)
-    assert {layer_of(name) for name in graph} >= set(range(len(LAYERS)))
+
+
+def test_each_package_is_a_layer() -> None:
+    assert {path.parent.name for path in SOURCES.glob("*/__init__.py")} == set(LAYERS)
 
 
 def test_there_is_no_import_cycle(graph) -> None:
