@@ -31,6 +31,8 @@ def who(
 ) -> list[Held]:
     """Ask each server who holds a lock, when a job last ran, or how much of a rate limit is used.
 
+    A limiter's waiters that have not booked their turn yet are known only to their own process.
+
     Args:
         servers: one server or several, as for `redbolt.connect`.
         name: the name of the lock, job or rate limiter.
@@ -74,7 +76,11 @@ def reset(
     """Forget the last run of a job, or all calls that a rate limiter and its quotas have counted.
 
     The next call then goes ahead. A run that is under way is not affected, nor is a caller that is already
-    waiting for its turn at the rate limiter.
+    waiting for its turn at the rate limiter. Such a caller is no longer counted.
+
+    The keys of a limiter and its quotas are deleted in one command. A quota with a long period can outlive
+    the key of its limiter, so that `who` shows the name as free. To find such quotas, this function scans the
+    server's keys even if the name is neither a job nor a limiter.
 
     Args:
         servers: one server or several, as for `redbolt.connect`.

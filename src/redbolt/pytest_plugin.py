@@ -17,21 +17,31 @@ __all__ = ["lock_losses", "redbolt_isolated", "redbolt_node", "redbolt_nodes"]
 
 @pytest.fixture
 def redbolt_isolated() -> Iterator[LocalNode]:
-    """An empty server that all Redis locks of the process use; see `redbolt.local.isolated_locks`."""
+    """An empty server that all Redis locks of the process use; see `redbolt.local.isolated_locks`.
+
+    It replaces any URL or client, including Sentinel and clusters, and also for `redbolt.admin`. Point your
+    own client at its ``url`` to see the data of transactions.
+
+    The locks of a ``FakeRedis`` client use this server too, so transactions do not see the fake's data.
+    Without the fixture, acquiring them raises `SetupError`; only `redbolt.compat` runs on the fake itself.
+
+    Start and stop leaders and other background work inside the test. A lock that was acquired before the test
+    looks free to it. To find existing locks, the fixture calls ``gc.unfreeze()`` and scans the heap once.
+    """
     with isolated_locks() as node:
         yield node
 
 
 @pytest.fixture
 def redbolt_node() -> Iterator[LocalNode]:
-    """One empty throwaway server for one test."""
+    """One empty throwaway server for one test. It redirects nothing."""
     with LocalNodes() as nodes:
         yield nodes[0]
 
 
 @pytest.fixture
 def redbolt_nodes() -> Iterator[LocalNodes]:
-    """Five empty throwaway servers for one test."""
+    """Five empty throwaway servers for one test. They redirect nothing."""
     with LocalNodes(5) as nodes:
         yield nodes
 
@@ -46,6 +56,9 @@ def lock_losses() -> LockLosses:
     The code runs once for each of its lines under a lock, and the lock is lost at that line, as if the
     process had been paused there for too long. The test fails if something is written after that, and names
     the lines. It also fails if a lock cannot be taken away, for example because a server does not answer.
+
+    Put any set-up inside the function, so that every run behaves the same. The fixture notices writes that go
+    through redis-py. List any other functions that write: ``lock_losses(run, writes=[(Order, "save")])``.
     """
     from redbolt._lock_losses import LockLosses
 

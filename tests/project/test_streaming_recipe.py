@@ -10,7 +10,7 @@ import pytest
 import uvicorn
 
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.docs import blocks
+from tests.support.docs import block_with
 
 
 def plain_answer(closed):
@@ -41,7 +41,10 @@ def shop(request, valkey, engine_kind, monkeypatch):
     """The port of the application, and the conversations whose generators were closed."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     names, closed = {}, []
-    exec(next(blocks("docs/recipes.md")).code.replace("redis://localhost:6379", valkey.url), names)
+    exec(
+        block_with("docs/recipes.md", "class LockedStream").replace("redis://localhost:6379", valkey.url),
+        names,
+    )
     names["answer"] = request.param(closed)
 
     with socket.create_server(("127.0.0.1", 0)) as door:

@@ -42,7 +42,12 @@ logging.getLogger("redbolt.lost").addHandler(logging.NullHandler())
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(redbolt.__version__, prog_name="redbolt")
 def cli() -> None:
-    """Distributed locks on Redis, Valkey, ZooKeeper, PostgreSQL and MySQL."""
+    """Distributed locks on Redis, Valkey, ZooKeeper, PostgreSQL and MySQL.
+
+    \b
+    For completion, put this into ~/.bashrc (also zsh_source and fish_source):
+    eval "$(_REDBOLT_COMPLETE=bash_source redbolt)"
+    """
 
 
 cli.add_command(stock_commands)
@@ -80,10 +85,17 @@ class _Run(click.Command):
     help="Length of the lease, which is renewed while the command runs.",
 )
 @click.option(
-    "--wait", type=Duration(zero=True), help="Wait at most this long for the lock. Default: no limit."
+    "--wait",
+    type=Duration(zero=True),
+    help="Wait at most this long for the lock. Not allowed with a schedule. Default: no limit.",
 )
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
-@click.option("--max-hold", type=Duration(), help="End the command after this time.")
+@click.option(
+    "--max-hold",
+    type=Duration(),
+    help="Send the command TERM after this time, and KILL about a quarter of the lease later."
+    " The lock is held until it has ended.",
+)
 @click.option("--every", type=Duration(), help="Run once in this period, across all hosts.")
 @click.option("--cron", metavar="EXPRESSION", help="Run once for each scheduled time, across all hosts.")
 @click.option("--tz", metavar="ZONE", help="Time zone of --cron, such as Asia/Shanghai. Default: UTC.")
@@ -105,8 +117,29 @@ def run(
     redbolt run backup -- tar czf /backup/shop.tgz /srv/shop
     redbolt run report --cron '0 2 * * *' --tz Asia/Shanghai -- python report.py
 
-    The exit code is that of the command. 75: somebody else has the lock. 69: the servers do not answer. 70:
-    the lock was lost, and the command was ended.
+    \b
+    The exit code is the command's own (128 + n if signal n has killed it), or:
+       75  somebody else has the lock; with a schedule, the code is 0 instead
+       69  the servers do not answer, or refuse the request
+       70  the lock was lost or --max-hold ran out, and the command was ended
+      127  there is no such command
+      126  the command cannot be executed
+        2  the options are invalid
+
+    Put the options before COMMAND: everything after its first word is passed to it.
+
+    With a schedule (--every, or --cron, which needs the cron extra), a run that fails does not count. The
+    call never waits for another holder, and waits at most --ttl for servers that do not answer.
+
+    If the command exits by itself, the lock is released, even if something that it has started still runs. If
+    redbolt receives TERM, INT, HUP or QUIT, or a signal kills the command, the lock is held until all the
+    command's descendants have ended too. --max-hold also limits that wait.
+
+    On Linux, signals reach all descendants, including those behind timeout, setsid or a double fork. On other
+    systems they reach the command's process group, and redbolt waits only for the command itself, so make a
+    wrapper script start its program with exec.
+
+    Ctrl-Z stops the command and the renewal; fg continues both if the lease has not ended meanwhile.
     """
     from redbolt.jobs import job_lock
 
@@ -173,6 +206,9 @@ def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 
     For an idle job, show its last and next run; for a rate limiter, its bookings and quotas. The exit code
     is 1 if nobody holds the lock, and 69 if too few servers answer.
+
+    An idle job, a rate limiter, and a lock whose key is on only a minority of its servers count as free. On
+    Redis, the holders of semaphores and latches are not shown.
     """
     found = [admin.who(url, name)[0] for url in nodes]
     _show_held(nodes, found, as_json)
@@ -199,7 +235,10 @@ def _code(found: list[Held]) -> int:
 @schema_option
 @json_option
 def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
-    """List the locks whose names match PATTERN, such as 'order:*'."""
+    """List the locks whose names match PATTERN, such as 'order:*'.
+
+    The exit code is 69 if no server answers.
+    """
 
     def line(row: dict[str, Any]) -> str:
         node = f"{row['node']}: " if len(nodes) > 1 else ""
@@ -261,6 +300,13 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     """Release the lock NAME, whoever holds it.
 
     Waiters are woken. The holder is not notified, and may keep working.
+
+    A key that may be data needs --force, even with --yes (in JSON, "needs_force": true). Without it, that key
+    stays, and the lock is released on the other servers. --force leaves a rate limiter and a Semaphore with
+    holders alone. It deletes any other count, and prints its value.
+
+    The exit code is 1 if nothing was released, 2 if every key needs --force, and 69 if too few servers
+    answer.
     """
     found = [admin.who(url, name)[0] for url in nodes]
     if not any(one.kind for one in found):
@@ -339,7 +385,12 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 @schema_option
 @json_option
 def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
-    """Check that the engine and the servers are ready for locks."""
+    """Check that the engine and the servers are ready for locks.
+
+    It examines versions, round trips, clocks and permissions, and also uptime and persistence if it may call
+    INFO and CONFIG GET. It tries each type. If Lock or ReentrantLock cannot be used, that is a problem; for
+    another type, it is a hint. The exit code is 1 if there is a problem.
+    """
     from redbolt._cli.doctor import durability, examine
 
     found = examine(nodes)

@@ -95,7 +95,7 @@ def schema_option(function: F) -> F:
     """``--schema``. The command gets it as part of the URLs of ``--node``."""
     option = click.option(
         "--schema", metavar="NAME", is_eager=True, expose_value=False, callback=_keep_schema,
-        help="On a database, the schema that holds the lock table. The same as ?schema= in the URL.",
+        help="The schema (on MySQL, the database) that holds the lock table. Overrides ?schema= in the URL.",
     )  # fmt: skip
     return option(function)
 

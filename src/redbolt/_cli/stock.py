@@ -36,6 +36,20 @@ def stock_commands() -> None:
     redbolt stock reservations chair
     redbolt stock order order-17
     redbolt stock set chair 40 --id recount-3
+
+    The commands take a single --node. Times are in UTC, and control characters in names are escaped.
+
+    The exit code 69 also means that the server has refused the request, or that a key holds something other
+    than a count. If the message says that a change was or may have been made, repeat it with the same --id.
+    Invalid options give the exit code 2.
+
+    \b
+    The fields with --json:
+      show                 article, available, reserved
+      reservations, order  id, state (may be "unknown"), cart, customer, until
+      set                  article, count, available
+      adjust               article, difference, available
+      after an error       node, error
     """
 
 
@@ -76,7 +90,9 @@ def _change_options(function: F) -> F:
             default=0,
             help="How many replicas must confirm the new count.",
         ),
-        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+        click.option(
+            "--yes", "-y", is_flag=True, help="Do not ask for confirmation. Required without a terminal."
+        ),
     )
     for option in reversed(options):
         function = option(function)

@@ -35,6 +35,38 @@ def install() -> Callable[[], None]:
     connection of redbolt could differ from the client's, the client sends as before; `redbolt.engine` tells
     which one does for a lock. Call it when the program starts. A second call changes nothing.
 
+    In the following cases the client sends, and its waiters poll. The logger ``redbolt`` records each reason
+    once, at ``INFO``.
+
+    - It is a pipeline, a mock, a stub or fakeredis, so the program expects no command to reach a server.
+    - A test or a subclass has replaced a method that a lock uses, such as ``execute_command`` or ``set``, or
+      a wrapper does more than forward these methods. redbolt would bypass that code. The wrappers of tracers,
+      such as OpenTelemetry, Sentry and Datadog, do not count.
+    - It has a single connection, or has sent ``SELECT`` or ``AUTH`` since this call. redbolt might use
+      another database or user.
+    - It has sent ``WAIT`` or ``WAITAOF``, which would not count redbolt's writes. If redbolt has sent a lock
+      before the first such call, one warning says so.
+    - Its user lacks a right that redbolt needs, or redbolt's connection has just failed.
+    - The library has a major version, a lock method or a script that redbolt does not know. It is left as it
+      is, with a warning. In a frozen program without sources, the methods are not compared.
+    - The program has replaced a ``lua_...`` script. The client then sends only that script.
+
+    redbolt opens connections of its own:
+
+    - Beside a pool with a limit, it opens two in each process or event loop: one sends, and one listens for
+      releases. While one thread sends, the others use the client, and their waiters are still woken. If the
+      server is full and refuses redbolt's connection, the client sends for 30 seconds.
+    - Without a limit, it opens one for each thread that is sending. ``max_connections=100`` is the default
+      of redis-py 8, so there it counts as a limit only in a blocking pool.
+    - ``client.close()`` leaves them open for the next client with the same settings. If a host name has moved
+      while its old server still answers, also call `redbolt.close`.
+    - Retries use a new connection in place of the one that failed. If several tasks retry at once, or in a
+      cluster, they go through the client, which may make one try more.
+
+    In tests, ``patch("redis.lock.Lock.acquire")`` works, and so does ``FLUSHDB`` after a lock that was not
+    released. If a test replaces ``time.sleep``, ``asyncio.sleep`` or the clock, as freezegun does, a waiter
+    polls with those. `redbolt.local.isolated_locks` does not redirect ``client.lock()``.
+
     Returns:
         A function that restores the libraries.
     """

@@ -4,7 +4,7 @@
     asyncio_client.lock("name", lock_class=redbolt.compat.redis_py.AsyncLock)
 
 They behave as in redis-py where `redbolt.Lock` differs, for example with keys that never expire.
-docs/compat.md lists the differences.
+The docstring of `Lock` lists how they differ from redis-py's.
 """
 
 from redbolt.compat.redis_py._async_lock import AsyncLock

@@ -33,6 +33,11 @@ class AsyncLock(Common[Redis], TaskSender):
     connections are used only for scripts that a subclass defines. These settings of the client apply:
     address, database, credentials, encoding, retries, and the socket timeout as the limit for each reply.
 
+    It differs from redis-py's lock as `redbolt.compat.redis_py.Lock` does. In addition, a release that is
+    cancelled is still carried out; calling `release` again then raises ``LockNotOwnedError`` and clears the
+    token. The library's own lock also does the work if the client has a custom connection class, a custom
+    connect function, or credentials that come from a coroutine.
+
     Args:
         redis: a ``redis.asyncio.Redis``, or an instance of a subclass.
         name: the key.

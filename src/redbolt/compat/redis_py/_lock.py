@@ -30,7 +30,28 @@ class Lock(Common[Redis], ThreadSender):
     A redbolt engine sends the commands to the client's server. The client's own connections are used only for
     scripts that a subclass defines. These settings of the client apply: address, database, credentials,
     encoding, retries, and the socket timeout as the limit for each reply. If an engine cannot replace the
-    client, such as a pipeline or a mock, redis-py's own lock does the work.
+    client, such as a pipeline, a mock or one with replaced methods, redis-py's own lock does the work.
+
+    With redis-py 5 or later, it behaves like the lock of 8.2: you can repeat a release that got no answer,
+    and an extension that would leave no time does not change the key. With a client of valkey-py, it behaves
+    like that library's lock. It waits, retries and reports as described for `redbolt.compat.install`.
+
+    It differs from redis-py's lock in these ways:
+
+    - It is not a subclass of ``redis.lock.Lock``, and the client's hooks and metrics do not see its commands.
+    - The client's ``select()`` and ``auth()`` do not apply. A client with a single connection logs one
+      warning about this.
+    - Its user also needs ``TYPE``, ``GETRANGE``, and ``DELIFEQ`` or ``DELEX`` if the server has one of them.
+    - ``socket_timeout`` also applies to connecting. None means 60 seconds (10 in a cluster), because redbolt
+      needs a deadline after which it undoes an unanswered attempt.
+    - An acquire that is interrupted, cancelled or not answered is undone. With a token of your own, it is not
+      undone after Ctrl-C, nor if it is cancelled after its reply has arrived.
+    - A token is not set again while its undo is pending, because the undo would delete the new lock. On a
+      silent connection, that can last 30 seconds. `acquire` goes on with a new random token. With a token of
+      your own, it treats the lock as taken for that time, so use a new token for each call.
+    - Keys and tokens can have at most 65,536 bytes.
+    - A subclass may replace the ``do_...`` methods, ``register_scripts``, a ``LUA_..._SCRIPT`` or a
+      ``lua_...`` callable, even if a lock of the base class was created earlier.
 
     Args:
         redis: a ``redis.Redis``, or an instance of a subclass.
