@@ -61,6 +61,9 @@ class Leader(LeaderBase):
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until this process leads. Returns whether it does.
 
+        It keeps waiting while the servers are unreachable. After any other error, which is logged, the
+        candidate tries again every second.
+
         Args:
             timeout: the maximum wait in seconds. None (the default): no limit.
 
@@ -82,9 +85,14 @@ class Leader(LeaderBase):
         `leads` is false at once. The lock is released after ``on_change(False)``; outside of that callback,
         the call waits for the release, for two seconds at most.
 
+        So a worker thread can call it even if ``on_change(False)`` joins that thread. In asyncio, the
+        ``await`` only waits for the release, so a plain callback can leave it out.
+
         Args:
             pause: seconds from the release to the next attempt. None (the default): 5, or more if ``sleep``
-                or ``retry`` makes candidates poll less often.
+                or ``retry`` makes candidates poll less often. The default is then their interval plus 2
+                seconds, so that they have time to take over. If there is no other candidate, nobody leads
+                during the pause.
         """
         if not self._thread.is_alive():  # closed, or in a child process
             return
@@ -236,6 +244,19 @@ def leader(
     A background thread campaigns for leadership, and does so again after losing it. A leader resigns when
     the interpreter exits. If it is killed, another process leads after 30 seconds at most.
 
+    Candidates poll on a database, and on a Redis server without ``CLIENT TRACKING``. On such a server their
+    pauses grow to 3 seconds, so a takeover can be that much later; ``sleep`` or ``retry`` sets other pauses.
+
+    ``on_change(True)`` may do the leader's work itself, for as long as the process leads. The concurrent
+    ``on_change(False)`` that has to stop it comes no sooner than half a second after leadership began, so
+    short callbacks do not overlap. It is repeated before the lock is released, because a slow
+    ``on_change(True)`` may have begun its work after the first call. If you stop the work with a flag, reset
+    that flag at the start of ``on_change(True)``, not at its end. In asyncio, a callback that does the work
+    must be ``async``, and ``close()`` first cancels it.
+
+    The interpreter's exit waits up to 2 seconds for ``on_change(False)``. If another thread, even a daemon,
+    is in the middle of a step of the work, wait for it in that callback.
+
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum.
         name: the name of the election, which is the name of its lock.
@@ -243,7 +264,8 @@ def leader(
             when it stops leading. After `Leader.close`, that call comes before another process can lead. The
             callback runs in a background thread. If ``on_change(True)`` is still running when leadership
             ends, ``on_change(False)`` is called in a second thread, and again when both have returned. If
-            ``on_change(True)`` raises, the process steps down.
+            ``on_change(True)`` raises, the process steps down. An error of either call is logged, and the
+            lock is still released. The first call may come before `leader` has returned.
         **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix`` or ``timeout``
             with ``renew=True`` for a different lease length.
 

@@ -44,18 +44,47 @@ def idempotent(
     After an exception, a lost lease or a dead process nothing is stored. The next caller then runs the
     function again, with its side effects.
 
+    Once the function has returned, a cancellation takes effect only after the result is stored. If the server
+    does not answer then, the call keeps trying while its lease lasts, and for at least ten seconds. The call
+    that runs the function takes three round trips, and a later call takes one.
+
+    **Results.** A result that ``json`` can encode comes back as ``json`` decodes it: tuples become lists,
+    integer keys become strings, and NaN and infinities are preserved. Decimals, dates, times, timedeltas,
+    UUIDs, paths, IP addresses, bytes and sets come back as equal values, with a time zone as a fixed offset.
+    So do dataclasses, enums, and pydantic's models, URLs and secrets, if the function's return annotation or
+    body names the class, a base class of it, or a class with a field of this type. Otherwise callers get a
+    dict of all fields, or the plain value.
+
+    **Fingerprints.** It does not matter whether an argument is passed by position or by keyword. A list
+    matches a tuple, ``1`` matches ``1.0``, and the order of a dict or a set is ignored. Arguments may also
+    contain strings, bytes, None, decimals, dates, times, UUIDs, paths, IP addresses, enums, dataclasses, and
+    pydantic's models, URLs and secrets. Any other type raises TypeError before the function runs. A result
+    that was stored without a fingerprint matches any call.
+
+    All fields of a pydantic model are compared, including excluded ones and those of a subclass, except a
+    single value that a ``default_factory`` has generated, such as an ID. In a dataclass, a generated value
+    cannot be told from one that was passed, so give such a field ``compare=False``.
+
     Args:
-        client: one server, as for `redbolt.Lock`, or a function that returns it.
+        client: one server, as for `redbolt.Lock`, or a function that returns it. A cluster and sentinels work
+            too; a quorum, ZooKeeper and databases do not.
         name: the name of the lock and its result, as for `redbolt.locked`. A call is refused if an argument
-            would put None or an empty string into the name.
-        keep: how long the result is kept: seconds, a timedelta, or text. Default "24h".
+            would put None or an empty string into the name. Give an optional part a value such as ``"all"``.
+            If ``name`` is a function, only the finished name is checked: ``pay:None`` is refused, and so is
+            ``pay:`` if an argument is an empty string. A name has at most 4,000 bytes, and in a cluster no
+            empty or unpaired braces. A warning is logged if two functions of a process use the same template
+            on the same server.
+        keep: how long the result is kept: seconds, a timedelta, or text. Default "24h". It counts from the
+            end of the run.
         fingerprint: what must be equal in calls with the same name. True: all arguments but ``self`` or
             ``cls``. Or names of parameters, or a function that gets the arguments and returns data. None (the
             default): nothing is compared.
         codec: an object with ``dumps`` and ``loads``, or a pair of such functions. None (the default): JSON,
-            extended by decimals, times, UUIDs, dataclasses, pydantic models and more.
-            The caller that runs the function gets the decoded value too, such as a list for a tuple.
+            extended by decimals, times, UUIDs, dataclasses, pydantic models and more. The caller that runs
+            the function gets the decoded value too, such as a list for a tuple. A codec converts to and from
+            str or bytes.
         **options: further arguments of `redbolt.Lock`, such as ``blocking_timeout`` and ``prefix``.
+            ``blocking_timeout`` limits the wait for a running call.
 
     Raises:
         FingerprintMismatch: from the decorated function: the function has already run under this name with

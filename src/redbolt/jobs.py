@@ -77,21 +77,39 @@ def once(
     fails is forgotten at once, so that another host may try. The same holds when a host dies: its lock ends
     after 30 seconds.
 
-    With ``cron``, a call counts for the latest scheduled time, and may be early by a minute at most. With
-    ``every``, it may be early by a tenth of the period. Early and late runs do not move those that follow.
-    A call more than ten minutes after the latest time of ``cron`` logs a warning.
+    The job's own ``sys.exit()`` without an error code counts as success; that of a signal handler never does.
 
-    A call does not wait for a run on another host. If the servers do not answer, it waits for them for up to
-    one lease length. After a successful run it waits for them while its lease lasts, to record the run.
+    With ``cron``, a call counts for the latest scheduled time. It may be early by a minute, or by a tenth of
+    the shortest step in the minute field if that is less. A call more than ten minutes late logs a warning,
+    since the scheduler probably has another time zone or other weekdays; ignore it after a call by hand.
+
+    With ``every``, a call may be early by a tenth of the period. An early or late run does not move those
+    that follow, unless it is late by 80% of the period or more. Two successful runs begin at least a third of
+    the period apart.
+
+    Hosts with different schedules never run the job at the same time, but changing the schedule can skip or
+    add a run. On Redis, the record of the last run, ``redbolt_once:{name}``, expires about one period after a
+    run was missed.
+
+    A call does not wait for a run on another host, although with a quorum it can take half a second to
+    return. If the servers do not answer, it waits for one lease: 30 seconds, or ``at_most`` if that is
+    shorter, or the session timeout on ZooKeeper. After a successful run it tries to record the run while its
+    lease lasts, by default for 20 to 30 seconds from the start of an outage.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum. Or a function that
             returns them, as for `redbolt.locked`.
         name: the name of the job, as for `redbolt.locked`.
-        every: the period: seconds, a timedelta, or text such as ``"24h"``, ``"1h 30m"`` or ``"PT15M"``.
+        every: the period: seconds, a timedelta, or text such as ``"24h"``, ``"1h 30m"`` or ``"PT15M"``. There
+            is no unit for months: ``"1M"`` means one minute, and logs a warning.
         cron: instead of ``every``: five fields as in a crontab, or a macro such as ``"@daily"``. It needs the
-            extra ``cron``.
-        tz: the time zone of ``cron``: an IANA name or a tzinfo. Default: UTC.
+            extra ``cron``. Fields take lists, ranges, steps and names (``mon-fri``, ``jan``). Sunday is 0 or
+            7, ``L`` is the last day of the month, and ``mon#2`` its second Monday. If both day and weekday
+            are given, either may match. The other macros are ``@hourly``, ``@midnight``, ``@weekly``,
+            ``@monthly``, ``@yearly`` and ``@annually``.
+        tz: the time zone of ``cron``: an IANA name or a tzinfo. Default: UTC. If the clocks skip 02:30, a job
+            for that time is due at 03:00. If 02:30 occurs twice, it is due only the first time. But if the
+            minute or hour field begins with ``*``, the job is due whenever the local time matches.
         at_least: no other run starts for this long after a run has begun, even if that run fails. This does
             not hold if its host dies. Default 0.
         at_most: after this time others may run the job, even if this run has not ended; that is then

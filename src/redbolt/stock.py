@@ -45,12 +45,19 @@ class Stock(StockBase):
     A failover or a restart of the server can lose the latest sales, and the stock then sells those goods
     again. To guard against that, pass ``replicas``, and run the server with ``appendfsync always``.
 
+    An article, id or customer has at most 4,096 bytes. A quantity is a positive integer or a whole
+    ``Decimal``, such as the result of ``SUM`` in SQL; a fraction or a float raises TypeError.
+
+    A call raises `NodesUnavailable` if the server refuses writes, or cannot be reached for ``node_timeout``.
+    While a cluster moves the stock's slot, calls wait for up to 10 seconds.
+
     Args:
         client: the server, as for `Lock`.
         prefix: the prefix of the keys that hold the counts. Default ``"stock:"``. In a cluster it needs a
             hash tag, as in ``"{shop}:stock:"``. A prefix given to `connect` is put before it.
         keep: how long an id is remembered after the last change of its order, or after its reservation has
-            ended. Default: one day.
+            ended. Default: one day. A process with a shorter ``keep`` does not shorten the time of an
+            existing order.
         log: the key of a stream in which each change is logged, atomically with the change. Default None.
         lock: the name of the lock under which other code changes a count, such as ``"lock:{article}"``. A
             call that changes the count waits while that lock is held. Default None.
@@ -86,16 +93,22 @@ class Stock(StockBase):
         Args:
             cart: a quantity for each of at most 1,000 articles.
             id: identifies the order. Repeating the call with the same id, in any process, returns the same
-                result and deducts nothing. After `OutOfStock` or `OverLimit`, the id is still unused.
+                result and deducts nothing. After `OutOfStock` or `OverLimit`, the id is still unused. A
+                repeat ignores ``limit``, and returns the first result even after a `change` or a partial
+                `refund`.
             customer: the buyer. Everything that this customer has bought or reserved counts towards
                 ``limit``.
-            limit: how much of each article the customer may get in total. It needs ``customer``.
+            limit: how much of each article the customer may get in total. It needs ``customer``. Only a call
+                with ``limit`` is checked, but every order that names the customer counts.
 
         Raises:
             OutOfStock: there is not enough of an article. ``short`` has the missing quantities.
             OverLimit: the customer would exceed ``limit``.
             OrderMismatch: the id was already used for another cart, customer or method.
-            OrderEnded: the order with this id was cancelled or has expired.
+            OrderEnded: the order with this id was cancelled or has expired. That can also happen between a
+                lost reply and the automatic retry; the log then shows that the order was placed. An id that
+                `release` or `cancel` has used up counts as ``"cancelled"`` here, and as ``"unknown"`` in
+                other calls.
         """
         return self._run_steps("take", sales.sell, cart, id, customer, limit)
 
@@ -114,7 +127,8 @@ class Stock(StockBase):
 
         Args:
             cart, id, customer, limit: as for `take`.
-            ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``.
+            ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``. A repeat of the
+                call ignores it; use `extend`.
         """
         return self._run_steps("reserve", sales.reserve, cart, id, customer, limit, ttl)
 
@@ -140,6 +154,10 @@ class Stock(StockBase):
         If the new cart cannot be reserved in full, the reservation keeps its old cart. The expiry time and
         the customer's limit stay the same. Repeating the call changes nothing.
 
+        Pass the complete new cart, and leave out an article to remove it. A quantity of 0 or an empty cart
+        raises ValueError; to give up all goods, call `release`. Of two different changes, the one that
+        reaches the server last wins.
+
         Raises:
             OutOfStock: there is not enough of an article. ``short`` has the missing quantities.
             OverLimit: the customer would get more than the ``limit`` of the reservation.
@@ -163,6 +181,9 @@ class Stock(StockBase):
         An unknown id is remembered as cancelled, so a `take` or `reserve` that is still on its way takes
         nothing. An order that has not changed for longer than ``keep`` is forgotten, and `order` returns None
         for it. Cancelling it puts nothing back, and logs a warning; use `add` instead.
+
+        The warning is logged at most once a minute. To tell a forgotten order from one that is already
+        cancelled, call `order` first.
         """
         return self._run_steps("cancel", changes.cancel, id)
 
@@ -176,7 +197,9 @@ class Stock(StockBase):
         Args:
             order: the id of the sale.
             cart: a quantity for each article that comes back.
-            id: identifies the refund. Repeating the call with the same id puts nothing more back.
+            id: identifies the refund. Repeating the call with the same id puts nothing more back. The id is
+                forgotten when ``keep`` has passed since this refund. If a later refund has kept the order's
+                record alive, a repeat then puts the goods back a second time.
 
         Raises:
             OrderMismatch: the order holds less than ``cart``, or is only reserved; or ``id`` was already used
@@ -190,6 +213,11 @@ class Stock(StockBase):
 
         Open reservations are kept. If they hold more than is on the shelf, nothing is for sale until enough
         of them have ended, or goods are added.
+
+        All those reservations can still be confirmed, so `release` the ones that you cannot deliver.
+        `available` returns 0 meanwhile, and a negative number if you confirm more than is on the shelf.
+
+        The server does nothing else during the call, so pass fewer articles at a time while it is busy.
 
         Args:
             counts: a count of 0 or more for each of at most 1,000 articles.
@@ -217,6 +245,9 @@ class Stock(StockBase):
         """Begin a new sale, in which earlier purchases do not count towards a customer's ``limit``.
 
         Refunding an earlier purchase does not let the customer buy more. Open reservations still count.
+
+        The call applies to all articles. Reservations that are confirmed afterwards are purchases of the new
+        sale. It takes no id, so every call begins another sale.
         """
         self._run_steps("reset_limits", changes.reset_limits)
 
@@ -227,7 +258,8 @@ class Stock(StockBase):
     def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
         """Ask the server how much of each article is for sale, and how much is reserved.
 
-        One request reads up to 1,000 articles.
+        One request reads up to 1,000 articles, or fewer if their names are long. The server does nothing else
+        meanwhile, so pass fewer articles at a time while it is busy.
         """
         return self._run_steps("counts", reads.counts, articles)
 

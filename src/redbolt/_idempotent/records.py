@@ -1,4 +1,15 @@
-"""How a result is kept on the server: a string ``kind:fingerprint:payload``."""
+"""How a result is kept on the server: a string ``kind:fingerprint:payload``.
+
+The key is ``redbolt_result:{name}``, or ``redbolt_result::name`` if the name contains a ``{``. The name is
+the lock's key, including its prefix. An example of a value is ``text::{"charge":1}``.
+
+The kind is ``text`` (UTF-8) or ``bytes`` for the output of the codec, ``typed`` for JSON with type tags, or
+``error`` if the payload is the reason why there is no result. The fingerprint is empty, or 32 hexadecimal
+digits of a SHA-256.
+
+If the arguments include pydantic models, a second fingerprint may follow the first after a ``+``. With a
+plain JSON result it follows the payload instead, encoded as a line of spaces and tabs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""The steps of a rate limiter's call that is not granted at once: it waits in its queue, or is refused."""
+"""The steps of a rate limiter's call that is not granted at once: it waits in its queue, or is refused.
+
+If a waiter gives up, the next one takes over its booking if it needs the same weight and quotas. Otherwise
+the booking is withdrawn or, if it is too late for that, goes to one of the next waiters for which it is
+enough. A killed process wastes its booking, so ``rate/wait.lua`` books at most 1.5 seconds ahead. Only
+without the right for claims does it book a call with a weight or a quota further ahead.
+
+A waiter that misses its booked time by more than a tenth of the shortest period books again, because its call
+would count in the wrong window. This tolerance is between 0.1 and 1 second, plus the usual delay of the
+process and its network. It doubles with each miss, so that a slow process gets through in the end.
+"""
 
 from __future__ import annotations
 

@@ -63,11 +63,18 @@ class SyncTransactions:
         one request writes the changes and releases the lock. The server carries out that request only if the
         lock is still held. If the block raises an exception, nothing is written. See `redbolt.Transaction`.
 
+        The block begins after the previous holder's commit is confirmed, with a full lease and fresh values.
+        While several processes wait, a third request joins the queue on the server.
+
+        With a `ReentrantLock`, the transaction must be the outermost block. The locks of a `MultiLock` must
+        be `Lock` or `ReentrantLock` objects.
+
         Args:
             keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
                 the server of the lock, and in a cluster in its slot.
             blocking, blocking_timeout: as in the constructor, for this transaction.
-            decode: True: values are read as text in UTF-8. Default: as bytes.
+            decode: True: values are read as text in UTF-8. Default: as bytes. If you leave it out with a
+                client that has ``decode_responses=True``, one warning is logged.
 
         Raises:
             LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, for the same reasons as
@@ -123,10 +130,15 @@ class SyncTransactions:
         together; a function that calls ``tx.run`` runs alone. If a key has changed meanwhile, the functions
         run again with fresh values.
 
+        Up to 128 functions share a commit, in order of arrival. Their locks must have the same options, and
+        their callers must all be threads, or all be tasks of one event loop. A lock with a fence and a
+        `MultiLock` share no commits. The size limits apply to each function separately, and
+        `ReleaseUnconfirmed` is raised only for the callers whose writes were in the unconfirmed commit.
+
         Args:
             function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run
                 more than once, and in another thread. If it raises an exception, none of its changes are
-                written.
+                written. It can read only ``keys``, and sees its own caller's context variables.
             keys, blocking, blocking_timeout, decode: as for `transaction`.
 
         Returns:

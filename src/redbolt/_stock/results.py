@@ -13,6 +13,8 @@ OrderState: TypeAlias = Literal["reserved", "sold", "expired", "cancelled"]
 class Count(NamedTuple):
     """How much there is of an article. What is on the shelf is the sum of the two.
 
+    It is a named tuple, so call ``_asdict()`` to get a JSON object rather than a list.
+
     Attributes:
         available: how much is for sale.
         reserved: how much the open reservations hold.
@@ -24,6 +26,8 @@ class Count(NamedTuple):
 
 class Order(NamedTuple):
     """An order, as a `Stock` remembers it. The id, the articles and the customer are strings.
+
+    It is a named tuple, so call ``_asdict()`` to get a JSON object rather than a list.
 
     Attributes:
         id: the id of its `Stock.take` or `Stock.reserve`.

@@ -53,9 +53,23 @@ class Transaction(ABC, Generic[Text_co]):
 
     In annotations, write ``Transaction[bytes]``, or ``Transaction[str]`` with ``decode=True``.
 
+    Reads reflect the transaction's own writes, and raise KeyError for a key that was neither named nor
+    fetched. You can assign a str, bytes, int or float; assigning True or False to a `Member` adds or removes
+    it. A key or field keeps its time to live unless you delete it first. ``del`` deletes a key of any type.
+
+    If a key that you have read expires during the block, you may still delete it, or set it with a new time
+    to live. A write that would recreate it without one raises `TransactionConflict`, as does a write to a
+    hash field that has expired.
+
+    A transaction can use 1,000 keys, read 200,000 bytes and write 200,000 bytes, including the names of the
+    keys. With a `Field`, a `Member`, ``ttl`` or `run`, each name counts twice, and each command adds about 50
+    bytes. Reading more raises ValueError in this transaction only, but the server still sends the whole
+    value, which delays other tasks of the event loop.
+
     Attributes:
         results: after the commit, the replies to the commands of `run`, in order: bytes, an int, None, or a
-            list.
+            list. If the replies exceed 1,000,000 bytes or contain a time above 2^53, the data is written, but
+            the commit raises `ReleaseUnconfirmed` with a message that they cannot be read.
     """
 
     results: Sequence[Any] = ()
@@ -185,8 +199,21 @@ class Transaction(ABC, Generic[Text_co]):
 
         Commands and assignments are carried out in their order. The replies are in `results` afterwards.
 
+        ``tx[key]`` reflects ``SET``, ``DEL``, ``INCRBY`` and the related counter commands, ``HSET``,
+        ``HINCRBY``, ``HDEL``, ``SADD`` and ``SREM``. Reading a key that any other command has changed raises
+        RuntimeError.
+
+        The common commands on strings, hashes, lists, sets, sorted sets and streams cost the same however
+        large the collection is. For others, such as ``RENAME``, ``LSET`` or ``APPEND``, the server first
+        copies the keys in case a later command fails. That needs permission for ``DUMP`` and ``RESTORE``.
+
+        ``SPUBLISH``, and ``COPY`` to another database, cannot be undone, so the server tries the transaction
+        without them first. Their effect outlasts a failed transaction only if a later one of them is what
+        failed.
+
         Raises:
-            ValueError, TypeError: the command cannot be part of a transaction.
+            ValueError, TypeError: the command cannot be part of a transaction. That is so if it blocks, does
+                not operate on data, or has no fixed positions for its keys.
         """
         self._running()
         words = (*encoded(command).split(), *[encoded(argument) for argument in arguments])
@@ -203,6 +230,10 @@ class Transaction(ABC, Generic[Text_co]):
     def was_written(self) -> Any:
         """Find out whether the data was written, after a cancellation, an interrupt or `ReleaseUnconfirmed`.
         On a lock for tasks, it is awaited. The server is asked only if its reply is missing.
+
+        Assign ``tx = lock.transaction(...)`` before the ``with`` statement, so that you have the object even
+        if entering is interrupted. With ``update``, have the function save its ``tx`` in an outer variable;
+        if it never ran, nothing was written.
 
         Returns:
             True or False. The answer is final: nothing is written later.
