@@ -77,6 +77,15 @@ def locked(
         @redbolt.locked("redis://localhost:6379", "order:{order_id}")
         def ship(order_id): ...
 
+    The name must be the same in every process. An object that prints with its memory address raises
+    ValueError, and so does a ``SecretStr``, since all secrets print alike. Bytes and members of enums log a
+    warning, because they print differently from their plain values. So do dicts and sets, whose order can
+    vary. Use an ID, a hash or the plain value instead. ``{{`` is a literal brace, and ``{self.name}`` works
+    in methods, except under Django's ``method_decorator``.
+
+    cloudpickle, which joblib uses, can pickle the decorated function if the server is a URL or a function
+    that returns one. With ``lock_class``, type checkers do not check the other options.
+
     Args:
         client: the server, as for `redbolt.Lock`; with several of them the lock is a `redbolt.RedLock`. Or a
             function that returns them. That function runs on each call, and the lock's options are then

@@ -66,6 +66,8 @@ class LockError(RedboltError, _redis.LockError):
     ``lock_name`` is the key of the lock. ``causes`` maps the address of a node to its reply, or to the reason
     why it did not reply; it is empty if no request was sent. If an idempotent function returned before the
     call failed, ``result`` is its return value; otherwise there is no such attribute.
+
+    A call ends as soon as it can no longer succeed, so slower nodes may be missing from ``causes``.
     """
 
     result: Any
@@ -113,11 +115,19 @@ class LockNotOwned(LockError, _redis.LockNotOwnedError):
 
 
 class LockLost(LockNotOwned):
-    """The caller held the lock, but its lease ended or its key was removed before the release."""
+    """The caller held the lock, but its lease ended or its key was removed before the release.
+
+    The logger ``redbolt.lost`` gets one warning for each lost lease, even if you catch the error. `Locker`,
+    `RedLock.unlock` and `redbolt.compat` report a loss only to their caller.
+    """
 
 
 class NodesUnavailable(LockError, _redis.ConnectionError):
-    """No quorum of nodes could be reached, so it is unknown whether the lock is free."""
+    """No quorum of nodes could be reached, so it is unknown whether the lock is free.
+
+    A `Stock` that raises it is unchanged. A `RateLimiter` has not granted the call, but counts it towards the
+    limit if only the reply was lost.
+    """
 
     def __init__(
         self,
@@ -135,7 +145,11 @@ class NodesUnavailable(LockError, _redis.ConnectionError):
 
 
 class ReleaseUnconfirmed(LockError):
-    """The release was sent, but no quorum of nodes confirmed it. The release can be retried."""
+    """The release was sent, but no quorum of nodes confirmed it. The release can be retried.
+
+    It is also raised if a reply was lost and the lock may have been lost before the release. A successful
+    retry does not prove that the lock was held to the end.
+    """
 
 
 class SetupError(LockError):

@@ -20,13 +20,21 @@ class Lock(SyncLock):
     The key is exactly ``prefix + name``, and its value is a random token. redis-py, redlock-py, redsync and
     node-redlock use the same layout, so their locks and this one exclude one another.
 
+    You can assign to ``blocking``, ``blocking_timeout``, ``raise_on_release_error`` and ``retry`` later, and
+    add attributes of your own. Assigning to another option raises AttributeError, because it would have no
+    effect. A lock can be pickled while it is not held.
+
+    A ``with`` block is recognized by its stack frame, or in code compiled with Cython by its thread or task.
+    If a compiled generator can move to another thread or task inside a block, give that block its own lock
+    object, or enter the lock through a ``contextlib.ExitStack``.
+
     Args:
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``), a
             ``redis.Redis`` or ``valkey.Valkey`` whose settings are copied, or a `Node`.
         name: name of the lock.
         timeout: length of the lease in seconds, rounded up to whole milliseconds. Such a lease is not renewed
             unless you pass ``renew=True``. None (the default): a lease of 30 seconds, which is renewed every
-            10 seconds while the holder lives.
+            10 seconds while the holder lives. A lease must be longer than the margin for clock drift.
         sleep: longest pause in seconds between two attempts of a waiting `acquire`, if the server cannot
             report a release. Default 0.1.
         blocking: whether `acquire` waits while the lock is taken. Default True.
@@ -61,7 +69,8 @@ class Lock(SyncLock):
         restart_grace: for servers that lose their data when they restart. For this many seconds after its
             start, a server can refuse a lock but not grant one. Choose at least the longest lease that any
             client uses on these servers. Costs one query on each new connection. None (the default): a
-            restarted server can grant locks at once.
+            restarted server can grant locks at once. A value below this lock's lease is invalid. Renewals and
+            extensions are not delayed, because they count only the servers that still have the key.
         fence: whether `fence` gives each holder a number that is higher than those of all earlier holders.
             The lock is then not handed off. Default False.
         replicas: how many replicas of the server have to confirm that the lock is taken, so that the lock
@@ -90,6 +99,8 @@ class Lock(SyncLock):
         several callers with the same token only one enters; on a `RedLock`, rivals may all be refused. From
         then on it is a usual block, with the options of this lock. Nothing waits.
 
+        A cluster has no `Locker`, so take the token from a lock of redis-py there.
+
         Args:
             token: from `Locker.acquire` or `RedLock.lock`, or ``local.token`` of a lock of redis-py.
 
@@ -111,6 +122,21 @@ class RedLock(QuorumLock, Lock):
 
     There are two ways to use the object. With a name, it works like `Lock`. In the "manager style" it needs
     no name: you pass the name of a resource to each call of `lock`, `unlock` and `extend`.
+
+    An object with a name supports both ways, and their locks exclude one another. Listing a server twice is
+    an error.
+
+    Without a ``node_timeout``, a short limit applies to the remaining servers when the answers of a quorum
+    are split, and to the server with the queue of waiters while a majority of the others is available. It is
+    at least 50 ms, and follows from the time that a majority has recently taken to answer:
+
+    - The first request of a process, and each renewal, get the maximum.
+    - A request that has to connect, or to check an idle connection, gets 12 times that time plus a quarter of
+      the maximum.
+    - Any other request gets 5 times that time.
+
+    The maximum is 1 second. With TLS, Sentinel, a cluster or a custom connection class, it is a quarter of
+    ``timeout``, within 1 to 3 seconds. A limit above a second also applies before a quorum has answered.
 
     Args:
         clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
@@ -135,6 +161,8 @@ class RedLock(QuorumLock, Lock):
 
     def lock(self, resource: str | bytes, ttl_ms: int) -> Grant:
         """Acquire the lock on a resource. The object does not store the token: keep it for `unlock`.
+
+        It makes up to ``retry_count`` attempts, but none after a `SetupError`.
 
         Args:
             resource: name of the lock.

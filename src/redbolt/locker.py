@@ -121,6 +121,11 @@ class Locker(Keys):
     The keys are those of `Lock` and `RedLock`. A token that another library has set works too. A locker can
     be pickled.
 
+    The token of a held lock is ``lock.lease.token`` in redbolt, ``lock.local.token`` in redis-py,
+    ``lock.key`` in redlock-py and ``lock.value`` in npm's redlock. To release by token with redis-py, set
+    ``lock.local.token = token.encode()`` and call ``lock.release()``. With redlock-py, call
+    ``manager.unlock(redlock.Lock(0, resource, token))``.
+
     Args:
         client: the node (a URL, a ``redis.Redis``, a `Node`), or a sequence of nodes of which a majority
             must agree, as for `RedLock`.
@@ -166,6 +171,9 @@ class Locker(Keys):
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
 
+        A call that is repeated after `ReleaseUnconfirmed` may return False because the first one did release
+        the lock.
+
         Args:
             key: name of the lock.
             token: the token from `acquire`, or the value that another library has set.
@@ -182,6 +190,8 @@ class Locker(Keys):
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining TTL of the lock on a key.
+
+        If a majority of the servers has lost the token, it is removed from the others too.
 
         Args:
             key: name of the lock.

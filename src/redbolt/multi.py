@@ -49,6 +49,11 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     the other, in an order that is the same in all processes that use the same addresses. So two multi-locks
     never wait for each other, whatever the order of their arguments.
 
+    After a wait, the locks that were acquired earlier are checked with the servers, and their fixed leases
+    restart. One that has expired is acquired again; if somebody else has it, all are released and the call
+    starts over. So a block always begins with all locks held. ``max_hold`` counts for each lock from its own
+    grant. The attribute ``locks`` has the individual locks, where you can read ``lost``.
+
     Args:
         locks: locks of any classes and on any servers.
         blocking: whether `acquire` waits while one of them is taken. Default True.

@@ -37,6 +37,10 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     The data on the server is that of Redisson's RReadWriteLock, so Java services that use Redisson can share
     the lock.
 
+    If a process dies while its readers wait, the next writer is delayed by up to a second. If a waiting
+    writer gives up, the readers behind it enter within 2 seconds. The lock is never handed off within the
+    process, so ``max_handoffs`` has no effect.
+
     Args:
         client, name: as for `Lock`.
         timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: as for

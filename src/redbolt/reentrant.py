@@ -22,6 +22,14 @@ class ReentrantLock(SyncLock):
     RLock: a hash whose key is the lock name, with one field that names the owner and holds the count. So this
     lock and Java services that use Redisson exclude each other.
 
+    Two objects have the same server if their address (or cluster, or Sentinel service) and database number
+    are equal; the login does not matter. Addresses are compared as written, so two host names of one server
+    count as different, and so do different nodes of one cluster.
+
+    A nested acquisition uses the connections of the outermost one. The longest of the nested leases applies,
+    and it is renewed if any of them asks for that. After a loss, the count starts again at 1. A warning is
+    logged if several tasks or requests are found to share the holding thread.
+
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
         retry, node_timeout,
@@ -62,6 +70,8 @@ class FencedLock(ReentrantLock):
     holder acquires again keeps its number. The data on the server is that of Redisson's RFencedLock.
 
     The arguments and errors are those of `ReentrantLock`.
+
+    Each holder must get its number from the server, so the lock is never handed off within the process.
     """
 
     _layout_type = FencedLayout
@@ -75,6 +85,11 @@ class FairLock(ReentrantLock):
 
     The arguments and errors are those of `ReentrantLock`. The lock is never handed off within the process, so
     ``max_handoffs`` and ``local_queue`` have no effect.
+
+    Each waiter is notified on its own channel, or polls if it may not ``SUBSCRIBE``. In each process or event
+    loop only the first two listen, and the places of the others are confirmed together every 1.5 seconds. So
+    the cost of passing the lock on does not depend on the number of waiters. Several waiters that die
+    together cause no longer a delay than one.
     """
 
     _layout_type = FairLayout

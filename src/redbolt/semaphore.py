@@ -18,6 +18,18 @@ class Semaphore(PermitLock, SyncLock):
     A thread holds one permit through an object. `Lease.token` is its id. The data on the server is that of
     Redisson's RPermitExpirableSemaphore, so Java services that use Redisson share the permits.
 
+    A semaphore has no transactions, fences or `holder`. With ``thread_local=False``, a release frees the
+    caller's latest permit, or else the oldest that belongs to no ``with`` block.
+
+    The first acquire of a process logs a warning if ``permits`` differs from the number on the server. Of
+    names that differ only in a number, such as ``customer:17`` and ``customer:18``, only the first is
+    checked.
+
+    The server keeps a counter of the free permits and a list of the held ones. Despite ``expire_idle``, the
+    counter stays if `set_permits` has changed the number, and until the next use if the last holder dies. If
+    the server evicts the list, the semaphore continues with only the free permits until you call
+    `set_permits`. If none was free, or Redisson has set the number to 0, it starts again with ``permits``.
+
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
         retry, node_timeout,
@@ -39,6 +51,8 @@ class Semaphore(PermitLock, SyncLock):
 
     def available(self) -> int:
         """Ask the server how many permits are free.
+
+        The result is negative if the limit was lowered below the number of holders.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.

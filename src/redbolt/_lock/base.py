@@ -344,6 +344,14 @@ class LockBase(ABC):
         """How `acquire` waits while the lock is taken: "queue" (behind other processes, on the server),
         "tracking" (the server reports changes of the key), "channel" (the release publishes a message) or
         "polling". The attribute ``reason`` says why.
+
+        The process at the front of the queue also watches the key, so it shows "tracking". Forcing any
+        mechanism but "queue" keeps the lock out of that queue. If the server does not permit a forced
+        mechanism, an `acquire` that has to wait raises `SetupError`.
+
+        Unless it polls, a process sends at most two requests a second for a lock that stays taken, however
+        many of its threads wait. Each renewal by the holder causes one more, or three for a read-write lock
+        or a semaphore.
         """
         return self._wait_queue.method
 

@@ -2,6 +2,9 @@
 
 `take_at_once` and `release_at_once` are the operations. A thread calls their parts itself and sends the
 command in between, which saves it the driver (the row "MultiLock of three" of the meter).
+
+A sharding proxy, such as twemproxy, may keep the names on different servers, so the keys are read back in the
+same round trip. If one belongs elsewhere, the process stops using the single command with that proxy.
 """
 
 from __future__ import annotations

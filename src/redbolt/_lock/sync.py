@@ -66,6 +66,10 @@ class SyncLock(LockBase, SyncTransactions):
     ) -> bool:
         """Acquire the lock.
 
+        A waiting thread receives an exception from another thread, such as a time limit of Dramatiq or RQ,
+        within a second. A request to a frozen server must time out first, which takes up to 3 seconds by
+        default. If the key holds data instead of a lock, the waiter logs a warning.
+
         Args:
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
             token: the value of the key for this acquisition. Use each token only once. Default: a random one.
@@ -82,6 +86,7 @@ class SyncLock(LockBase, SyncTransactions):
                 has no time limit.
             SetupError: there is a problem that waiting cannot solve, such as wrong credentials, missing
                 permissions or a database that does not exist.
+            RuntimeError: the thread that renews leases cannot be started. A fixed lease does not need it.
             ValueError, TypeError: an argument is invalid; nothing was sent.
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
@@ -106,6 +111,8 @@ class SyncLock(LockBase, SyncTransactions):
     def adopt(self, lease: Lease) -> None:
         """Become the holder of a lease that another thread or task has handed over (`Lease.hand_over`).
 
+        The lease may come from another lock object, or from the class of the same name for tasks.
+
         Args:
             lease: a lease of a lock with the same nodes, name and class.
 
@@ -122,6 +129,18 @@ class SyncLock(LockBase, SyncTransactions):
         A reentrant lock is free when it was released as often as it was acquired. Until then, each release
         restarts its lease.
 
+        With ``confirm_release=False``, the call does not wait for the reply:
+
+        - A failed release is repeated in the background. The reply to a repeated release shows no loss.
+        - A release that is pending at exit is sent first, also in a child of ``multiprocessing``. It is
+          written before the call returns if a connection is idle. Otherwise the key may stay until its lease
+          ends if the process is frozen or calls ``os._exit`` right afterwards.
+        - An acquire in the same process waits for a pending release of its name, for at most
+          ``node_timeout``. Other processes may find the lock taken for one more trip to the server.
+        - The caller still waits in a cluster, where the reply may redirect it. It also waits if it has waited
+          for the lock or others of its process do, for an inner hold of a reentrant lock, for the commit of a
+          transaction, for `once`, and if 1,024 releases are pending.
+
         Raises:
             LockNotOwned: the caller does not hold the lock; nothing was sent.
             LockLost: the lease had ended, or another client had removed the key.
@@ -132,6 +151,8 @@ class SyncLock(LockBase, SyncTransactions):
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
+
+        This call and `reacquire` can go beyond ``max_hold``. The lock is then lost at the new end.
 
         Args:
             additional_time: seconds to add to the remaining time of the lease.

@@ -1,5 +1,8 @@
 """Tracks, for all waiters of this process, how long the nodes of a lock have been unavailable, and when to
 log that.
+
+A waiter without a deadline gives up after the length of its lease plus half a second, or plus a quarter of a
+lease below 2 seconds.
 """
 
 from __future__ import annotations

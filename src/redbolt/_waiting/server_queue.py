@@ -4,6 +4,8 @@ The key decides, and the queue only advises: if it is lost or ignored, that cost
 exclusion. ``queue.lua`` keeps it, on one node, and says whose turn it is. A process joins with a ticket,
 confirms its place from time to time, and does what the script's reply or message says. It leaves with its
 release. Nobody enters on a reservation, and a message carries no data.
+
+A process that was frozen gets its place back when it continues.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@ at all.
 
 After a streak of turns, a caller that waits leaves the lock free for a moment, and then joins the queue
 behind the others. One that does not wait makes the same pause, and then asks the queue whether others wait.
+
+The pause lasts half a turn and at most 110 ms. For a caller that does not wait, it is shortened to fit into
+the node timeout.
 """
 
 from __future__ import annotations

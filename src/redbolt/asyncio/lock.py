@@ -20,6 +20,11 @@ __all__ = ["Grant", "Lock", "RedLock"]
 class Lock(AsyncLock):
     """A mutual exclusion lock on one Redis or Valkey server, with a lease, for tasks; see `redbolt.Lock`.
 
+    Commands that are issued in the same iteration of the event loop are sent together. While the loop is
+    blocked, leases are still renewed, but after about a second its waiting tasks lose their places to other
+    threads and loops. If a signal handler raises an exception at the very end of a block, the lock is given
+    up when the task ends.
+
     Args:
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a client of redis-py or valkey-py,
             for threads or asyncio, whose settings are copied, or a `Node`.
