@@ -82,6 +82,11 @@ def observe(observer: Observer) -> Callable[[], None]:
     From a `Stock` or a `RateLimiter`, the observer gets only "failed" events; `observe_calls` reports all
     their calls.
 
+    A ``MultiLock`` reports each of its locks. A transaction reports ``acquired`` and ``released`` like a
+    ``with`` block, and so does each call of ``update``. ``update`` may hand your function to another caller,
+    which runs several such functions in one batch. In that case both events arrive after the commit, and the
+    time held is measured from the start of your function.
+
     Returns:
         A function that stops the reporting.
     """
@@ -92,6 +97,14 @@ def observe_calls(observer: CallObserver) -> Callable[[], None]:
     """Call an observer with each `Call` of all stocks and rate limiters in this process, when it has ended.
 
     The observer runs in the same way as one passed to `observe`. Its own calls are not reported.
+
+    The outcome "done" includes a repeat under the same id, and a ``release`` or ``cancel`` that returns
+    False. A "failed" call has changed nothing, whereas an "unknown" one may have changed the stock. The
+    methods of a rate limiter are ``acquire``, ``peek`` and ``reset``.
+
+    If a stock has to wait for the locks in its ``lock=`` option, it still reports one call, whose ``seconds``
+    include the wait. Those locks report their own events under their own names, as any lock does. If the
+    names contain articles, merge them into one label with ``export(group=...)``.
 
     Returns:
         A function that stops the reporting.
@@ -281,6 +294,9 @@ _collectors: list[_Collector] = []
 def stats() -> Stats:
     """Return what the locks, stocks and rate limiters of this process have done so far. Counting begins with
     the first call of this function.
+
+    A forked child starts from zero. ``Locker``, ``RedLock.lock`` and ``PlainSemaphore`` are not counted. The
+    compat classes are, and so are the locks of redis-py after ``install()``.
     """
     with _changing:
         if not _collectors:

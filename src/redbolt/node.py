@@ -60,7 +60,7 @@ class Node:
         connect_timeout: maximum seconds for connecting, if the lock would wait longer. Default None: the same
             time as for a reply.
         dialer: creates connections with a client's own connection class. `from_client` and `from_url` set
-            it. Default None. A node with a dialer needs the pure engine.
+            it. Default None. A dialer needs the pure engine, unless it is only for TLS.
         restart_grace: seconds after its start during which the server can refuse a lock, but not grant one;
             see `Lock`. Default None: no such period.
         library: "valkey" if the node was created from a valkey-py client. Default "redis". Ignored in
@@ -206,6 +206,37 @@ class Node:
         ``unix://[[user]:password@]/path[?db=n]``; ``sentinel://[[user]:password@]host[:port],.../name`` for
         the primary that Sentinel servers know by a name; or ``cluster://[[user]:password@]host[:port],...``.
 
+        ``valkey://`` and ``valkeys://`` work too, and so do ``redis+sentinel://``, ``redis-sentinel://`` and
+        ``?sentinelMasterId=name``. An empty host means ``localhost``, and logs one warning. A password never
+        appears in an error message or a log.
+
+        Where a class takes several servers, as ``RedLock`` does, you may also pass one string that lists
+        their URLs, separated by commas, semicolons or whitespace.
+
+        With TLS, the server's certificate must name the host. These are the options:
+
+        - ``ssl_ca_certs``, ``ssl_ca_path``, ``ssl_ca_data``: certificate authorities (CAs) to trust in
+          addition to the system's.
+        - ``ssl_certfile``, ``ssl_keyfile``, ``ssl_password``: the client's own certificate.
+        - ``ssl_cert_reqs``, ``ssl_check_hostname``: ``none`` or ``False`` turn the checks off; Celery's
+          spelling ``CERT_REQUIRED`` works too.
+        - ``ssl_min_version``, ``ssl_ciphers``: the permitted versions and ciphers; by default TLS 1.2 and
+          later, with Python's ciphers.
+
+        Both engines trust the CAs that Python trusts, including ``SSL_CERT_FILE`` and ``SSL_CERT_DIR``. An
+        invalid or expired certificate, a missing file, or a port without TLS makes the lock raise
+        ``SetupError``. If you replace a certificate file, the next connection uses the new one.
+
+        The native engine uses Python's OpenSSL. If Python hides it, as uv's Pythons do, it uses the system's
+        OpenSSL 3 (Debian: ``libssl3``; macOS: Homebrew's ``openssl@3``). If that is missing too, or the
+        engine was compiled without OpenSSL's headers (Debian: ``libssl-dev``), TLS locks use the pure engine,
+        and ``redbolt.engine(lock)`` says why.
+
+        From Python 3.13 on, a trusted CA may be an intermediate one, and ``VERIFY_X509_STRICT`` applies: it
+        refuses, for example, a CA without a key usage. If you cannot replace such a certificate, pass a
+        client of redis-py 7 or later with ``ssl_exclude_verify_flags=[ssl.VERIFY_X509_STRICT]``. Its locks
+        use the pure engine.
+
         Args:
             url: the address. The query may contain ``client_name``, ``protocol``, ``socket_timeout`` and
                 ``socket_connect_timeout`` (seconds), and with TLS the ``ssl_...`` options of redis-py. Other
@@ -225,6 +256,48 @@ class Node:
 
         If plain connections do not support the settings (TLS, a custom connection class, a credential
         provider), the node stores them in ``dialer``.
+
+        A custom connection class, a credential provider, a ``redis_connect_func``, OCSP or ``verify_flags``
+        needs the pure engine, so ``engine="native"`` raises ``ValueError``. The client's connection class
+        then connects in a background thread.
+
+        With a valkey-py client, you can also catch redbolt's errors by valkey-py's exception classes.
+
+        A wrapper must have its client when you create the lock. One with its own ``set``, ``get``,
+        ``evalsha`` or ``execute_command`` raises ``TypeError``, since it may change keys.
+
+        The ``address_remap`` of a ``RedisCluster`` and the ``min_other_sentinels`` of a ``Sentinel`` are
+        honoured. A ``Sentinel`` with custom discovery, such as a subclass or ``force_master_ip``, is refused:
+        pass a ``sentinel://`` URL instead.
+
+        Each set of credentials, such as an IAM token or a credential provider object, gets its own
+        connections. So share one provider among your clients. Of the credentials that are idle, the three
+        most recently used stay connected. The others disconnect within a minute, and reconnect when they are
+        used again.
+
+        A streaming provider, such as that of redis-entraid, has to start renewing an asyncio client's tokens
+        in that client's event loop. An asyncio lock sees to that. Before you use a synchronous lock on such a
+        client's node, call ``await client.ping()``. Otherwise the lock works and logs one warning, but the
+        client's own connections get no new tokens.
+
+        A valkey-glide client does not expose its settings, so pass its ``GlideClientConfiguration`` or
+        ``GlideClusterClientConfiguration``. This is what a lock does with each setting:
+
+        - ``addresses``, ``address_resolver``, ``credentials``, ``database_id``, ``client_name``,
+          ``request_timeout``, ``connection_timeout``: follows it. A unix socket is used only if it is the
+          first address; the other addresses and TLS are then ignored.
+        - ``node_discovery_mode``: uses the first address that is a primary, which it finds out by ``ROLE``,
+          or else by ``INFO``. With ``DISCOVER_ALL`` it also follows a replica to its primary. If it finds no
+          primary, and the first address does not report a role (as with a proxy), it uses that address.
+        - ``use_tls``, ``use_insecure_tls``, ``client_cert_path``, ``client_key_path``: follows it. Without
+          ``use_insecure_tls``, the server's certificate must name the host.
+        - ``root_pem_cacerts``: trusts these certificate authorities instead of the system's. If the setting
+          is empty, it trusts the system's and logs one warning.
+        - ``compression``: does not decompress: a transaction reads values as they are stored, and logs one
+          warning.
+        - ``iam_config``: raises ``ValueError``: use a redis-py client with a credential provider.
+        - ``client_cert_pem``: raises ``ValueError``: give the certificate as a file.
+        - all others, such as ``read_only``, ``read_from``, ``protocol``, caches and retries: ignores it.
 
         Raises:
             TypeError: the client is of another kind, or a mock.

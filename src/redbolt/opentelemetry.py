@@ -81,6 +81,18 @@ def trace(
 
     A span is a child of the caller's current span. A release has one only if it fails or finds the lock lost.
 
+    The span of such a release covers the time for which the lock was held. A rate limiter's key often names a
+    user, so its span is ``acquire RateLimiter``. Spans have these attributes:
+
+    - ``db.system.name``: ``redis``, ``postgresql``, ``mysql`` or ``zookeeper``.
+    - ``db.operation.name``: ``acquire``, ``release``, or a method such as ``take``.
+    - ``server.address``, ``server.port``, ``db.namespace``: for a lock on one Redis server.
+    - ``redbolt.group``, ``redbolt.type``: as the labels ``lock`` and ``type`` of the metrics.
+    - ``redbolt.outcome``: that of the event or the call; ``interrupted`` for a cancelled acquire.
+    - ``error.type``: the class of the exception, such as ``LockLost``.
+    - ``redbolt.name``: the whole name, only with ``trace(names=True)``. That also adds the messages of
+      errors. A span never has a token.
+
     Args:
         provider: the tracer provider. None (the default): the global one.
         group: derives the attribute ``redbolt.group`` from the name of a lock, as for `export`. The group

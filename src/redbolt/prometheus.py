@@ -40,6 +40,10 @@ def export(
 ) -> Callable[[], None]:
     """Start exporting metrics for all locks, stocks and rate limiters of this process.
 
+    Jobs and idempotent functions appear as locks. A job has the type ``JobLock``, and a call that it skips
+    counts as refused. The labels of ``redbolt_calls_total`` and ``redbolt_call_seconds`` never contain an
+    article, an id, a prefix or the name of a limiter.
+
     Args:
         registry: where the metrics are registered. Default: the global registry.
         group: derives the label ``lock`` from the name of a lock. Keep the number of its values small.

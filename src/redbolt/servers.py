@@ -64,6 +64,12 @@ def connect(
         with r.lock("order:17"):
             ...
 
+    A ``timeout`` that you give here does not apply to jobs and leaders. With several servers, only the types
+    that use a majority are available, and methods such as ``lock`` raise ``ValueError``.
+
+    You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock
+    then uses its server and prefix, but not options such as ``timeout``.
+
     Args:
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.zookeeper`, and for a database those of

@@ -29,6 +29,19 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReentrantLock", "Servers", "connect"]
 class Lock(SqlBase, ThreadLock):
     """A mutual exclusion lock in a database.
 
+    Write a ``schema`` without quotes. It is case-sensitive, on PostgreSQL at most 63 bytes long, and is kept
+    when the lock is pickled.
+
+    If your application sets a ``search_path`` without the table, and the login's own path has one, the lock
+    raises ``SetupError`` and asks for ``schema=``. It does not create a second table.
+
+    All callers of a process take turns on one connection, and a call fails only if the database has answered
+    none of them in time. In a burst of calls, an acquire may therefore return later than ``blocking=False``
+    or its ``blocking_timeout`` suggests.
+
+    One thread watches all holders with ``max_hold`` or ``on_lost``, and up to four call ``on_lost``. Keep
+    that callback short, or it delays the others.
+
     Args:
         database: a ``postgresql://`` or ``mysql://`` URL, a connection of Django or an engine of SQLAlchemy.
             Only their settings are used: redbolt has two connections of its own.
@@ -52,6 +65,18 @@ class Lock(SqlBase, ThreadLock):
         If the transaction is still open after the lock is released, the same thread may acquire the lock
         again. Other callers wait for the transaction to end, and get `LockTimeout` after the length of a
         lease.
+
+        - That error comes up to 1.5 seconds after their ``timeout``, even if ``blocking_timeout`` is longer
+          or not set. Other callers include ``once`` jobs, and the next request that a pooled thread serves.
+        - With ``blocking=False``, the second acquire succeeds only if you verified through Django or
+          SQLAlchemy, and made both locks from the same connection, engine or URL. If you verified with a bare
+          driver's connection, it returns ``False``.
+        - After the second acquire, verify with the same connection. Another connection raises ``LockError``
+          while the first transaction is open.
+        - On MySQL and MariaDB, later acquisitions in the transaction share what is left of the first lease,
+          which is at least two thirds of ``timeout``. After that, the lock is lost, and an acquire raises
+          ``LockTimeout``. If a ``TestCase`` class writes data before its tests, InnoDB keeps the row locked
+          until the whole class has ended.
 
         Args:
             connection: the connection that runs the transaction, in the lock's database: a connection of
@@ -115,6 +140,66 @@ class Servers(SessionServers[_Multi], Generic[_Lock, _Reentrant, _Multi]):
 def connect(
     database: str | DatabaseClient, **options: Unpack[SqlConnectKeywords]
 ) -> Servers[Lock, ReentrantLock, MultiLock]:
-    """Return an object that creates locks in this database. `redbolt.connect` calls this for a database."""
+    """Return an object that creates locks in this database. `redbolt.connect` calls this for a database.
+
+    The following rules for logging in also apply if you pass the database directly to a lock.
+
+    With Django, pass ``django.db.connection`` or ``connections["alias"]``. Its backend opens each connection
+    of the locks, with the credentials that are valid at that moment.
+
+    - ``assume_role`` and the receivers of the signal ``connection_created`` apply to these connections too.
+      Such a receiver must not take a database lock itself.
+    - A lock that is created at module level follows ``connection`` into the test database and back. A lease
+      that is already held stays in the database where it was taken.
+    - A change of the password does not add connections.
+    - If Django uses mysqlclient, the locks log in with PyMySQL and the backend's ``get_connection_params()``.
+      The receivers run, but an overridden ``get_new_connection`` does not. The settings mean what they mean
+      to mysqlclient: ``localhost`` is the Unix socket, an option file may name the server and the user, and
+      ``ssl={"ca": ...}`` checks the CA but not the host name. ``compress`` is ignored.
+    - The locks take no connection from a pool, whether it is Django's ``pool`` option or a backend such as
+      django-db-connection-pool. A ``connection_class`` in the ``pool`` option is not used.
+    - An unpickled lock uses the same alias, if its process has that alias for the same database. Otherwise it
+      logs in with a copy of the settings, without the role and the receivers.
+
+    With SQLAlchemy, pass the engine. If its driver is psycopg (also for asyncio) or PyMySQL, redbolt takes
+    over the connection that the engine opens. With another driver, such as psycopg2, asyncpg or aiomysql, it
+    logs in again with the same parameters, and copies only the role and ``search_path`` (on MySQL, the role
+    and the database).
+
+    - A synchronous engine logs in with its own timeouts. Give it a ``connect_timeout``, and with PyMySQL also
+      a ``read_timeout``.
+    - An asyncio engine connects in a private event loop in another thread, and has 10 seconds for that. Its
+      hooks and its ``async_creator`` must therefore not depend on your application's loop. Hooks with
+      ``once=True`` are left for your application's first connection.
+    - ``creator=`` works with the five drivers named above. With any other, the lock raises ``SetupError``.
+    - A lock is pickled with the URL of its engine. Pickling raises ``TypeError`` if that would lose
+      something: hooks, or ``connect_args`` that configure TLS or decide which table is used.
+    - From the ``SSLContext`` of an asyncpg engine, only the trusted certificate authorities (CAs) and the
+      host name check can be copied. A client certificate needs the environment variables ``PGSSLCERT`` and
+      ``PGSSLKEY``, a revocation list needs ``PGSSLCRL``, and a restricted list of ciphers needs TLS 1.3.
+      Otherwise the lock raises ``SetupError``.
+
+    In a URL, percent-encode special characters in the user name, the password and the schema. A PostgreSQL
+    URL takes libpq's options, and also asyncpg's ``ssl=MODE``. If it lists several servers, redbolt first
+    tries the one that it reached last, and after a quarter of a second the next one as well. Django and
+    SQLAlchemy try one after the other, each for its ``connect_timeout``.
+
+    MySQL and MariaDB take these TLS options, in the URL or in the file that ``read_default_file`` names:
+
+    - whether TLS is used: ``ssl_mode``, ``ssl``, ``ssl_disabled``.
+    - what is checked: ``ssl_mode``, ``ssl_verify_cert``, ``ssl_verify_identity``, ``ssl_check_hostname``,
+      ``ssl_verify_server_cert``.
+    - which certificates are trusted: ``ssl_ca``, ``ssl_capath``, ``ssl_crl``. Without the first two, the
+      system's CAs are trusted.
+    - the client's certificate: ``ssl_cert``, ``ssl_key``, ``ssl_key_password``.
+    - ciphers and versions: ``ssl_cipher``, ``tls_version``.
+
+    ``ssl_ca`` by itself, or ``ssl=true``, checks both the CA and the host name. Add ``ssl_mode=VERIFY_CA`` to
+    check only the CA. If several options ask for different checks, the strictest one applies. An unknown
+    option is refused, and so are options that both disable TLS and ask for it.
+
+    A MySQL password is sent as UTF-8, and again as Latin-1 if the server refuses it. The error of a failed
+    login has no ``__cause__``, because the driver's exception may contain the password.
+    """
     Lock(database, "name", **options)  # reject invalid arguments early
     return Servers(database, options)

@@ -40,6 +40,13 @@ __all__ = [
 class Lock(ZooKeeperBase, ThreadLock):
     """A mutual exclusion lock on ZooKeeper.
 
+    ``held`` and ``lost`` send no request. Nor does ``fence``, which is the ID of the transaction that created
+    the holder's node. ``on_lost`` is not given a lease, but an object with the attributes ``key`` and
+    ``fence``. A folder that you name with ``path`` is never deleted.
+
+    A normal exit of the process frees all its locks at once. An ``atexit`` handler that was registered before
+    you imported ``redbolt.zookeeper`` runs after that, so it no longer holds them.
+
     Args:
         servers: ``zk://host:2181,other:2181``, with ``/folder`` after it for a chroot, and
             ``user:password@`` before it if the servers require a login (the scheme ``digest``).
@@ -80,6 +87,9 @@ class Semaphore(PermitsBase, Lock):
 
 class ReadWriteLock(ReadWriteBase[Lock]):
     """A lock that many readers or one writer may hold. Its arguments are those of `Lock`.
+
+    The holder of a write lock may also take the read lock. Other readers then wait until it has released
+    both. The write lock is not reentrant.
 
     Attributes:
         read, write: the two sides, each with the methods of `Lock`.

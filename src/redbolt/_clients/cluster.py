@@ -1,4 +1,8 @@
-"""Clusters: their URLs and clients, and which server has which slots."""
+"""Clusters: their URLs and clients, and which server has which slots.
+
+The layout is learned from the addresses in the URL, and only the primaries that are needed get a connection.
+If a server is removed, the others are asked where its slots are now.
+"""
 
 from __future__ import annotations
 

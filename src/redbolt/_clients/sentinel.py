@@ -1,4 +1,9 @@
-"""Primaries that Sentinel servers know of: their URLs, and the clients that Sentinel manages."""
+"""Primaries that Sentinel servers know of: their URLs, and the clients that Sentinel manages.
+
+All sentinels are asked at once for the address, so one that does not answer adds only 20 ms. They are asked
+again when a connection fails, when the server says that it is a replica, and when a sentinel announces a new
+primary.
+"""
 
 from __future__ import annotations
 

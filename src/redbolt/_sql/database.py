@@ -1,4 +1,27 @@
-"""The two connections of a process to a database, and the thread that renews leases on one of them."""
+"""The two connections of a process to a database, and the thread that renews leases on one of them.
+
+Leases that are due at the same time are renewed together, up to 200 in one statement.
+
+If the server refuses one of the two connections, calls, releases and renewals share the other one. This
+covers ``max_connections`` and the limits of a user or a database. While they share, redbolt tries to log in
+again at most every five seconds. A process with no connection gets ``NodesUnavailable``, whose message names
+the limit.
+
+Locks with different schemas, logins or engines do not share connections. Under gevent and eventlet, a renewal
+on the connection for calls has to wait while a greenlet blocks the others, so allow two connections per
+process there.
+
+If a process uses more than four databases, schemas, logins or engines on one server, it keeps the connections
+of the latest four, and closes the others after about three idle seconds.
+
+PostgreSQL waits five seconds for the connections of a database that is being dropped, renamed or used as a
+template. An idle connection is closed within that time.
+
+To notice a waiting ``DROP DATABASE``, a process that holds no lock reads ``pg_locks`` in the background,
+after every 3.3 idle seconds. A call that comes during this query waits for it, for at most 0.8 seconds. If
+the query fails, for example because the login may not read that view, the connection is closed. MySQL and
+MariaDB need no such query.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,27 @@
-"""One connection to a database, which is opened on demand and leaves no statement behind in the server."""
+"""One connection to a database, which is opened on demand and leaves no statement behind in the server.
+
+A connection is tested with ``SELECT 1`` if it was idle for more than 55 seconds, or if the other connection
+has had a timeout or a reset. A call moves to a new connection if the server has closed the old one, or
+refuses the first statement after three idle seconds, as a former primary does.
+
+A firewall may silently drop an idle connection. If such a connection gives no reply for a third of the
+allowed time, redbolt opens a new one and asks whether the server is working on the statement. If it is not,
+the new connection takes over, and the call succeeds about a second late.
+
+A statement that gets no reply in time is ended on the server, and the connection is kept. Short-lived threads
+connect and cancel.
+
+- PostgreSQL: by a cancel request. This also works behind PgBouncer, and after Ctrl-C. At the exit of the
+  process it needs libpq 17 or later, which ``psycopg[binary]`` includes. A process that is killed cannot
+  cancel, so its statement waits until the stall ends.
+- MySQL, MariaDB: the server gives up by itself: redbolt sets ``lock_wait_timeout`` and
+  ``innodb_lock_wait_timeout`` to 1 second on its own connections.
+
+If redbolt could not confirm that a statement has ended, its next connection looks the statement up in
+``pg_stat_activity`` or the process list, and cancels it. That needs no extra right. While two such statements
+of one connection are still running, redbolt sends no more on it, and calls raise ``NodesUnavailable``. Behind
+PgBouncer the look-up finds nothing, and the size of PgBouncer's pool is the limit instead.
+"""
 
 from __future__ import annotations
 

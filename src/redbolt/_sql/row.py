@@ -1,4 +1,11 @@
-"""The row of one lock, as a `redbolt._sessions.backend.SessionBackend`."""
+"""The row of one lock, as a `redbolt._sessions.backend.SessionBackend`.
+
+An acquire and a release take two statements, or three for a new name on MySQL.
+
+If PgBouncer's pool is full, an acquire in a Django transaction raises ``NodesUnavailable`` after about three
+seconds, and names the pool. With SQLAlchemy or a URL the transaction cannot be seen, so the acquire keeps
+trying.
+"""
 
 from __future__ import annotations
 

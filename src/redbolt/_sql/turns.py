@@ -1,4 +1,7 @@
-"""The order in which threads get a connection."""
+"""The order in which threads get a connection.
+
+Releases go first. New calls alternate with the polls of waiters.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Checks in the user's transaction that a lock is held, and pins its row until that transaction ends."""
+"""Checks in the user's transaction that a lock is held, and pins its row until that transaction ends.
+
+If a wrapper hides the driver, setting a savepoint shows whether there is a transaction. MariaDB's
+``innodb_snapshot_isolation`` is turned off for the verifying statement only.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,19 @@
 
 The source of the recipe is https://zookeeper.apache.org/doc/current/recipes.html. Each node begins with a
 mark of its own, so that it is found again if the reply to its creation was lost.
+
+Each holder and each waiter has a node below ``/redbolt/<name>``. ZooKeeper 3.5 and later removes that folder
+when it is empty. After a pause, an acquire creates it again in the same round trip, if it is among the last
+64 that the process has used. ``once`` also keeps a small node ``/redbolt/<name>.once`` for each job, which
+never expires.
+
+A waiter that is interrupted, is cancelled or times out leaves no node behind. If the connection is down, the
+node is removed when the servers answer again. A stalled server may create it much later, so the search goes
+on for ten minutes.
+
+ZooKeeper notifies a waiter when its turn may have come. In case a notification is lost, the waiter also
+checks every 5 seconds. A waiter with more than five others ahead of it checks less often: one second for each
+of them.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 ZooKeeper removes the nodes of a session that it has not heard from within its timeout. A thread
 sends heartbeats: while a lock is held they are writes, since only those extend the `Validity`.
+
+These writes change nothing, and are sent ten times per timeout, but at least once a second. While no server
+answers, the session tries to reconnect about twice a second.
 """
 
 from __future__ import annotations

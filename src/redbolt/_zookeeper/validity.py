@@ -4,6 +4,9 @@ The leader ends a session that it has not heard from within its timeout. A reply
 that it has heard: a server that is cut off answers reads from its memory, and a follower reports its active
 sessions only when the leader pings it, twice per tick. So a request counts once a quorum has committed a
 write that was sent at least one such interval after its reply.
+
+The interval is taken to be a quarter of the session timeout, which is enough if a session lasts at least two
+ticks.
 """
 
 from __future__ import annotations

@@ -20,7 +20,14 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReentrantLock", "Servers", "connect"]
 
 
 class Lock(SqlBase, TaskLock):
-    """A mutual exclusion lock in a database, for tasks; see `redbolt.sql.Lock`."""
+    """A mutual exclusion lock in a database, for tasks; see `redbolt.sql.Lock`.
+
+    At most seven threads for each database make the calls of all tasks, and end after one idle second. A task
+    that waits for a lock occupies none.
+
+    A task that is cancelled first waits for its current statement. During a stall, that takes up to about 3
+    seconds.
+    """
 
     @coroutine_function
     def verify(self, connection: Any) -> Coroutine[Any, Any, None]:

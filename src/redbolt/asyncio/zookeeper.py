@@ -21,7 +21,10 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semap
 
 
 class Lock(ZooKeeperBase, TaskLock):
-    """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`."""
+    """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`.
+
+    The tasks of one session share at most 32 worker threads. A task that waits for a lock occupies none.
+    """
 
 
 class ReentrantLock(Lock):

@@ -1,4 +1,11 @@
-"""PostgreSQL, by psycopg. See `redbolt._sql.logins.Logins`."""
+"""PostgreSQL, by psycopg. See `redbolt._sql.logins.Logins`.
+
+``synchronous_commit = off`` becomes ``on`` for redbolt's writes, which then also wait for a synchronous
+standby. Any other value is left as it is.
+
+If somebody cancels a statement that waits for the synchronous standby, redbolt treats it as unanswered. It
+grants and renews no lease that the standby may lack.
+"""
 
 from __future__ import annotations
 
