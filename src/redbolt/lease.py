@@ -21,7 +21,7 @@ from redbolt.errors import LockError
 
 if TYPE_CHECKING:
     from redbolt._holders.callers import Caller, Name
-    from redbolt._holders.requests import Request
+    from redbolt._holders.requests import UnitOfWork
     from redbolt._operations.lock_object import RedisLock
     from redbolt._waiting.table import QueueKey, Table
 
@@ -139,7 +139,7 @@ class Lease:
         self._lock = lock  # the lock object that the lease belongs to
         self._caller: Caller = _UNSET
         self._is_of_block = False  # whether a block or a transaction has acquired it, and so will end it
-        self._request: Request | None = None  # what the thread was working on, for a reentrant lock
+        self._request: UnitOfWork | None = None  # what the thread was working on, for a reentrant lock
         self._offers: list[object] | None = None  # what `offer` was given; the next owner pops it
 
         # Where the process finds it.

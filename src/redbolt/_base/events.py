@@ -21,13 +21,13 @@ from redbolt._base.interrupts import is_interrupt
 __all__ = [
     "Call",
     "CallObserver",
+    "CountedWait",
     "Event",
     "Observer",
     "Outcome",
     "Source",
     "Span",
     "WaitChange",
-    "Waiting",
     "What",
     "call_observers",
     "has_observers",
@@ -152,7 +152,7 @@ class WaitChange(NamedTuple):
     change: int
 
 
-class Waiting:
+class CountedWait:
     """Counts a caller as waiting, from its creation until `end`."""
 
     def __init__(self, name: str, type_name: str) -> None:
@@ -161,7 +161,7 @@ class Waiting:
         notify(self._observers, self._change)
 
     @classmethod
-    def for_lock(cls, lock: Source) -> Waiting:
+    def for_lock(cls, lock: Source) -> CountedWait:
         return cls(_name_of(lock), type(lock).__name__)
 
     def end(self) -> None:

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import typing_extensions
 
     from redbolt._holders.callers import Caller, Name
-    from redbolt._holders.requests import Request
+    from redbolt._holders.requests import UnitOfWork
     from redbolt.lease import Lease
 
 __all__ = ["AnyLease", "LeaseT"]
@@ -34,7 +34,7 @@ class AnyLease(Protocol):
     release_unknown: bool
     _caller: Caller
     _holder_key: int | Name
-    _request: Request | None
+    _request: UnitOfWork | None
 
     @property
     def held(self) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from redbolt._base.clock import now_ns
-from redbolt._base.events import Source, Waiting, What, report, report_span
+from redbolt._base.events import CountedWait, Source, What, report, report_span
 from redbolt._engine import Renewal
 from redbolt._engine.drivers import Operation
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
@@ -60,7 +60,7 @@ def report_interrupt(lock: Source, lease: Lease, has_expired: bool = False) -> N
 
 def while_waiting(lock: Source, operation: Operation[T]) -> Operation[T]:
     """Run an operation, and count its caller as waiting meanwhile."""
-    waiting = Waiting.for_lock(lock)
+    waiting = CountedWait.for_lock(lock)
     try:
         return (yield from operation)
     finally:

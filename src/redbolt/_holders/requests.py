@@ -17,7 +17,7 @@ from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.blocks import is_inside
 from redbolt.lease import Lease
 
-__all__ = ["Request", "current_request", "warn_if_shared"]
+__all__ = ["UnitOfWork", "current_request", "warn_if_shared"]
 
 _SHARED: Final = (
     "a task or request has entered a reentrant lock that another one holds: a blocking lock belongs to its"
@@ -29,7 +29,7 @@ _POOLS: Final = "concurrent.futures.thread"
 _mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))  # thread, own number
 
 
-class Request(NamedTuple):
+class UnitOfWork(NamedTuple):
     """The task, job or context that a thread is working on.
 
     Attributes:
@@ -43,13 +43,13 @@ class Request(NamedTuple):
     context: int
 
 
-def current_request(owner: int) -> Request:
-    """Return the `Request` of the calling thread, whose number is ``owner``."""
+def current_request(owner: int) -> UnitOfWork:
+    """Return the `UnitOfWork` of the calling thread, whose number is ``owner``."""
     loop = _get_running_loop()
     task = None if loop is None else current_task(loop)
     if _mark.get()[0] != owner:  # the requests of a pool may all inherit one mark from another thread
         _mark.set((owner, process.number()))
-    return Request(None if task is None else weakref.ref(task), _job(), _mark.get()[1])
+    return UnitOfWork(None if task is None else weakref.ref(task), _job(), _mark.get()[1])
 
 
 def _job() -> weakref.ref[Any] | None:

@@ -14,7 +14,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._holders.callers import Caller, Name
 from redbolt._holders.loss_messages import log_loss
-from redbolt._holders.requests import Request
+from redbolt._holders.requests import UnitOfWork
 from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.workers import Lane
 from redbolt.errors import quoted
@@ -39,7 +39,7 @@ class Claim:
 
     _caller: Caller
     _holder_key: int | Name = 0
-    _request: Request | None = None
+    _request: UnitOfWork | None = None
     release_unknown = False  # the backend repeats such a release by itself
 
     def __init__(self, key: bytes, grant: SessionGrant, owner: int) -> None:

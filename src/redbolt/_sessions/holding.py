@@ -322,7 +322,7 @@ def _counted(lock: SessionLock, pauses: Pauses) -> Pauses:
     try:
         for seconds in pauses:
             if waiting is None and events.wait_observers:
-                waiting = events.Waiting.for_lock(lock)
+                waiting = events.CountedWait.for_lock(lock)
             yield seconds
     finally:
         if waiting is not None:

@@ -23,7 +23,7 @@ from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt._sessions.threads import Lost as ThreadLost
-from redbolt._sessions.workers import Pauses, Report, Waiting
+from redbolt._sessions.workers import PausedAcquire, Pauses, Report
 from redbolt.errors import LockError, LockLost
 
 __all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_caller"]
@@ -187,7 +187,7 @@ class TaskLock(SessionLock, _WithBlocks):
 
     async def _wait_through(self, pauses: Pauses, pending: PendingAcquire) -> None:
         future, report = _future_for_worker()
-        waiting = Waiting(self._session_backend.workers, pauses, pending.wake, report)
+        waiting = PausedAcquire(self._session_backend.workers, pauses, pending.wake, report)
 
         def cancel() -> None:
             pending.cancel()

@@ -19,7 +19,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._base.system import CLOCK_ID, clock_gettime_ns
 
-__all__ = ["Lane", "Pauses", "Report", "Waiting", "Wake", "Workers", "patient_from", "time_in_line"]
+__all__ = ["Lane", "PausedAcquire", "Pauses", "Report", "Wake", "Workers", "patient_from", "time_in_line"]
 
 Pauses: TypeAlias = Generator[float, None, None]
 """An algorithm that blocks while it asks the servers, and yields the seconds to wait for its `Wake`."""
@@ -185,7 +185,7 @@ class Workers:
         self.releases = Lane(size)
 
 
-class Waiting:
+class PausedAcquire:
     """An acquire that workers take from pause to pause."""
 
     def __init__(self, workers: Workers, pauses: Pauses, wake: Wake, report: Report) -> None:

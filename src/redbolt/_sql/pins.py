@@ -20,7 +20,7 @@ from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.callers import Caller
-from redbolt._holders.requests import Request, current_request
+from redbolt._holders.requests import UnitOfWork, current_request
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sql.dialect import Conflict
 from redbolt._sql.drivers import is_in_transaction
@@ -86,7 +86,7 @@ class Pin:
 
         # A thread of a pool may serve the next request before the commit. Django has one connection for both.
         is_shared = caller.is_thread and transaction.framework != "django"
-        self._request: Request | None = current_request(caller.owner) if is_shared else None
+        self._request: UnitOfWork | None = current_request(caller.owner) if is_shared else None
 
         self._mutex = real_rlock()
         self._releases = 0  # those that were sent, and not refused

@@ -8,7 +8,7 @@ from typing import Any, Final
 from redbolt._lock.script_calls import unknown_outcome
 from redbolt._stock.names import checked_name
 from redbolt._stock.profile import StockProfile
-from redbolt._stock.requests import Request
+from redbolt._stock.requests import StockRequest
 from redbolt.errors import quoted
 
 __all__ = ["Locked", "counts_in", "details_of", "error_for"]
@@ -41,12 +41,12 @@ class Locked(Exception):
     """Raised when a call has changed nothing, because it has to wait for the locks named in ``args``."""
 
 
-def counts_in(details: str, request: Request) -> dict[Any, int]:
+def counts_in(details: str, request: StockRequest) -> dict[Any, int]:
     """The numbers of an answer, by article. Other words may follow them."""
     return dict(zip(request.articles, map(int, details.split()), strict=False))
 
 
-def details_of(answer: str, profile: StockProfile, request: Request, order: bytes = b"") -> str:
+def details_of(answer: str, profile: StockProfile, request: StockRequest, order: bytes = b"") -> str:
     """Return the text after DONE in an answer. Raise the matching error for any other answer."""
     word, _, details = answer.partition(" ")
     if word != "DONE":
@@ -55,7 +55,7 @@ def details_of(answer: str, profile: StockProfile, request: Request, order: byte
 
 
 def error_for(
-    answer: str, profile: StockProfile, request: Request, order: bytes = b"", customer: bytes = b""
+    answer: str, profile: StockProfile, request: StockRequest, order: bytes = b"", customer: bytes = b""
 ) -> Exception:
     """The error for an answer other than DONE. The headers of the scripts explain its words."""
     errors, name = profile.spec.errors, profile.name
@@ -125,7 +125,7 @@ def _too_little(
     return error
 
 
-def _bad_key(line_number: int, profile: StockProfile, request: Request) -> Exception:
+def _bad_key(line_number: int, profile: StockProfile, request: StockRequest) -> Exception:
     if line_number:
         key = profile.settings.prefix + checked_name(request.articles[line_number - 1], "an article")
         kind = "a count"

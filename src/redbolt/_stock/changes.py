@@ -28,7 +28,7 @@ from redbolt._stock.requests import (
     NO_CART,
     Cart,
     Options,
-    Request,
+    StockRequest,
     checked_cart,
     pack_request,
     request_without_cart,
@@ -154,7 +154,7 @@ def _optional_id(id: Name | None) -> bytes:
 
 
 def _make(
-    engine: Sender, profile: StockProfile, command: Command, request: Request, id: bytes
+    engine: Sender, profile: StockProfile, command: Command, request: StockRequest, id: bytes
 ) -> Operation[str]:
     answer = yield from send_change(engine, profile, command, request, id)
     return details_of(answer, profile, request, id)
@@ -162,7 +162,7 @@ def _make(
 
 def _change_order(
     engine: Sender, profile: StockProfile, command: Command, id: Name, cart: Cart, options: Options
-) -> Operation[tuple[str, Request]]:
+) -> Operation[tuple[str, StockRequest]]:
     """Send a change that needs the keys of an order's articles. If the script reports articles whose keys are
     missing, send it again with them.
     """

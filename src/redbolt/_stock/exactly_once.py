@@ -21,7 +21,7 @@ from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.commands import Command
 from redbolt._redis.packing import pack_command
 from redbolt._stock.profile import StockProfile
-from redbolt._stock.requests import MAX_IN_VOTE, NUMBER_AND_ID, Request
+from redbolt._stock.requests import MAX_IN_VOTE, NUMBER_AND_ID, StockRequest
 
 __all__ = ["FirstAttempt", "idle_producer_ids", "send_change", "sequence_numbers", "take_producer_id"]
 
@@ -61,12 +61,12 @@ def send_change(
     engine: Sender,
     profile: StockProfile,
     command: Command,
-    request: Request,
+    request: StockRequest,
     id: bytes = b"",
     *,
     is_long: bool = False,
     matters: bool = True,
-    fast_path: tuple[Command, Request] | None = None,
+    fast_path: tuple[Command, StockRequest] | None = None,
     first: FirstAttempt | None = None,
 ) -> Operation[str]:
     """Send a change until the server answers, and return the answer.

@@ -23,7 +23,7 @@ from redbolt._stock.requests import (
     Cart,
     CartLine,
     Options,
-    Request,
+    StockRequest,
     pack_request,
 )
 from redbolt._stock.results import Count, Order, OrderState
@@ -159,16 +159,16 @@ def _pages(lines: Iterable[CartLine], key_prefix: bytes, most: int) -> Iterator[
 
 def _request(
     profile: StockProfile, lines: Sequence[CartLine], options: Options, key_prefix: bytes | None = None
-) -> Request:
+) -> StockRequest:
     prefix = profile.settings.prefix if key_prefix is None else key_prefix
     return pack_request(profile, Cart(tuple(lines), b""), options, line_prefix=prefix)
 
 
-def _packed(request: Request) -> bytes:
+def _packed(request: StockRequest) -> bytes:
     return NUMBER_AND_ID % (request.head, next(sequence_numbers), 0, b"", request.tail)
 
 
-def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Operation[str]:
+def _read(engine: Sender, profile: StockProfile, what: str, request: StockRequest) -> Operation[str]:
     """Run ``read_{what}.lua``, whose answer is too long for a vote, as a further command."""
     first_words = (
         b"EVAL",

@@ -23,7 +23,7 @@ __all__ = [
     "Cart",
     "CartLine",
     "Options",
-    "Request",
+    "StockRequest",
     "Terms",
     "checked_cart",
     "fast_path_request",
@@ -37,9 +37,9 @@ MAX_ARTICLES: Final = 1000
 MAX_IN_VOTE: Final = 10
 """The number of counts that fit into the text of a vote."""
 NUMBER_AND_ID: Final = b"%b$15\r\n%d\r\n$%d\r\n%b\r\n%b"
-"""Joins the head of a `Request`, the number of a call, the length of its id, the id, and the tail."""
+"""Joins the head of a `StockRequest`, the number of a call, the length of its id, the id, and the tail."""
 CUSTOMER: Final = b"%b$%d\r\n%b\r\n"
-"""Joins the tail of a `Request`, the length of a customer, and the customer."""
+"""Joins the tail of a `StockRequest`, the length of a customer, and the customer."""
 
 Options: TypeAlias = Mapping[str, str | int]
 Terms: TypeAlias = tuple[Seconds | None, Quantity | None, bool]
@@ -64,7 +64,7 @@ class Cart(NamedTuple):
 NO_CART: Final = Cart((), b"")
 
 
-class Request(NamedTuple):
+class StockRequest(NamedTuple):
     """The packed arguments of a script, except the receipt, the record, the sequence number and the id."""
 
     articles: tuple[Any, ...]  # as they were given, in the order of the script
@@ -119,7 +119,7 @@ def pack_request(
     has_customer: bool = False,
     line_prefix: bytes | None = None,
     last_keys: Sequence[bytes] = (),
-) -> Request:
+) -> StockRequest:
     """Pack a request.
 
     Args:
@@ -153,7 +153,7 @@ def pack_request(
     if len(head) + len(tail) > MAX_PACKED - 2 * LONGEST_NAME - 100:
         raise ValueError("the names in this cart are too long: with their keys they must fit into 240 KB")
     articles = tuple([line.article for line in cart.lines])
-    return Request(articles, locks, b"%d" % (2 + len(keys)), head, tail)
+    return StockRequest(articles, locks, b"%d" % (2 + len(keys)), head, tail)
 
 
 def _as_json(options: Options, has_log: bool, lock_count: int) -> bytes:
@@ -170,7 +170,7 @@ _encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).enc
 
 
 @lru_cache(maxsize=1024)
-def request_without_cart(profile: StockProfile, uses_fast_path: bool) -> Request:
+def request_without_cart(profile: StockProfile, uses_fast_path: bool) -> StockRequest:
     return pack_request(profile, NO_CART, None if uses_fast_path else {})
 
 
@@ -179,7 +179,7 @@ def sale_request(
     cart: Mapping[Any, Quantity],
     terms: Terms,
     options: Options,
-) -> Request:
+) -> StockRequest:
     """The request of `take` or `reserve`."""
     ttl, limit, has_customer = terms
     checked = checked_cart(cart)
@@ -197,7 +197,7 @@ def sale_request(
     )
 
 
-def _fast_path_request(profile: StockProfile, *words: Any) -> Request:
+def _fast_path_request(profile: StockProfile, *words: Any) -> StockRequest:
     """Build the request of a fast-path sale. ``words`` are the articles, their quantities, and the terms."""
     *goods, ttl, limit, has_customer = words
     size = len(goods) // 2
@@ -205,5 +205,7 @@ def _fast_path_request(profile: StockProfile, *words: Any) -> Request:
     return sale_request(profile, cart, (ttl, limit, has_customer), {"uses_fast_path": True})
 
 
-fast_path_request: Final[Callable[..., Request]] = lru_cache(maxsize=1024, typed=True)(_fast_path_request)
+fast_path_request: Final[Callable[..., StockRequest]] = lru_cache(maxsize=1024, typed=True)(
+    _fast_path_request
+)
 """`_fast_path_request` with a cache. Raises TypeError for an unhashable argument."""

@@ -35,7 +35,7 @@ class Suite:
             itself.
         classes: the modules of redbolt whose locks replace the library's.
         differs: tests that fail with ``redbolt.Lock`` by design, and the text of their errors.
-            The table of libraries in docs/compat.md gives the reasons.
+            "Step two" in docs/compat.md gives the reasons.
     """
 
     library: str

@@ -51,7 +51,7 @@ class WaitingAcquire:
     sender: Any = None
     has_paused = False
     may_restart = True
-    _counted: events.Waiting | None = None
+    _counted: events.CountedWait | None = None
     _place: object = None  # its key in `_lines`
     _wake_event: WakeEvent
     _listener: Listener | None = None
@@ -65,7 +65,7 @@ class WaitingAcquire:
     def note_wait(self) -> None:
         """Count it as waiting from now on."""
         if not self.has_paused and events.wait_observers:
-            self._counted = events.Waiting(name_of(self._lock), type(self._lock).__name__)
+            self._counted = events.CountedWait(name_of(self._lock), type(self._lock).__name__)
         self.has_paused = True
 
     def begin_pause(self, seconds: Any) -> Any:
