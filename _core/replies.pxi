@@ -378,16 +378,14 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             if reply_slot.loop_request != NULL:
                 loop_request_free(reply_slot.loop_request)
             return
-        if meaning == VARIANT and r != NULL and r.stood_in >> conn.node & 1:  # the node has refused EVAL
-            r.stood_in &= ~bit_of(conn.node)
-            packed_free(reply_slot.undo)
-            request_send(r, conn, node.variant[reply_slot.command])
-            if reply_slot.loop_request != NULL:
-                loop_request_free(reply_slot.loop_request)
-            return
         vote = FAULT
     elif vote == YES or vote == NO:
         conn.proven[reply_slot.command] |= <uint8_t>(1 << reply_slot.variant)
+    if vote == FAULT and r != NULL and replace_stand_in(r, conn, meaning):
+        packed_free(reply_slot.undo)
+        if reply_slot.loop_request != NULL:
+            loop_request_free(reply_slot.loop_request)
+        return
     if vote == BROKEN:
         conn.first = (conn.first - 1) & (conn.room - 1)  # its effect is unknown: the undo must not be lost
         conn.slots += 1

@@ -28,6 +28,17 @@ cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
     return safe_variant(conn, r.command)
 
 
+cdef bint replace_stand_in(Request* r, Connection* conn, int meaning) noexcept nogil:
+    """If the node has refused a script that stood in for another variant, send that and return True."""
+    cdef int best = r.engine.node[conn.node].variant[r.command]
+    cdef bint is_refused = meaning == VARIANT or (meaning == SETUP and best < prepared[r.command].native)
+    if not is_refused or not r.stood_in >> conn.node & 1:
+        return False
+    r.stood_in &= ~bit_of(conn.node)
+    request_send(r, conn, best)
+    return True
+
+
 cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept nogil:
     """Queue a plain variant of the request's command with a token that no lock has."""
     cdef Bytes[MAX_ARGS] arg

@@ -218,8 +218,12 @@ def test_a_script_is_sent_whole_on_each_connection(engine_of) -> None:
         assert names(node) == ["EVAL", "EVALSHA"] * 2
 
 
-def test_a_user_who_may_run_no_script_can_release(engine_of) -> None:
-    denied = error("NOPERM User worker has no permissions to run the 'eval' command")
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "words", ["NOPERM no right to 'eval'", "ERR ACL failure in script: no right to 'del'"]
+)
+def test_a_user_who_may_not_run_the_script_can_release(engine_of, words) -> None:
+    denied = error(words)
     with ScriptedNode(answer=by_name(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
         assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(2)] == [1, 1]

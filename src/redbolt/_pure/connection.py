@@ -730,7 +730,9 @@ class Connection(Opening):
         if variant < prepared.last and wants_next_variant(meaning, answered):
             self._fall_back(request, variant, meaning, current)
             return False
-        if meaning == Meaning.VARIANT and self._replace_stand_in(request, current):
+        has_plain = self.node.variants[prepared.index] < prepared.native
+        is_refused = meaning == Meaning.VARIANT or (meaning == Meaning.SETUP and has_plain)
+        if is_refused and self._replace_stand_in(request, current):
             return False
         if isinstance(request, Subscription) and passes(meaning):
             self.end(text_of(error), BROKEN)
@@ -740,7 +742,7 @@ class Connection(Opening):
         return True
 
     def _replace_stand_in(self, request: Request, current: Request | None) -> bool:
-        """The node has refused EVAL. If that stood in for another variant, send that and return True."""
+        """The node has refused a script. If it stood in for another variant, send that and return True."""
         node = self.node
         if not request.stood_in >> node.index & 1 or not (request is current or request.kept):
             return False
