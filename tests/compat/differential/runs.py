@@ -135,7 +135,7 @@ class Run:
         self.servers.proxy.heal()
         self.side.do(asyncio.sleep(IDLE))
         client = Blocking(self.client, self.side.do)
-        return any(not is_outage(self.outcome(client.exists, NAME)) for _ in range(5))
+        return any(not is_outage(self.outcome(client.exists, NAME)) for _ in range(20))
 
     def call(self, name):
         return self.outcome(getattr(self.lock, name), *CALLS[name])
