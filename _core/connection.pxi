@@ -239,7 +239,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef int64_t until = now + RETIRE_NS
     cdef RetiredConnection* retired = NULL
     cdef int pending_undos = 0
-    cdef bint waited, again = False, drains = conn.drains
+    cdef bint waited, at_once, again = False, drains = conn.drains
     cdef bint wanted = conn.is_probed and conn.wanted and not conn.unneeded
     if state == CLOSED:
         return
@@ -299,9 +299,10 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         pass
     elif conn.degraded or conn.alone or (state == READY and (conn.has_replied or conn.trusted)):
         copy_cause(node.cause, cause, strlen(cause))
-        if not node.unconfirmed or conn.degraded:
+        at_once = conn.degraded and not conn.is_probed  # many may fail their checks together
+        if not node.unconfirmed or at_once:
             node.next_ns = now
-        if conn.degraded:
+        if at_once:
             rb_store64(node.next_connect_ns, now)
         else:
             rb_swap64(node.next_connect_ns, 0, now)

@@ -129,6 +129,8 @@ def test_async_methods_return_the_same_types(pair: Pair) -> None:
         assert awaited(theirs) is PLAIN
         if name in asking:
             assert awaited(mine) == result(theirs), name
+        elif name == "resume":  # each has its own context manager, which gives the lock
+            assert typing.get_args(result(mine)) == typing.get_args(result(theirs)) == (typing.Self,)
         else:
             assert awaited(mine) is PLAIN, name
             assert result(mine) == result(theirs), name

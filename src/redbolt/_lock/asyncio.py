@@ -100,6 +100,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             NodesUnavailable: no quorum of nodes could be reached. Raised at once without blocking, else at
                 the end of the waiting time; if that is unlimited, after one lease length.
             SetupError: waiting does not help: wrong credentials, missing permissions, or no such database.
+            RuntimeError: the thread that renews leases cannot be started. A fixed lease does not need it.
             ValueError, TypeError: an argument is invalid; nothing was sent.
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.

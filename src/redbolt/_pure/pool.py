@@ -275,7 +275,8 @@ class Pool:
                 conn_set.conns[node.index] = None
             other_form = conn.state == DEAD and conn.draw_conclusions()
             if not conn.is_blameless and (conn.has_replied or other_form or conn.degraded or conn.trusted):
-                node.ended(conn.cause, now, other_form or conn.degraded)
+                was_checked = conn.answer_by_ns and not conn.wrong  # many may fail their checks together
+                node.ended(conn.cause, now, other_form or (conn.degraded and not was_checked))
             elif not conn.is_blameless:
                 node.failed(conn.cause, now)
                 node.first_address = conn.place + 1
