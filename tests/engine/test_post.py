@@ -17,6 +17,7 @@ from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.event_loops import names
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import NIL, OK, error
@@ -40,10 +41,6 @@ def packets(peer: Peer) -> int:
     assert len(info) == 160
     (count,) = struct.unpack_from("I", info, 152)
     return int(count)
-
-
-def names(node: ScriptedNode) -> list[str]:
-    return [one.name for one in node.received()]
 
 
 # ---- with the next command, or alone ----

@@ -14,6 +14,7 @@ from redbolt._engine import Engine
 from redbolt._redis.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
 from tests.support.clients import SLACK, eventually
+from tests.support.event_loops import names
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK, PONG, error, push
 from tests.support.scripted import ScriptedNode
@@ -43,10 +44,6 @@ READS: list[tuple[Command, tuple[bytes, ...]]] = [
     (IS_OWNER, (TOKEN, b"5")),
     (TYPE, ()),
 ]
-
-
-def names(node: ScriptedNode, connection: int | None = None) -> list[str]:
-    return [one.name for one in node.received() if connection in (None, one.connection)]
 
 
 def granted(engine: Engine) -> bool:

@@ -12,6 +12,7 @@ from redbolt._engine.contract import TRIAL_TOKEN
 from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TIME, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.event_loops import names
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
@@ -51,10 +52,6 @@ def arguments(argv: Argv) -> tuple[bytes, ...]:
 
 def is_digest(word: bytes) -> bool:
     return len(word) == 40 and set(word) <= set(b"0123456789abcdef")
-
-
-def names(node: ScriptedNode) -> list[str]:
-    return [one.name for one in node.received()]
 
 
 @pytest.mark.parametrize("text", UNKNOWN.values(), ids=UNKNOWN)

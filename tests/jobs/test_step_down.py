@@ -1,7 +1,6 @@
 """A leader steps down when it is told to or cannot start, and a candidate reports a wrong setup."""
 
 import asyncio
-import inspect
 import threading
 import uuid
 from contextlib import AsyncExitStack
@@ -11,14 +10,13 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import run, soon
+from tests.support.event_loops import awaited, run, soon
 
 LIMIT = 10 * SLACK
 
 
 async def call(method, *arguments):
-    value = method(*arguments)
-    return await value if inspect.isawaitable(value) else value
+    return await awaited(method(*arguments))
 
 
 @pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])

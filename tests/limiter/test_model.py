@@ -5,7 +5,6 @@ the library's clock makes no difference.
 """
 
 import asyncio
-import inspect
 import random
 from collections import Counter
 
@@ -14,6 +13,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from tests.support.clients import SLACK, Client
+from tests.support.event_loops import awaited
 from tests.support.server_clock import ServerClock
 
 HOUR = 3600
@@ -61,10 +61,6 @@ class CountingClock(ServerClock):
     def _with_clock(self, words):
         self.scripts += words[0].upper() in (b"EVAL", b"EVALSHA")
         return super()._with_clock(words)
-
-
-async def result_of(call):
-    return await call if inspect.isawaitable(call) else call
 
 
 class Game:
@@ -144,7 +140,7 @@ class Game:
         patience = self.chance.choice([{"blocking": False}, {"blocking_timeout": max(0, wait - 0.5) * HOUR}])
         before = self.stored()
 
-        admission = await result_of(self.any_limiter().acquire(**self.arguments(amounts), **patience))
+        admission = await awaited(self.any_limiter().acquire(**self.arguments(amounts), **patience))
         if wait:
             assert self.stored() == before
         else:
@@ -156,12 +152,12 @@ class Game:
         amounts = self.any_amounts()
         before = self.stored()
 
-        admission = await result_of(self.any_limiter().peek(**self.arguments(amounts)))
+        admission = await awaited(self.any_limiter().peek(**self.arguments(amounts)))
         self.check(admission, self.model.wait(amounts))
         assert self.stored() == before
 
     async def reset(self):
-        await result_of(self.any_limiter().reset())
+        await awaited(self.any_limiter().reset())
         self.model.grants.clear()
 
     async def ask_too_much(self):
@@ -170,7 +166,7 @@ class Game:
         before = self.stored()
 
         with pytest.raises(ValueError, match="weight" if unit == CALLS else unit):
-            await result_of(self.any_limiter().acquire(**self.arguments(amounts)))
+            await awaited(self.any_limiter().acquire(**self.arguments(amounts)))
         assert self.stored() == before
 
     async def wait_in_line(self):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import socket
 import struct
@@ -33,8 +34,8 @@ else:
     uvloop.new_event_loop().close()  # opens uvloop's process-wide descriptors before any test
 
 __all__ = [
-    "LOOPS", "Asked", "Asker", "Witness", "assert_idle", "gone", "leave_open", "names", "nanos", "new_loop",
-    "on_linux", "on_loop", "packets", "run", "soon", "thread_try", "turns",
+    "LOOPS", "Asked", "Asker", "Witness", "assert_idle", "awaited", "gone", "leave_open", "names", "nanos",
+    "new_loop", "on_linux", "on_loop", "packets", "retire", "run", "soon", "this_task", "thread_try", "turns",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -163,6 +164,17 @@ async def gone(servers: Iterable[HasAddress], *keys: bytes, timeout: float = 2.0
         return True
 
     await soon(clean, timeout, "the keys are gone")
+
+
+def this_task() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+async def awaited(result: T | Awaitable[T]) -> T:
+    """The result of a call that is either for threads or for tasks."""
+    return await result if inspect.isawaitable(result) else result
 
 
 def packets(peer: Peer) -> int:
@@ -339,6 +351,12 @@ class Asker:
         """Close the connections and end their loop adapter."""
         self.line.close()
         self.host.end()
+
+
+def retire(asker: Asker) -> None:
+    """Close all connections, so that the scripts of the nodes end."""
+    asker.close()
+    asker.engine.close()
 
 
 def nanos(limit: float) -> int:

@@ -9,9 +9,9 @@ import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockTimeout
 from redbolt.local import LocalCluster
+from tests.support.event_loops import awaited
 from tests.support.requests import InBackground
 from tests.support.transactions import Block, free, in_both
-from tests.transaction.test_transaction_values import awaited
 
 CART = ("chair", "table", "lamp", "coupon")
 

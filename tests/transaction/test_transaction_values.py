@@ -1,6 +1,5 @@
 """Hashes, sets, further keys and text in a transaction, and data that changes without the lock."""
 
-import inspect
 from datetime import timedelta
 
 import pytest
@@ -9,14 +8,11 @@ import redis
 import redbolt
 from redbolt import Field, Member, TransactionConflict, TransactionError
 from redbolt._base.log import warn_once
+from tests.support.event_loops import awaited
 from tests.support.transactions import NAME, in_both
 from tests.support.waiting import calls
 
 STOCK, BUYER = Field("hash", "stock"), Member("set", 17)
-
-
-async def awaited(result):
-    return await result if inspect.isawaitable(result) else result
 
 
 def fill(data):

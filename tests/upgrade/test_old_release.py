@@ -1,7 +1,6 @@
 """An upgrade is safe: the pickles of earlier releases work, and their processes share our locks."""
 
 import asyncio
-import inspect
 import pickle
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import redbolt.asyncio
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.support import old_release
 from tests.support.clients import raw
+from tests.support.event_loops import awaited
 from tests.upgrade.surface import pickles
 
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
@@ -74,10 +74,6 @@ def pairs(release, pickled, valkey):
     return load
 
 
-async def result(value):
-    return await value if inspect.isawaitable(value) else value
-
-
 def settings(lock):
     return type(lock), {name: getattr(lock, name, None) for name in SETTINGS}
 
@@ -86,17 +82,17 @@ async def is_free(lock):
     """Whether another thread or task can acquire the lock."""
 
     async def attempt():
-        if acquired := await result(lock.acquire(blocking=False)):
-            await result(lock.release())
+        if acquired := await awaited(lock.acquire(blocking=False)):
+            await awaited(lock.release())
         return bool(acquired)
 
     return await asyncio.to_thread(asyncio.run, attempt())
 
 
 async def check_excludes(lock, rival):
-    assert await result(lock.acquire(blocking=False))
+    assert await awaited(lock.acquire(blocking=False))
     assert not await is_free(rival)
-    await result(lock.release())
+    await awaited(lock.release())
     assert await is_free(rival)
 
 
@@ -144,9 +140,9 @@ def test_pickled_read_locks_exclude_new_writers(run, pairs, valkey):
 def test_pickled_lockers_share_their_keys_with_new_ones(run, pairs):
     async def check():
         for old, new in pairs(pickles.LOCKERS):
-            token = await result(old.acquire("name"))
-            assert not await result(new.acquire("name", retry_times=1))
-            assert await result(new.release("name", token))
+            token = await awaited(old.acquire("name"))
+            assert not await awaited(new.acquire("name", retry_times=1))
+            assert await awaited(new.release("name", token))
 
     run(check())
 
@@ -159,10 +155,10 @@ def test_pickled_servers_create_the_same_locks(run, pairs):
 def test_pickled_latches_and_plain_semaphores_share_their_counts(run, pairs):
     async def check():
         for old, new in pairs(pickles.LATCHES):
-            assert await result(new.set_count(3))
-            assert await result(old.count_down()) == 2
+            assert await awaited(new.set_count(3))
+            assert await awaited(old.count_down()) == 2
         for old, new in pairs(pickles.PLAIN_SEMAPHORES):
-            assert await result(new.set_permits(1))
+            assert await awaited(new.set_permits(1))
             await check_excludes(old, new)
 
     run(check())
@@ -173,11 +169,11 @@ def test_pickled_stocks_share_their_counts_and_orders(run, pairs):
     async def check():
         for old, new in pairs([*pickles.STOCKS, *pickles.USUAL_STOCKS]):
             assert (type(old), repr(old)) == (type(new), repr(new))
-            await result(new.add({"chair": 5}))
+            await awaited(new.add({"chair": 5}))
 
-            assert await result(old.reserve({"chair": 2}, id="order")) == {"chair": 3}
-            assert await result(new.cancel("order"))
-            assert await result(old.available("chair")) == 5
+            assert await awaited(old.reserve({"chair": 2}, id="order")) == {"chair": 3}
+            assert await awaited(new.cancel("order"))
+            assert await awaited(old.available("chair")) == 5
 
     run(check())
 
@@ -186,13 +182,13 @@ def test_pickled_stocks_share_their_counts_and_orders(run, pairs):
 def test_pickled_stocks_keep_their_settings(run, pairs, valkey):
     async def check():
         for old, _ in pairs(pickles.STOCKS):
-            await result(old.add({"chair": 5}, id="delivery"))
+            await awaited(old.add({"chair": 5}, id="delivery"))
             assert raw(valkey, "XLEN", "changes") == 1
             assert 3000 < raw(valkey, "TTL", "redbolt_stock:{shop:}:order:delivery") <= 3600
 
             raw(valkey, "SET", "lock:chair", "token")
             with pytest.raises(redbolt.LockTimeout):
-                await result(old.take({"chair": 1}))
+                await awaited(old.take({"chair": 1}))
             assert raw(valkey, "GET", "shop:chair") == b"5"
 
     run(check())
@@ -203,11 +199,11 @@ def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pai
     async def check():
         for old, new in pairs(pickles.RATE_LIMITERS):
             assert (type(old), repr(old)) == (type(new), repr(new))
-            assert await result(new.acquire())
-            assert await result(old.acquire(2))
+            assert await awaited(new.acquire())
+            assert await awaited(old.acquire(2))
 
-            assert 3000 < (await result(old.acquire())).retry_after <= 3600
-            assert not await result(new.acquire())
+            assert 3000 < (await awaited(old.acquire())).retry_after <= 3600
+            assert not await awaited(new.acquire())
 
     run(check())
 
@@ -216,9 +212,9 @@ def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pai
 def test_pickled_rate_limiters_keep_their_quotas(run, pairs):
     async def check():
         for old, new in pairs(pickles.LIMITERS_WITH_QUOTAS):
-            assert await result(old.acquire(uses={"tokens": 4}))
-            assert not await result(new.acquire(uses={"tokens": 2}))
-            assert await result(new.acquire(uses={"tokens": 1}))
+            assert await awaited(old.acquire(uses={"tokens": 4}))
+            assert not await awaited(new.acquire(uses={"tokens": 2}))
+            assert await awaited(new.acquire(uses={"tokens": 1}))
 
     run(check())
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from asyncio import CancelledError
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
@@ -14,7 +13,7 @@ from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
 from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock
 from tests.support.clients import raw
-from tests.support.event_loops import soon, turns
+from tests.support.event_loops import soon, this_task, turns
 from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
@@ -27,12 +26,6 @@ def cut(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
 
 
 # ---- guards ----
-
-
-def this_task() -> asyncio.Task[Any]:
-    task = asyncio.current_task()
-    assert task is not None
-    return task
 
 
 async def no_cancel_is_left() -> None:

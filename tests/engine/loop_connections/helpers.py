@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from tests.support.event_loops import (
-    Asker,
-)
 from tests.support.requests import KEY, TOKEN, by_name
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
@@ -25,12 +22,6 @@ def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
 
 def nodes_saying(stack: ExitStack, replies: list[bytes | None]) -> list[ScriptedNode]:
     return [stack.enter_context(ScriptedNode(answer=by_name(SET=reply, EVAL=b":1\r\n"))) for reply in replies]
-
-
-def retire(asker: Asker) -> None:
-    """Close all connections, so that the scripts of the nodes end."""
-    asker.close()
-    asker.engine.close()
 
 
 OWNER, CHANNEL, SECONDS = b"uuid:1", b"channel", b"5000"

@@ -11,7 +11,7 @@ from redbolt._redis.commands import (
     RELEASE,
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from tests.engine.loop_connections.helpers import OOM, retire
+from tests.engine.loop_connections.helpers import OOM
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
     Asked,
@@ -20,6 +20,7 @@ from tests.support.event_loops import (
     leave_open,
     names,
     on_loop,
+    retire,
     run,
     soon,
     turns,

@@ -40,7 +40,6 @@ from tests.engine.loop_connections.helpers import (
     WRONG,
     is_delete,
     nodes_saying,
-    retire,
 )
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
@@ -49,6 +48,7 @@ from tests.support.event_loops import (
     gone,
     names,
     on_loop,
+    retire,
     soon,
     thread_try,
     turns,

@@ -26,7 +26,6 @@ from tests.engine.loop_connections.helpers import (
     OOM,
     is_delete,
     nodes_saying,
-    retire,
 )
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
@@ -36,6 +35,7 @@ from tests.support.event_loops import (
     on_linux,
     on_loop,
     packets,
+    retire,
     soon,
     thread_try,
     turns,

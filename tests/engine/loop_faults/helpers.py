@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from tests.support.event_loops import (
-    Asker,
-)
 from tests.support.machine_stalls import Moment, Stalls
 from tests.support.time_checks import check_of_time
 
@@ -48,9 +45,3 @@ class Beat:
             longest = max(self._stalls.time_without_them(*span) for span in pairwise(self._beats))
             with check_of_time():
                 assert longest < self._limit, f"the loop stood still for {longest:.3f} s"
-
-
-def retire(asker: Asker) -> None:
-    """Close all connections, so that the scripts of the nodes end."""
-    asker.close()
-    asker.engine.close()

@@ -19,12 +19,13 @@ from redbolt._engine import engine_for
 from redbolt._engine.contract import MAX_REPLY
 from redbolt._redis.commands import EXISTS, IS_OWNER, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, Beat, retire
+from tests.engine.loop_faults.helpers import LONG, Beat
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     Asker,
     gone,
     on_loop,
+    retire,
     soon,
     turns,
 )

@@ -13,12 +13,13 @@ import pytest
 
 from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, Beat, retire
+from tests.engine.loop_faults.helpers import LONG, Beat
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
     Asker,
     gone,
     on_loop,
+    retire,
     soon,
     turns,
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import inspect
 from contextlib import AsyncExitStack
 
 import pytest
@@ -16,6 +15,7 @@ import redbolt.asyncio
 from redbolt.local import LocalCluster
 from tests.support.all_nodes import ask_all
 from tests.support.clients import eventually, raw
+from tests.support.event_loops import awaited
 from tests.support.requests import InBackground
 
 KINDS = {
@@ -48,10 +48,6 @@ def powerless(valkey):
     raw(valkey, "ACL", "DELUSER", "powerless")
 
 
-async def done(result):
-    return await result if inspect.isawaitable(result) else result
-
-
 async def enter(stack, lock):
     if type(lock).__module__.startswith("redbolt.asyncio"):
         return await stack.enter_async_context(lock)
@@ -69,7 +65,7 @@ def test_a_block_nests_through_a_client_with_other_settings(engine_kind, valkey,
                 await enter(inside, inner)
                 assert (outer.hold_count, inner.hold_count) == (2, 2)
             assert outer.hold_count == 1
-            assert await done(outer.owned())
+            assert await awaited(outer.owned())
 
     asyncio.run(main())
     assert not raw(valkey, "EXISTS", "name")
@@ -87,13 +83,13 @@ def test_all_commands_use_the_client_that_has_acquired_the_lock(engine_kind, val
             engine="pure",
             timeout=50,
         )
-        assert await done(outer.acquire())
-        assert await done(inner.acquire(blocking=False))
+        assert await awaited(outer.acquire())
+        assert await awaited(inner.acquire(blocking=False))
         assert raw(valkey, "PTTL", "name") > 10_000
-        await done(outer.release())
-        await done(inner.extend(100))
+        await awaited(outer.release())
+        await awaited(inner.extend(100))
         assert raw(valkey, "PTTL", "name") > 100_000
-        await done(inner.release())
+        await awaited(inner.release())
         assert not outer.held
 
     asyncio.run(main())
@@ -138,12 +134,12 @@ def test_a_writer_reads_and_a_reader_cannot_write_through_another_client(engine_
     async def main():
         first = module.ReadWriteLock(valkey.url, "name", engine=engine_kind)
         second = module.ReadWriteLock(f"{valkey.url}?protocol=3", "name", engine="pure")
-        assert await done(first.write.acquire())
-        assert await done(second.read.acquire(blocking=False))
-        await done(first.write.release())
+        assert await awaited(first.write.acquire())
+        assert await awaited(second.read.acquire(blocking=False))
+        await awaited(first.write.release())
         with pytest.raises(redbolt.LockError, match="wait for itself"):
-            await done(first.write.acquire(blocking_timeout=1))
-        await done(second.read.release())
+            await awaited(first.write.acquire(blocking_timeout=1))
+        await awaited(second.read.release())
 
     asyncio.run(main())
     assert not raw(valkey, "EXISTS", "name")
@@ -250,10 +246,10 @@ def test_another_cluster_has_another_lock(engine_kind, cluster):
 def test_a_later_acquisition_uses_its_own_login(engine_kind, valkey, module, powerless):
     async def main():
         first = module.ReentrantLock(valkey.url, "name", engine=engine_kind)
-        assert await done(first.acquire())
-        await done(first.release())
+        assert await awaited(first.acquire())
+        await awaited(first.release())
         node = redbolt.Node(valkey.host, valkey.port, username=powerless, password="word")
         with pytest.raises(redbolt.SetupError):
-            await done(module.ReentrantLock(node, "name", engine=engine_kind).acquire())
+            await awaited(module.ReentrantLock(node, "name", engine=engine_kind).acquire())
 
     asyncio.run(main())

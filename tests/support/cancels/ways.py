@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from asyncio import CancelledError, Task
+from asyncio import CancelledError
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tests.support.cancels.moments import Aim, do_nothing
 from tests.support.clients import SLACK
+from tests.support.event_loops import this_task
 
 BOUND: Final = 2.0 * SLACK
 """Seconds that a step may take, even on a busy machine."""
@@ -38,7 +39,7 @@ Call = Callable[[], Coroutine[Any, Any, Any]]
 
 
 async def _by_cancel(call: Call, aim: Aim) -> Outcome:
-    task = _this_task()
+    task = this_task()
     aim.strike = task.cancel
     aim.begin()
     try:
@@ -77,7 +78,7 @@ async def _by_timeout(call: Call, aim: Aim) -> Outcome:
 
 
 async def _by_wait_for(call: Call, aim: Aim) -> Outcome:
-    task = _this_task()
+    task = this_task()
     by_time = aim.moment == "time"
     aim.strike = do_nothing if by_time else task.cancel
     aim.begin()
@@ -120,9 +121,3 @@ async def _by_group(call: Call, aim: Aim) -> Outcome:
 
 
 BY_WAY: Final = {"cancel": _by_cancel, "timeout": _by_timeout, "wait_for": _by_wait_for, "group": _by_group}
-
-
-def _this_task() -> Task[Any]:
-    task = asyncio.current_task()
-    assert task is not None
-    return task
