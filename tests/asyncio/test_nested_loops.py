@@ -11,6 +11,7 @@ import pytest
 import redbolt.asyncio
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, raw
+from tests.support.lock_uses import visit
 
 T = TypeVar("T")
 NAMES = [f"name {number}" for number in range(5)]
@@ -55,17 +56,12 @@ def make(engine_kind: str, valkey: LocalNode) -> Any:
     return lock
 
 
-async def hold(lock: redbolt.asyncio.Lock) -> bool:
-    async with lock:
-        return lock.held
-
-
 def test_a_task_that_holds_a_lock_runs_the_loop(make, valkey: LocalNode) -> None:
     async def work() -> list[bool]:
         found = []
         for name in NAMES:
             async with make(name):
-                found.append(run_inside(hold(make("inner"))))
+                found.append(run_inside(visit(make("inner"))))
         return found
 
     assert run(work()) == ([True] * len(NAMES), [])
@@ -88,7 +84,7 @@ def test_others_whose_answers_came_at_once_go_on(make, valkey: LocalNode) -> Non
         done.add(name)
 
     async def work() -> None:
-        await hold(make("connected"))
+        await visit(make("connected"))
         await asyncio.gather(*map(one, NAMES))
 
     assert run(work()) == (None, [])

@@ -25,6 +25,7 @@ import redbolt.asyncio
 from redbolt import Lock, LockError, Node, RedLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import PATIENT, raw
+from tests.support.lock_uses import cycle
 
 SECRET = "p@ss:w/rd?&#%é🔑"
 
@@ -36,16 +37,6 @@ def guarded() -> Iterator[LocalNode]:
         rights = "~ann:* +set +get +del +eval +evalsha +pexpire +exists +getrange +type +select +delifeq"
         raw(nodes[0], "ACL", "SETUSER", "ann", "on", ">hers", "resetkeys", "-@all", *rights.split())
         yield nodes[0]
-
-
-def cycle(lock: Lock) -> None:
-    """Use each operation of a lock."""
-    with lock:
-        assert lock.owned()
-        assert lock.locked()
-        lock.extend(1)
-        lock.reacquire()
-    assert not lock.locked()
 
 
 # ---- URLs ----

@@ -15,6 +15,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.lock_uses import pass_through
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
 
@@ -78,11 +79,6 @@ def test_each_statement_has_a_test_in_the_gate():
 
 def permanent_keys(node):
     return [key for key in raw(node, "KEYS", "*") if raw(node, "PTTL", key) == -1]
-
-
-def pass_through(lock):
-    with lock:
-        pass
 
 
 def test_the_default_lease_has_30_seconds(engine_kind, valkey):

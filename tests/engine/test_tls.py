@@ -31,6 +31,7 @@ from redbolt._pure.tls import TlsSocket
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
+from tests.support.lock_uses import cycle
 from tests.support.programs import finish, program
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
@@ -77,15 +78,6 @@ def real() -> Iterator[TlsNode]:
         raw(nodes[0], "ACL", "SETUSER", "ann", "on", ">sesame", "~*", "+@all")
         assert TlsNode(nodes[0]).url() == nodes[0].tls_url
         yield TlsNode(nodes[0])
-
-
-def cycle(lock: Lock) -> None:
-    with lock:
-        assert lock.owned()
-        assert lock.locked()
-        lock.extend(1)
-        lock.reacquire()
-    assert not lock.locked()
 
 
 def clients(node: LocalNode) -> list[dict[str, str]]:

@@ -35,6 +35,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.programs import expect, finish, program
 from tests.support.proxy import FaultProxy
+from tests.support.renewing import lease_of
 from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, reset
@@ -76,12 +77,6 @@ def background() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def value(lock: Lock) -> bytes:
-    """The token of the lock's lease."""
-    assert lock.lease is not None
-    return lock.lease.token
-
-
 # redis/redis-py PR 1031
 def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
     engine_kind: str,
@@ -104,7 +99,7 @@ def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
     node_proxy.heal()
     with pytest.raises(LockLost):
         releasing.result(5 * SLACK)
-    assert raw(node, "GET", "name") == value(theirs)
+    assert raw(node, "GET", "name") == lease_of(theirs).token
     assert c().acquire(blocking=False) is False
 
 
@@ -475,10 +470,10 @@ def test_a_time_as_the_stored_value_let_an_old_holder_pass(
     raw(node, "DEL", "name")  # the lease expires
     clock(5)
     theirs.acquire()
-    assert value(mine) != value(theirs)
+    assert lease_of(mine).token != lease_of(theirs).token
     with pytest.raises(LockNotOwned):
         mine.release()
-    assert raw(node, "GET", "name") == value(theirs)
+    assert raw(node, "GET", "name") == lease_of(theirs).token
     assert c().acquire(blocking=False) is False
 
 
@@ -490,7 +485,7 @@ def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[
     clock(2)
     for verb in (lock.reacquire, lambda: lock.extend(5, replace_ttl=True)):
         verb()
-        assert raw(node, "GET", "name") == value(lock)
+        assert raw(node, "GET", "name") == lease_of(lock).token
         assert 4500 < raw(node, "PTTL", "name") <= 5000
         assert lock.held
     lock.release()
@@ -571,11 +566,11 @@ def test_a_second_acquire_overwrote_the_first_token(
 ) -> None:
     lock = a()
     lock.acquire()
-    token = value(lock)
+    token = lease_of(lock).token
     with pytest.raises(LockError):
         lock.acquire(**options)
     assert lock.acquire(blocking=False) is False
-    assert value(lock) == token == raw(node, "GET", "name")
+    assert lease_of(lock).token == token == raw(node, "GET", "name")
     lock.release()
     assert raw(node, "GET", "name") is None
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import redbolt.asyncio
 from redbolt.lease import Lease
 
 from .all_nodes import ask_all
@@ -39,7 +40,8 @@ def renewed(deployment: Deployment, timeout: float | None = None, **options: Any
     return deployment.lock(timeout=timeout, **options)  # type: ignore[arg-type]
 
 
-def lease_of(lock: AnyLock) -> Lease:
+def lease_of(lock: AnyLock | redbolt.asyncio.Lock | redbolt.asyncio.ReentrantLock) -> Lease:
+    """The caller's lease."""
     lease = lock.lease
     assert lease is not None
     return lease

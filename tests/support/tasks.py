@@ -19,11 +19,12 @@ from . import waiting
 from .all_nodes import ask_all_async
 from .clients import SLACK, HasAddress, raw
 from .event_loops import run, soon
+from .renewing import lease_of
 from .waiting import NAME, Deployment
 
 __all__ = [
     "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "delete", "in_tasks",
-    "lease_of", "otherwise", "refused",
+    "otherwise", "refused",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -79,13 +80,6 @@ class Cut(Tasks, waiting.Cut):
 async def refused(lock: AnyLock) -> bool:
     """Whether another task fails to acquire the lock."""
     return not await otherwise(lambda: lock.acquire(blocking=False))
-
-
-def lease_of(lock: AnyLock | AnyThreadLock) -> Lease:
-    """The caller's lease."""
-    lease = lock.lease
-    assert lease is not None
-    return lease
 
 
 async def all_answered(lock: AnyLock) -> None:

@@ -11,6 +11,7 @@ import redbolt
 import redbolt.asyncio
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.lock_uses import visit
 from tests.support.time_checks import check_of_time
 
 LIMIT = 5 * SLACK  # seconds; far less than a lease
@@ -24,11 +25,6 @@ def thread_lock(engine_kind, valkey):
 @pytest.fixture
 def task_lock(engine_kind, valkey):
     return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
-
-
-async def visit(lock):
-    async with lock:
-        return lock.held
 
 
 def visit_in_thread(lock):

@@ -7,6 +7,7 @@ import redbolt.zookeeper
 from redbolt import ReleaseUnconfirmed
 from redbolt._sessions.backend import Unavailable
 from redbolt._zookeeper.session import Session
+from tests.support.lock_uses import pass_through
 
 pytestmark = pytest.mark.peers
 
@@ -31,13 +32,8 @@ def lose_next_reply(monkeypatch, meanwhile):
     monkeypatch.setattr(Session, "ask", unanswered)
 
 
-def visit(lock):
-    with lock:
-        pass
-
-
 def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
-    visit(new_lock())
+    pass_through(new_lock())
     with new_lock() as lock:
         lose_next_reply(monkeypatch, lambda: None)
     assert not lock.locked()
@@ -45,4 +41,4 @@ def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
 
 def test_it_is_unconfirmed_if_another_holder_has_come_and_gone(new_lock, monkeypatch):
     with pytest.raises(ReleaseUnconfirmed, match="may have been lost"), new_lock():
-        lose_next_reply(monkeypatch, lambda: visit(new_lock()))
+        lose_next_reply(monkeypatch, lambda: pass_through(new_lock()))

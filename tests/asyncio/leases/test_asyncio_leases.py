@@ -12,8 +12,8 @@ import pytest
 from redbolt import Lease, LockLost
 from tests.asyncio.leases.helpers import DUE, GONE, RAN_OUT, Clock
 from tests.support.event_loops import soon, turns
-from tests.support.renewing import age, count, lives, once_more
-from tests.support.tasks import Tasks, all_answered, delete, in_tasks, lease_of
+from tests.support.renewing import age, count, lease_of, lives, once_more
+from tests.support.tasks import Tasks, all_answered, delete, in_tasks
 from tests.support.waiting import NAME
 
 # ---- renewal, and its end ----

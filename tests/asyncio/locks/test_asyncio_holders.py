@@ -16,7 +16,8 @@ from redbolt.asyncio import ReentrantLock
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
 from tests.support.event_loops import run, turns
-from tests.support.tasks import LIMIT, Cut, Tasks, in_tasks, lease_of, otherwise, refused
+from tests.support.renewing import lease_of
+from tests.support.tasks import LIMIT, Cut, Tasks, in_tasks, otherwise, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 

@@ -17,14 +17,7 @@ from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
 from tests.support.programs.forks import fork, result
 from tests.support.programs.interrupts import Bell, Servers, Strikes, shots
-from tests.support.programs.places import lock_on
-
-
-def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
-    """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
-    if lock_type == "ReentrantLock":
-        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)
-    return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)
+from tests.support.programs.places import a_lock, lock_on
 
 
 def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:

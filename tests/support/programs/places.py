@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from redbolt import Lock, RedLock
+from redbolt import Lock, RedLock, ReentrantLock
 
-__all__ = ["lock_on"]
+__all__ = ["a_lock", "lock_on"]
 
 
 def lock_on(
@@ -17,3 +17,10 @@ def lock_on(
     if len(urls) == 1:
         return Lock(urls[0], name, timeout, engine=engine_kind, **options)
     return RedLock(urls, name, timeout, engine=engine_kind, **options)
+
+
+def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
+    """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
+    if lock_type == "ReentrantLock":
+        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)
+    return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)

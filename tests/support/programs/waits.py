@@ -13,7 +13,7 @@ from typing import Any
 import redis
 
 import redbolt
-from redbolt import Lock, ReentrantLock
+from redbolt import Lock
 from redbolt._base import clock as _clock
 from redbolt._waiting import server_queue
 from redbolt._waiting.queue import Queue
@@ -21,14 +21,7 @@ from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
 from tests.support.programs.forks import fork, result
 from tests.support.programs.interrupts import Bell, Servers, Strikes, shots
-from tests.support.programs.places import lock_on
-
-
-def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
-    """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
-    if lock_type == "ReentrantLock":
-        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)
-    return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)
+from tests.support.programs.places import a_lock, lock_on
 
 
 def work(lock_type: str, urls: list[str], engine_kind: str, waiting: str | None = None) -> None:
