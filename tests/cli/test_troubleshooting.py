@@ -12,13 +12,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from click.testing import CliRunner
 
 import redbolt
 import redbolt.sql
 from redbolt._cli import commands
 from redbolt.local import LocalNodes
 from tests.support.clients import PATIENT, eventually, raw
+from tests.support.command_line import invoke
 from tests.support.databases import postgresql  # noqa: F401
 from tests.support.rivals import Rivals
 
@@ -29,10 +29,6 @@ ARTICLES = [f"article number {number}" for number in range(20)]
 def on_page(words):
     assert f"`{words}`" in PAGE
     return words
-
-
-def invoke(url, *words):
-    return CliRunner().invoke(commands.cli, [*words, "--node", url], catch_exceptions=False)
 
 
 def step(url, command, *more):

@@ -23,7 +23,7 @@ from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt.compat.redis_py import Lock as RedisPyLock
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.node import as_node
-from tests.support.clients import eventually, raw
+from tests.support.clients import client_list, eventually, raw
 from tests.support.scripted import ScriptedNode
 
 CLIENTS: dict[str, Any] = {
@@ -46,11 +46,6 @@ def ann(node: LocalNode) -> LocalNode:
     """A server with a user ann."""
     raw(node, "ACL", "SETUSER", "ann", "on", "resetpass", f">{SECRET}", "~*", "+@all")
     return node
-
-
-def clients(node: LocalNode) -> list[dict[str, str]]:
-    text = raw(node, "CLIENT", "LIST").decode()
-    return [dict(word.partition("=")[::2] for word in line.split()) for line in text.splitlines()]
 
 
 def cycle(lock: Lock) -> None:
@@ -90,7 +85,7 @@ def test_the_server_sees_each_setting(
     client = guard(client_class(**address, **settings, decode_responses=protocol == 3))
     lock = Lock(as_node(client), "name", engine=engine_kind)
     with lock:
-        mine = [one for one in clients(ann) if one["name"] == "me"]
+        mine = [one for one in client_list(ann) if one["name"] == "me"]
         seen = [(one["db"], one["user"], one.get("resp", str(protocol))) for one in mine]
         assert seen == [("3", "ann", str(protocol))]
         assert (ann.unix_path in mine[0]["addr"] + mine[0]["laddr"]) == (where == "unix")
@@ -233,7 +228,7 @@ def test_an_own_connection_class(node: LocalNode, protocol: int) -> None:
     reason = "the client's connection class Own is honoured by the pure engine only"
     assert redbolt.engine(lock) == ("pure", reason)
     with lock:
-        mine = [one for one in clients(node) if one["name"] == "own-redis"]
+        mine = [one for one in client_list(node) if one["name"] == "own-redis"]
         assert [(one["db"], one.get("resp", str(protocol))) for one in mine] == [("4", str(protocol))]
     cycle(lock)
 
@@ -242,7 +237,7 @@ def test_an_own_connection_class_of_valkey_py(node: LocalNode) -> None:
     pool = valkey.ConnectionPool(connection_class=OwnValkey, host=node.host, port=node.port)
     with Lock(guard(valkey.Valkey(connection_pool=pool)), "name") as lock:
         assert "OwnValkey" in redbolt.engine(lock).reason
-        assert [one["name"] for one in clients(node) if one["name"]] == ["own-valkey"]
+        assert [one["name"] for one in client_list(node) if one["name"]] == ["own-valkey"]
 
 
 @pytest.mark.parametrize("client_class", [redis.Redis, redis.asyncio.Redis], ids=["threads", "asyncio"])
@@ -282,7 +277,7 @@ def test_connect_functions(node: LocalNode, client_class: Any) -> None:
     client = guard(client_class(node.host, node.port, **{option: introduce}))
     with Lock(as_node(client), "name") as lock:
         assert redbolt.engine(lock).reason == f"the client's {option} is honoured by the pure engine only"
-        assert [one["name"] for one in clients(node) if one["name"]] == ["by-function"]
+        assert [one["name"] for one in client_list(node) if one["name"]] == ["by-function"]
 
 
 def test_a_redlock_of_plain_and_own_connections(valkeys: LocalNodes) -> None:

@@ -23,7 +23,7 @@ from redbolt._engine import engine_for
 from redbolt._pure.dial import Dialing
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import _QUIET, SLACK, eventually, fd_count, open_sockets, raw
+from tests.support.clients import _QUIET, SLACK, OwnConnection, eventually, fd_count, open_sockets, raw
 from tests.support.processes import no_asan
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error, push, reply
@@ -338,13 +338,9 @@ def answers(argv: Argv) -> bytes | Step | None:
     )
 
 
-class Plain(redis.connection.Connection):
-    pass
-
-
 def test_pushes_come_in_between() -> None:
     with ScriptedNode(answer=answers) as server:
-        lock = Lock(own(server, Plain, protocol=3), "name")
+        lock = Lock(own(server, OwnConnection, protocol=3), "name")
         with lock:
             server.peers[0].send(push("message", "channel", "text"))
         with lock:
@@ -358,7 +354,7 @@ def test_a_server_without_hello(missing: bytes | Step, said: dict[str, int]) -> 
         return missing if argv[0] == b"HELLO" else answers(argv)
 
     with ScriptedNode(answer=answer) as server:
-        lock = Lock(own(server, Plain, **said), "name")
+        lock = Lock(own(server, OwnConnection, **said), "name")
         assert lock.acquire(blocking=False)
         asked = len(server.received("HELLO"))
         assert asked <= 1  # an older redis-py sends it only if ``protocol`` is given
@@ -372,7 +368,7 @@ def test_a_server_without_hello(missing: bytes | Step, said: dict[str, int]) -> 
 @pytest.mark.timing
 def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: LocalNode) -> None:
     """The kernel accepts the connect, and this handshake needs no reply: so a PING must be answered first."""
-    lock = Lock(own(valkey, Plain, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
+    lock = Lock(own(valkey, OwnConnection, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
     with lock:
         pass
     valkey.pause()
@@ -391,7 +387,7 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
 
 
 def test_connections_end_as_others_do(valkey: LocalNode) -> None:
-    lock = Lock(own(valkey, Plain), "name")
+    lock = Lock(own(valkey, OwnConnection), "name")
     for _ in range(3):
         with lock:
             pass
@@ -423,7 +419,7 @@ def test_a_custom_connection_is_disconnected_only_on_close(valkey: LocalNode) ->
 
 def test_a_dial_that_is_forgotten_closes_what_it_made(valkey: LocalNode) -> None:
     before = fd_count()
-    node = Node.from_client(own(valkey, Plain))
+    node = Node.from_client(own(valkey, OwnConnection))
     assert node.dialer is not None
     dialing = Dialing(node, node.dialer, lambda: None)
     dials = [dialing.begin()]
@@ -437,7 +433,7 @@ def test_no_thread_can_be_started(valkey: LocalNode, monkeypatch: pytest.MonkeyP
     def start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    lock = Lock(own(valkey, Plain), "name")
+    lock = Lock(own(valkey, OwnConnection), "name")
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
         with pytest.raises(NodesUnavailable, match="can't start new thread"):
@@ -463,7 +459,7 @@ def in_child(body: Any) -> bool:
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
-    lock = Lock(own(valkey, Plain), "name", timeout=20)
+    lock = Lock(own(valkey, OwnConnection), "name", timeout=20)
     before = sockets()
     with lock:
         held = sockets() - before
@@ -479,7 +475,7 @@ def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
 def test_a_fork_while_a_dial_is_under_way(valkey: LocalNode) -> None:
     """Only the thread that makes the connection knows its socket, and the child does not have that thread."""
     with ScriptedNode(answer=by_name(SET=OK, HELLO=None, AUTH=None)) as silent:
-        lock = Lock(own(silent, Plain, password="x", socket_timeout=1), "name", node_timeout=0.1)
+        lock = Lock(own(silent, OwnConnection, password="x", socket_timeout=1), "name", node_timeout=0.1)
         before = sockets()
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)

@@ -18,7 +18,7 @@ from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, agents, eventually, fd_count, raw
+from tests.support.clients import SLACK, OwnConnection, agents, eventually, fd_count, raw
 from tests.support.faults import paused
 from tests.support.key_trackers import (
     LIMIT,
@@ -469,14 +469,15 @@ def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: Loc
 # ---- connections of a client's own class ----
 
 
-class Own(redis.connection.Connection):
-    """A client's own class, so a helper thread makes the connection."""
-
-
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
     pool = redis.ConnectionPool(
-        connection_class=Own, host=valkey.host, port=valkey.port, protocol=protocol, client_name="mine", db=2
+        connection_class=OwnConnection,
+        host=valkey.host,
+        port=valkey.port,
+        protocol=protocol,
+        client_name="mine",
+        db=2,
     )
     engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
     watch = ThreadTracker(engine)
@@ -498,7 +499,7 @@ def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
 
 def test_a_dialled_connection_to_a_server_without_tracking() -> None:
     with ScriptedNode(answer=by_name(SET=OK), background=WITHOUT["no TRACKING"]) as node:
-        pool = redis.ConnectionPool(connection_class=Own, host=node.host, port=node.port)
+        pool = redis.ConnectionPool(connection_class=OwnConnection, host=node.host, port=node.port)
         engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
         watch = ThreadTracker(engine)
         try:

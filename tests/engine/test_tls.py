@@ -29,7 +29,7 @@ from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt._engine import engine_for
 from redbolt._pure.tls import TlsSocket
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.event_loops import on_loop
 from tests.support.lock_uses import cycle
 from tests.support.programs import finish, program
@@ -80,18 +80,13 @@ def real() -> Iterator[TlsNode]:
         yield TlsNode(nodes[0])
 
 
-def clients(node: LocalNode) -> list[dict[str, str]]:
-    text = raw(node, "CLIENT", "LIST").decode()
-    return [dict(word.partition("=")[::2] for word in line.split()) for line in text.splitlines()]
-
-
 # ---- a real server ----
 
 
 def test_a_url(engine_kind: str, real: TlsNode) -> None:
     lock = Lock(real.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=engine_kind)
     with lock:
-        mine = [one for one in clients(real.node) if one["name"] == "url"]
+        mine = [one for one in client_list(real.node) if one["name"] == "url"]
         assert [(one["db"], one["user"], one["resp"]) for one in mine] == [("4", "ann", "3")]
         assert mine[0]["laddr"].endswith(f":{real.port}")
         assert not Lock(real.url("&db=4", "ann:sesame@"), "name").acquire(blocking=False)
@@ -218,7 +213,7 @@ def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real
         real.node.resume()
     raw(real.node, "PING")
     eventually(lambda: raw(real.node, "EXISTS", "undone") == 0)
-    eventually(lambda: all(one["laddr"].endswith(f":{real.node.port}") for one in clients(real.node)))
+    eventually(lambda: all(one["laddr"].endswith(f":{real.node.port}") for one in client_list(real.node)))
 
 
 # ---- settings and faults ----

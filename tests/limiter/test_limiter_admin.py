@@ -4,20 +4,15 @@ import json
 import struct
 
 import pytest
-from click.testing import CliRunner
 
 import redbolt
 from redbolt import RateLimiter, admin
-from redbolt._cli.commands import cli
 from redbolt._limiter.keys import claim_key
 from redbolt.local import LocalCluster
 from tests.support.clients import raw
+from tests.support.command_line import invoke
 
 HOUR_US = 3_600_000_000
-
-
-def command(url, *words):
-    return CliRunner().invoke(cli, [*words, "--node", url], catch_exceptions=False)
 
 
 def use_with_quota(url, name):
@@ -39,7 +34,7 @@ def test_a_limiter_is_shown_left_by_unlock_and_reset(node):
     assert limiter.acquire(2)
     assert limiter.acquire(3)
 
-    row = json.loads(command(node.url, "who", "sms", "--json").stdout)
+    row = json.loads(invoke(node.url, "who", "sms", "--json").stdout)
     left = pytest.approx(3600, abs=300)
     assert row["limiter"] == {
         "period": 3600,
@@ -51,13 +46,13 @@ def test_a_limiter_is_shown_left_by_unlock_and_reset(node):
     }
     assert (row["kind"], row["quotas"]) == (None, {})
 
-    unlocked = command(node.url, "unlock", "sms", "--yes", "--force")
+    unlocked = invoke(node.url, "unlock", "sms", "--yes", "--force")
     assert unlocked.exit_code == 1
     assert "rate limiter, 5 used by 2 bookings in a period of 3600 s, ends in" in unlocked.stdout
     assert "redbolt reset" in unlocked.stdout
     assert not limiter.acquire()
 
-    assert [command(node.url, "reset", "sms").exit_code for _ in range(2)] == [0, 1]
+    assert [invoke(node.url, "reset", "sms").exit_code for _ in range(2)] == [0, 1]
     assert limiter.acquire(5)
 
 
@@ -128,8 +123,8 @@ def test_without_the_permission_to_scan_nothing_is_deleted(valkey):
     try:
         [held] = admin.who(url, "llm")
         assert (held.limiter["used"], held.quotas) == (1, None)
-        assert command(url, "reset", "llm").exit_code == 69
-        assert command(url, "reset", "report").exit_code == 1
+        assert invoke(url, "reset", "llm").exit_code == 69
+        assert invoke(url, "reset", "report").exit_code == 1
     finally:
         raw(valkey, "ACL", "DELUSER", "limits")
 

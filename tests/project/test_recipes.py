@@ -18,16 +18,12 @@ import redbolt
 from redbolt import Lock, LockError, Node, RedLock, SetupError
 from redbolt._engine import engine_for
 from redbolt.local import LocalNode
-from tests.support.clients import raw
+from tests.support.clients import OwnConnection, raw
 from tests.support.requests import by_name
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
 
 SECRET = "sésame"
-
-
-class Own(redis.connection.Connection):
-    """A user-defined connection class."""
 
 
 class Provider(redis.CredentialProvider):
@@ -38,7 +34,7 @@ class Provider(redis.CredentialProvider):
 
 
 def own_client(node: Any, **settings: Any) -> redis.Redis:
-    pool = redis.ConnectionPool(connection_class=Own, host=node.host, port=node.port, **settings)
+    pool = redis.ConnectionPool(connection_class=OwnConnection, host=node.host, port=node.port, **settings)
     return redis.Redis(connection_pool=pool)
 
 
@@ -54,7 +50,7 @@ def test_equal_clients_share_their_connections() -> None:
         lambda: valkey.Valkey("example.org", ssl=True, password=SECRET),
         lambda: redis.Redis("example.org", credential_provider=provider),
         lambda: redis.Redis("example.org", credential_provider=provider, **options),
-        lambda: redis.Redis(connection_pool=redis.ConnectionPool(connection_class=Own)),
+        lambda: redis.Redis(connection_pool=redis.ConnectionPool(connection_class=OwnConnection)),
         lambda: redis.Redis.from_url("rediss://example.org?ssl_cert_reqs=none"),
     ):
         one, other = Node.from_client(make()), Node.from_client(make())

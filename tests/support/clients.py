@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 
 from redis import Redis
 from redis.backoff import NoBackoff
-from redis.connection import AbstractConnection
+from redis.connection import AbstractConnection, Connection
 from redis.retry import Retry
 
 from tests.support.time_checks import Late
@@ -70,6 +70,16 @@ def raw(target: HasAddress | str, *argv: str | bytes | int | float) -> Any:
         return client.execute_command(*argv)
     finally:
         client.close()
+
+
+def client_list(target: HasAddress) -> list[dict[str, str]]:
+    """The fields of each connection in ``CLIENT LIST``."""
+    text = raw(target, "CLIENT", "LIST").decode()
+    return [dict(word.partition("=")[::2] for word in line.split()) for line in text.splitlines()]
+
+
+class OwnConnection(Connection):
+    """A user-defined connection class that changes nothing."""
 
 
 class Client:
@@ -199,3 +209,8 @@ def eventually(predicate: Callable[[], T], timeout: float = 5.0, what: str = "")
             raise Late(f"not within {limit:g} s: {what or predicate}; at last {last}") from cause
         time.sleep(pause)
         pause = min(pause * 1.5, 0.05)
+
+
+def no_key_stays(urls: list[str]) -> None:
+    """Check that no key is left on the servers after a second (x SLACK) at most."""
+    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * len(urls), 1, "nothing is left")

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import selectors
 import socket
-import struct
 import threading
 import time
 from types import TracebackType
@@ -14,6 +13,7 @@ from typing import Self
 
 from .clients import HasAddress
 from .ports import ports
+from .proxy import close_with_reset
 
 __all__ = ["Middlebox"]
 
@@ -103,7 +103,7 @@ class Middlebox:
         try:
             far = socket.create_connection((self.target.host, self.target.port), 1)
         except OSError:
-            _reset(near)
+            close_with_reset(near)
             return
         for end, other in ((near, far), (far, near)):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -137,11 +137,6 @@ class Middlebox:
             self._selector.unregister(end)
             self._ends.pop(end)
             if self._forgotten.pop(end, False):
-                _reset(end)
+                close_with_reset(end)
             else:
                 end.close()
-
-
-def _reset(end: socket.socket) -> None:
-    end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    end.close()

@@ -286,7 +286,7 @@ class FaultProxy:
             server.connect(self._upstream)
         except OSError:
             server.close()
-            _close_with_reset(client)
+            close_with_reset(client)
             return
         for end in (client, server):
             end.setblocking(False)
@@ -414,6 +414,6 @@ def _each(direction: Direction) -> tuple[str, ...]:
     return ("up", "down") if direction == "both" else (direction,)
 
 
-def _close_with_reset(connection: socket.socket) -> None:
+def close_with_reset(connection: socket.socket) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.close()

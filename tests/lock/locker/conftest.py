@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import STYLES, Locks, urls_of
+from tests.lock.locker.helpers import STYLES, Locks
+from tests.support.clients import urls_of
 
 
 @pytest.fixture(params=STYLES)

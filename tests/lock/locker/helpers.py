@@ -98,10 +98,6 @@ class ManagerStyle:
 STYLES: dict[str, type[LockerStyle] | type[ManagerStyle]] = {"Locker": LockerStyle, "RedLock": ManagerStyle}
 
 
-def urls_of(servers: Sequence[LocalNode]) -> list[str]:
-    return [server.url for server in servers]
-
-
 def all_answer(servers: Sequence[LocalNode], value: object, *argv: str | bytes | int) -> None:
     """Wait until each server gives this reply. A lock needs only a quorum, so the others may be late."""
     eventually(

@@ -23,10 +23,9 @@ from tests.lock.locker.helpers import (
     taken,
     tries_of,
     ttl_is,
-    urls_of,
 )
 from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode

@@ -20,11 +20,10 @@ from tests.lock.locker.helpers import (
     NO_PAUSES,
     LockerStyle,
     all_answer,
-    urls_of,
 )
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
 from tests.support.actors import Actors, each_way
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground, by_name

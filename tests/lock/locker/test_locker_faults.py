@@ -13,10 +13,10 @@ import pytest
 
 from redbolt import NodesUnavailable, ReleaseUnconfirmed, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import FOREIGN, Locks, addresses, all_answer, taken, ttl_is, urls_of
+from tests.lock.locker.helpers import FOREIGN, Locks, addresses, all_answer, taken, ttl_is
 from tests.lock.test_interrupts import Instruction, Interrupt, interrupted, no_token_is_left
 from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
 from tests.support.requests import WARM_UP_KEY, by_name
 from tests.support.resp import OK

@@ -24,11 +24,10 @@ from tests.lock.locker.helpers import (
     holding,
     tries_of,
     ttl_is,
-    urls_of,
 )
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
 from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK

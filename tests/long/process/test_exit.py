@@ -11,15 +11,10 @@ from collections.abc import Callable
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually, no_key_stays, raw
 from tests.support.programs import expect, program, tell
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
-
-
-def gone(urls: list[str]) -> None:
-    """Check that no key is left on the servers after a second (x SLACK) at most."""
-    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * len(urls), 1, "nothing is left")
 
 
 def end(
@@ -81,7 +76,7 @@ def test_a_program_can_exit_while_nodes_are_unresponsive(
 def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
     assert end(urls, engine_kind, how) == (0, "")
-    gone(urls)
+    no_key_stays(urls)
 
 
 @pytest.mark.gate
@@ -92,7 +87,7 @@ def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
     """The library sends such a delete to undo an interrupted or cancelled call."""
     urls = [node.url for node in valkeys]
     assert end(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
-    gone(urls)
+    no_key_stays(urls)
 
 
 # ---- with renewed locks ----

@@ -9,15 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.clients import eventually, raw
+from tests.support.clients import eventually, no_key_stays, raw
 from tests.support.programs import finish, program
 from tests.support.programs.places import lock_on
-
-
-def gone(urls: list[str]) -> None:
-    """Check that no key is left on the servers after a second (x SLACK) at most."""
-    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * len(urls), 1, "nothing is left")
-
 
 # ---- threads at work ----
 
@@ -38,7 +32,7 @@ def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
 
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(work, range(8))) == list(range(8))
-    gone(urls)
+    no_key_stays(urls)
 
 
 @pytest.mark.parametrize("objects", ["one each", "one for all", "one for all, with one lease"])
