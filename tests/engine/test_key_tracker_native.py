@@ -15,13 +15,12 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, engine_for
 from redbolt._engine.contract import NODE_READY, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
 from tests.support.clients import SLACK, eventually
 from tests.support.key_trackers import heard
-from tests.support.requests import KEY, InBackground, attempt, by_name, said
+from tests.support.requests import KEY, InBackground, attempt, by_name, native_engine, said
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, hang_up, ignore_rest, send, serve
@@ -35,15 +34,11 @@ LIMIT = int(2 * SLACK * S)
 SHORT = int(0.05 * SLACK * S)
 
 
-def engine_of(*urls: str) -> Engine:
-    return engine_for(tuple(map(redbolt.Node.from_url, urls)), "native")
-
-
 # ---- wake events ----
 
 
 def test_wakes_before_a_wait_are_remembered_as_one() -> None:
-    gate = engine_of("redis://127.0.0.1:1").wake_event()
+    gate = native_engine("redis://127.0.0.1:1").wake_event()
     assert gate.wait(0) is False
     gate.wake()
     gate.wake()
@@ -163,7 +158,7 @@ def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(others
     silent = [expect("HELLO"), send(b"%0\r\n"), expect("CLIENT"), send(OK), expect("PTTL"), ignore_rest()]
     busy = [expect("SET"), send(OK), serve(by_name(PING=ping))]  # type: ignore[arg-type]
     with ScriptedNode(*([busy] if others else []), silent, answer=by_name(PING=ping)) as node:  # type: ignore[arg-type]
-        engine = engine_of(node.url)
+        engine = native_engine(node.url)
         if others:
             assert said(attempt(engine)) == [YES]
         watch = ThreadTracker(engine)

@@ -34,6 +34,7 @@ from tests.support.key_trackers import (
     watchers,
 )
 from tests.support.requests import KEY, InBackground, attempt, said
+from tests.support.signals import Interrupted, interrupt
 from tests.support.time_checks import check_of_time
 
 # ---- waiting and waking ----
@@ -259,17 +260,9 @@ def open_descriptors() -> set[int]:
 # ---- interrupts ----
 
 
-class Interrupt(BaseException):
-    """Raised by a signal handler. A KeyboardInterrupt that no test catches would end the test run."""
-
-
-def interrupt(*_: object) -> None:
-    raise Interrupt
-
-
 @contextmanager
 def alarm() -> Iterator[Callable[[float], object]]:
-    """Give a function that has an Interrupt raised after a number of seconds."""
+    """Give a function that has `Interrupted` raised after a number of seconds."""
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
         yield lambda seconds: signal.setitimer(signal.ITIMER_REAL, seconds)
@@ -283,7 +276,7 @@ def test_after_an_interrupt_the_loss_is_reported_and_a_wake_ends_the_poll(
 ) -> None:
     engine, watch = watching(valkey.url)
     armed(watch)
-    with alarm() as interrupt_after, pytest.raises(Interrupt):
+    with alarm() as interrupt_after, pytest.raises(Interrupted):
         interrupt_after(0.1 * SLACK)
         watch.wait(1 << 62)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
@@ -347,7 +340,7 @@ def test_interrupts_at_random_moments_leave_nothing(watching, valkeys: LocalNode
                     engine.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LIMIT))
                     watch.wait(now_ns() + S // 1000 * (turn % 3))
                     engine.undo(key, votes.token)
-            except Interrupt:
+            except Interrupted:
                 hit += 1
             engine.undo(key, votes.token)  # the attempt may have been granted before the interrupt
             eventually(lambda key=key: all(one.ask("EXISTS", key) == b":0\r\n" for one in clients), 1)  # type: ignore[misc]

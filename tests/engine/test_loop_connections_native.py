@@ -11,23 +11,18 @@ import weakref
 
 import pytest
 
-import redbolt
-from redbolt._engine import Engine, engine_for
+from redbolt._engine import Engine
 from redbolt._redis.commands import EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNode
 from tests.support.clients import raw
 from tests.support.event_loops import Asker, gone, names, on_loop, soon, turns
-from tests.support.requests import KEY, TOKEN, by_name, warmed_up
+from tests.support.requests import KEY, TOKEN, by_name, native_engine, warmed_up
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, send, serve, unknown_command, wait
 
 LONG = 20.0  # seconds: a timeout that never expires
-
-
-def engine_of(*urls: str) -> Engine:
-    return engine_for(tuple(map(redbolt.Node.from_url, urls)), "native")
 
 
 def memory() -> int:
@@ -42,8 +37,8 @@ def memory() -> int:
 async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> None:
     """Also if attempts are refused, cancelled before or after their result, or not referred to."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    asker = Asker(engine_of(valkey.url))
-    watch = Asker(engine_of(valkey.url), True)
+    asker = Asker(native_engine(valkey.url))
+    watch = Asker(native_engine(valkey.url), True)
 
     async def use(times: int) -> None:
         for number in range(times):
@@ -75,7 +70,7 @@ async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> N
 @on_loop
 async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: LocalNode) -> None:
     """The connections refer to them until they have their result, and no longer."""
-    asker = Asker(engine_of(valkey.url))
+    asker = Asker(native_engine(valkey.url))
     await asker.ask(EXISTS)
     asked = asker.attempt(limit=LONG)
     ends = threading.Event()
@@ -101,7 +96,7 @@ async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt(
         expect("EVALSHA"), send(error("NOSCRIPT none")), expect("EVAL"), send(b":1\r\n"),
     ]  # fmt: skip
     with ScriptedNode([serve(by_name())], script) as node:
-        asker = Asker(warmed_up(engine_of(node.url), RELEASE))
+        asker = Asker(warmed_up(native_engine(node.url), RELEASE))
         assert (await asker.attempt(limit=LONG)).verdict == GRANTED
         release = asker.ask(RELEASE, TOKEN, limit=LONG)
         other = asker.attempt(token=b"other", limit=LONG)
@@ -123,7 +118,7 @@ async def test_the_undo_of_a_granted_try_is_found_by_others() -> None:
         expect("EVAL"), wait(go), send(b":1\r\n"), serve(by_name(SET=OK)),
     ]  # fmt: skip
     with ScriptedNode(script) as node:
-        asker = Asker(engine_of(node.url))
+        asker = Asker(native_engine(node.url))
         asked = asker.attempt(limit=LONG)
         assert (await asked).verdict == GRANTED
         for number in range(70):
@@ -156,7 +151,7 @@ async def test_unreferenced_loop_connections_are_closed_and_their_attempt_is_und
     valkey: LocalNode,
 ) -> None:
     """The attempt is undone and the connection retired without a call of `close`."""
-    engine = engine_of(valkey.url)
+    engine = native_engine(valkey.url)
     left: list[object] = []
     await _leave(engine, left)
     gc.collect()

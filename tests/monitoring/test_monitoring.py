@@ -24,6 +24,7 @@ from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
 from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.signals import Interrupted
 from tests.support.time_checks import check_of_time
 
 
@@ -326,10 +327,6 @@ def test_an_observer_that_fails_is_no_harm(
     assert "an observer of locks has failed" in caplog.text
     with pytest.raises(TypeError, match="must be callable"):
         observe("everything")  # type: ignore[arg-type]
-
-
-class Interrupted(BaseException):
-    """As Ctrl-C raises it at any moment, also in an observer."""
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Generic, NamedTuple, TypeVar
 
 import redbolt
-from redbolt._engine import Engine, Settings, Votes
+from redbolt._engine import Engine, Settings, Votes, engine_for
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import drift_ns
 
@@ -31,6 +31,10 @@ class Grant(NamedTuple):
     maybe_written: int
     started_ns: int
     valid_until_ns: int
+
+
+def native_engine(*urls: str) -> Engine:
+    return engine_for(tuple(map(redbolt.Node.from_url, urls)), "native")
 
 
 def attempt(
@@ -127,3 +131,9 @@ class InBackground(threading.Thread, Generic[T]):
         result = self._outcome.result(timeout * SLACK)
         self.join()
         return result
+
+
+def elsewhere(call: Callable[[], T]) -> T:
+    """Run the call in another thread."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(call).result(10 * SLACK)

@@ -21,6 +21,7 @@ from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
+from tests.support.signals import Interrupted
 from tests.support.time_checks import check_of_time
 
 LIMIT = 0.2 * SLACK
@@ -228,10 +229,6 @@ def test_a_client_without_time_limit(ours: Make, connect: Connect, valkey: Local
     assert lock.acquire()
     waker.join()
     lock.release()
-
-
-class Interrupted(BaseException):
-    pass
 
 
 def test_an_interrupt_after_the_key_is_set_leaves_no_key(engine_kind: str, client: redis.Redis) -> None:

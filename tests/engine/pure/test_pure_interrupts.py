@@ -27,16 +27,9 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_na
 from tests.support.resp import NIL as NIL_REPLY
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
+from tests.support.signals import Interrupted, interrupt
 from tests.support.steps import expect, send, serve, wait
 from tests.support.time_checks import check_of_time
-
-
-class Interrupt(BaseException):
-    """Raised by a signal handler. An uncaught KeyboardInterrupt would end the test run."""
-
-
-def interrupt(*_: object) -> None:
-    raise Interrupt
 
 
 def nothing_left(clients: list[Client], key: bytes) -> bool:
@@ -52,7 +45,7 @@ def clients(valkeys: Any) -> Iterator[list[Client]]:
 
 
 class At:
-    """Raises an `Interrupt` before the n-th bytecode of the engine's own modules in the main thread."""
+    """Raises `Interrupted` before the n-th bytecode of the engine's own modules in the main thread."""
 
     FOLDER = os.path.dirname(redbolt._pure.__file__)
 
@@ -95,7 +88,7 @@ class At:
         if code.co_name != "_give_up" and threading.current_thread() is threading.main_thread():
             self.left -= 1
             if self.left == 0:
-                raise Interrupt
+                raise Interrupted
 
 
 def engine_code() -> Iterator[CodeType]:
@@ -137,7 +130,7 @@ def test_an_interrupt_before_any_bytecode(
                 else:
                     engine.round(dropped, RELEASE, key, (took.token,), nodes, 10**9)
             interrupted = False
-        except Interrupt:
+        except Interrupted:
             if verb == "attempt" and took.verdict == GRANTED:  # the interrupt came at the very last step
                 returning += 1
                 engine.undo(key, took.token)
@@ -188,7 +181,7 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
                 else:
                     watch.close()
             interrupted = False
-        except Interrupt:
+        except Interrupted:
             pass
         if verb != "close":  # an interrupted close() may or may not be complete
             with check_of_time():
@@ -232,7 +225,7 @@ def test_an_interrupted_post_is_not_undone(monkeypatch: pytest.MonkeyPatch) -> N
         attempt(engine, b"other", b"other")
         with monkeypatch.context() as patch:
             patch.setattr(engine._pool, "put_back", interrupt)
-            with pytest.raises(Interrupt):
+            with pytest.raises(Interrupted):
                 engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         go.set()
         assert said(first.result()) == [YES]
@@ -265,11 +258,11 @@ def test_an_interrupt_while_sending_does_not_garble_the_stream(valkey: Any) -> N
     def interrupted_send(*args: Any) -> int:
         sent = real_send(*args)
         if threading.current_thread() is threading.main_thread():
-            raise Interrupt
+            raise Interrupted
         return sent
 
     connection.sock = Mock(wraps=connection.sock, send=interrupted_send)
-    with pytest.raises(Interrupt):
+    with pytest.raises(Interrupted):
         attempt(engine)
     eventually(lambda: not engine.pending(TOKEN))
     assert raw(valkey, "EXISTS", KEY) == 0

@@ -21,6 +21,7 @@ from tests.support.faults import paused
 from tests.support.requests import WARM_UP_KEY, by_name
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
+from tests.support.signals import Interrupted
 from tests.support.steps import Argv
 
 # ---- unreachable nodes ----
@@ -246,10 +247,6 @@ def test_an_interrupt_at_each_place_of_the_other_verbs(
     no_token_is_left(urls)
 
 
-class Struck(BaseException):
-    """Raised by the signal handler."""
-
-
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 @pytest.mark.parametrize("how", ["silent", "taken"])
 def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
@@ -262,7 +259,7 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
     def strike(*_: object) -> None:
         nonlocal struck
         struck = time.monotonic()
-        raise Struck
+        raise Interrupted
 
     before = signal.signal(signal.SIGALRM, strike)
     try:
@@ -273,7 +270,7 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
                 for server in servers:
                     raw(server, "SET", "key", FOREIGN, "PX", 60_000)
             signal.setitimer(signal.ITIMER_REAL, 0.03)
-            with pytest.raises(Struck):
+            with pytest.raises(Interrupted):
                 locks.take("key", 60_000)
             assert time.monotonic() - struck < 5 * SLACK  # not the pause of 60 s, or the node timeout of 30 s
     finally:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import pytest
 
@@ -18,16 +16,9 @@ from tests.lock.plain.helpers import Place
 from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
+from tests.support.requests import elsewhere
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import writes
-
-T = TypeVar("T")
-
-
-def elsewhere(call: Callable[[], T]) -> T:
-    """Run the call in another thread."""
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(call).result(10 * SLACK)
 
 
 @each_way_and_loop

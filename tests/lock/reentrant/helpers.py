@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import redbolt
 from redbolt import ReentrantLock
 from redbolt.local import LocalNode
-from tests.support.clients import SLACK, Client, HasAddress, raw
+from tests.support.clients import Client, HasAddress, raw
 from tests.support.resp import parse_command, reply_length
-
-T = TypeVar("T")
 
 
 class Ear:
@@ -89,12 +86,6 @@ class Spot:
     def refusals(self) -> int:
         """Waiting acquires refused since the last ``CONFIG RESETSTAT``: each sends ``TYPE`` once."""
         return int(raw(self.node, "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
-
-
-def elsewhere(call: Callable[[], T]) -> T:
-    """Run the call in another thread."""
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(call).result(10 * SLACK)
 
 
 def owner_of(lock: ReentrantLock) -> bytes:

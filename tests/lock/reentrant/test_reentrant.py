@@ -10,10 +10,11 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
+from tests.lock.reentrant.helpers import VERBS, Ear, Spot, owner_of
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
+from tests.support.requests import elsewhere
 from tests.support.scripted import ScriptedNode
 
 

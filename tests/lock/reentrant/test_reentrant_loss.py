@@ -8,9 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
-from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
+from tests.lock.reentrant.helpers import VERBS, Ear, Spot, owner_of
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, HasAddress, eventually
+from tests.support.requests import elsewhere
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Holder, Stay, Waiters
 

@@ -25,12 +25,9 @@ from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.signals import Interrupted
 from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, token_on
 from tests.support.waiting import LOCK_TYPES, NAME, Deployment
-
-
-class Struck(BaseException):
-    """Raised by the signal handler of these tests."""
 
 
 @contextmanager
@@ -40,7 +37,7 @@ def signals() -> Iterator[Callable[[], None]]:
     assert main is not None
 
     def strike(number: int, frame: object) -> None:
-        raise Struck
+        raise Interrupted
 
     before = signal.signal(signal.SIGUSR1, strike)
     try:
@@ -63,7 +60,7 @@ def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Wa
 
         with signals() as hit:
             striking = InBackground(strike)
-            with pytest.raises(Struck):
+            with pytest.raises(Interrupted):
                 lock.acquire()
         striking.result()
         assert lock.lease is None
@@ -98,7 +95,7 @@ def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: Local
 
         with signals() as hit:
             striking = InBackground(strike)
-            with pytest.raises(Struck):
+            with pytest.raises(Interrupted):
                 lock.acquire()
         striking.result()
         assert lock.lease is None
@@ -113,13 +110,13 @@ def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: Local
 def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kind, valkeys, monkeypatch):
     """The quorum is there before the connection to the fifth node has opened."""
     monkeypatch.setattr(hand_off, "Attempt", partial(hand_off.Attempt, nodes=0b01111))
-    monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Struck))
+    monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Interrupted))
     with Deployment("RedLock", engine_kind, list(valkeys)) as five:
         lock, line = five.lock(timeout=60), Waiters(five.lock)
         while lock.acquire() and token_on(valkeys[4]) != lock.lease.value:
             lock.release()
         line.join(0)
-        with pytest.raises(Struck):
+        with pytest.raises(Interrupted):
             lock.release()
         assert line.end() == [True]
         nothing_left(five.servers)
@@ -175,7 +172,7 @@ def test_the_releaser_is_interrupted_while_the_answer_is_awaited(engine_kind: st
 
         with signals() as hit:
             striking = InBackground(strike)
-            with pytest.raises(Struck):
+            with pytest.raises(Interrupted):
                 lock.release()
         striking.result()
         assert not lock.held

@@ -1,0 +1,9 @@
+"""An exception that stands for Ctrl-C, and a signal handler that raises it."""
+
+
+class Interrupted(BaseException):
+    """Takes the place of KeyboardInterrupt, which would end the test run if no test caught it."""
+
+
+def interrupt(*_: object) -> None:
+    raise Interrupted
