@@ -26,19 +26,7 @@ from redbolt.node import as_node
 from tests.support.clients import client_list, eventually, raw
 from tests.support.scripted import ScriptedNode
 
-CLIENTS: dict[str, Any] = {
-    "redis-py": redis.Redis,
-    "valkey-py": valkey.Valkey,
-    "redis-py's asyncio": redis.asyncio.Redis,
-    "valkey-py's asyncio": valkey.asyncio.Valkey,
-}
 SECRET = "sésame"
-
-
-@pytest.fixture(params=CLIENTS)
-def client_class(request: pytest.FixtureRequest) -> Any:
-    """The sync and the asyncio client class of each library."""
-    return CLIENTS[request.param]
 
 
 @pytest.fixture

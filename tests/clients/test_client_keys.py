@@ -11,24 +11,9 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
-import valkey
-import valkey.asyncio
 
 from redbolt._clients.key_names import PLAIN, KeyForm, key_form
 from redbolt.node import Node, as_node, check_key, with_own_names
-
-CLIENTS: dict[str, Any] = {
-    "redis-py": redis.Redis,
-    "valkey-py": valkey.Valkey,
-    "redis-py's asyncio": redis.asyncio.Redis,
-    "valkey-py's asyncio": valkey.asyncio.Valkey,
-}
-
-
-@pytest.fixture(params=CLIENTS)
-def base(request: pytest.FixtureRequest) -> Any:
-    """The sync and the asyncio client class of each library."""
-    return CLIENTS[request.param]
 
 
 @pytest.fixture(autouse=True)
@@ -77,13 +62,13 @@ def prefix_on_the_wire(base: Any) -> Any:
 
 
 @pytest.mark.parametrize("change", [prefix_commands, prefix_methods, prefix_on_the_wire])
-def test_a_prefix_is_seen(base: Any, change: Any) -> None:
-    assert key_form(change(base)()) == KeyForm(before=b"tenant1:")
+def test_a_prefix_is_seen(client_class: Any, change: Any) -> None:
+    assert key_form(change(client_class)()) == KeyForm(before=b"tenant1:")
 
 
-def test_a_prefix_is_seen_with_each_lock_anew(base: Any) -> None:
+def test_a_prefix_is_seen_with_each_lock_anew(client_class: Any) -> None:
     """One process may use a different prefix for each tenant."""
-    client = prefix_commands(base)()
+    client = prefix_commands(client_class)()
     assert as_node(client).key_form.before == b"tenant1:"
     client.prefix = "tenant2:"
     assert as_node(client).key_form.before == b"tenant2:"
@@ -104,8 +89,8 @@ def test_a_client_on_one_connection_is_not_disturbed() -> None:
     client.connection = None
 
 
-def test_a_key_in_which_the_name_is_not_to_be_found(base: Any) -> None:
-    class Turning(base):  # type: ignore[misc]
+def test_a_key_in_which_the_name_is_not_to_be_found(client_class: Any) -> None:
+    class Turning(client_class):  # type: ignore[misc]
         def execute_command(self, *args: Any, **options: Any) -> Any:
             return super().execute_command(args[0], args[1][::-1], *args[2:], **options)
 
@@ -118,7 +103,9 @@ def test_a_key_in_which_the_name_is_not_to_be_found(base: Any) -> None:
 # ---- wrappers that change nothing ----
 
 
-def test_wrapped_methods_of_the_library_go_on_working(base: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrapped_methods_of_the_library_go_on_working(
+    client_class: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """OpenTelemetry, ddtrace and Sentry wrap methods like this. The key check does not call the wrapper."""
     told = []
 
@@ -126,14 +113,14 @@ def test_wrapped_methods_of_the_library_go_on_working(base: Any, monkeypatch: py
         told.append(args)
         return usual(self, *args, **options)
 
-    usual = base.execute_command
-    monkeypatch.setattr(base, "execute_command", watched)
-    assert key_form(base()) is PLAIN
+    usual = client_class.execute_command
+    monkeypatch.setattr(client_class, "execute_command", watched)
+    assert key_form(client_class()) is PLAIN
     assert told == []
 
 
-def test_a_derived_class_that_only_watches_goes_on_working(base: Any) -> None:
-    class Watched(base):  # type: ignore[misc]
+def test_a_derived_class_that_only_watches_goes_on_working(client_class: Any) -> None:
+    class Watched(client_class):  # type: ignore[misc]
         def execute_command(self, *args: Any, **options: Any) -> Any:
             told.append(args[0])
             return super().execute_command(*args, **options)
@@ -143,16 +130,16 @@ def test_a_derived_class_that_only_watches_goes_on_working(base: Any) -> None:
     assert told == ["SET"]
 
 
-def test_a_wrapped_client_goes_on_working(base: Any) -> None:
+def test_a_wrapped_client_goes_on_working(client_class: Any) -> None:
     """The wrapper would use the client's real connections, so the key check does not call it."""
-    client = prefix_methods(base)()
+    client = prefix_methods(client_class)()
     usual = client.execute_command
     client.execute_command = lambda *args, **options: usual(*args, **options)
     assert key_form(client) == KeyForm(before=b"tenant1:")
 
 
-def test_a_class_that_needs_what_is_not_there_goes_on_working(base: Any) -> None:
-    class Other(base):  # type: ignore[misc]
+def test_a_class_that_needs_what_is_not_there_goes_on_working(client_class: Any) -> None:
+    class Other(client_class):  # type: ignore[misc]
         def execute_command(self, *args: Any, **options: Any) -> Any:
             raise RuntimeError("not in a request")
 
@@ -162,8 +149,8 @@ def test_a_class_that_needs_what_is_not_there_goes_on_working(base: Any) -> None
 # ---- which locks are refused ----
 
 
-def test_the_prefix_of_a_client_has_to_be_that_of_the_lock(base: Any) -> None:
-    nodes = [Node(), as_node(prefix_commands(base)())]
+def test_the_prefix_of_a_client_has_to_be_that_of_the_lock(client_class: Any) -> None:
+    nodes = [Node(), as_node(prefix_commands(client_class)())]
     with pytest.raises(ValueError, match=r"puts 'tenant1:' before each key, .* prefix='tenant1:'"):
         check_key(nodes, "order:1", b"order:1")
     with pytest.raises(ValueError, match="prefix='tenant1:'"):
@@ -174,8 +161,8 @@ def test_the_prefix_of_a_client_has_to_be_that_of_the_lock(base: Any) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-16"])
-def test_a_name_has_to_have_the_same_bytes(base: Any, encoding: str) -> None:
-    nodes = [as_node(base(encoding=encoding))]
+def test_a_name_has_to_have_the_same_bytes(client_class: Any, encoding: str) -> None:
+    nodes = [as_node(client_class(encoding=encoding))]
     with pytest.raises(ValueError, match=f"encodes names in {encoding}, .* as bytes"):
         check_key(nodes, "größe", "größe".encode())
     check_key(nodes, "größe".encode(encoding), "größe".encode(encoding))
@@ -185,14 +172,14 @@ def test_a_name_has_to_have_the_same_bytes(base: Any, encoding: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "UTF8", "utf_8", None, "no such encoding"])
-def test_usual_encodings_cost_nothing(base: Any, encoding: Any) -> None:
-    node = as_node(base(encoding=encoding))
+def test_usual_encodings_cost_nothing(client_class: Any, encoding: Any) -> None:
+    node = as_node(client_class(encoding=encoding))
     assert node.key_form is PLAIN
     assert with_own_names([node, Node()]) == ()
 
 
-def test_nodes_are_equal_whatever_clients_make_of_names(base: Any) -> None:
-    odd, plain = as_node(prefix_commands(base)()), as_node(base())
+def test_nodes_are_equal_whatever_clients_make_of_names(client_class: Any) -> None:
+    odd, plain = as_node(prefix_commands(client_class)()), as_node(client_class())
     assert odd == plain == Node()
     assert hash(odd) == hash(plain)
 

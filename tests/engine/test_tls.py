@@ -20,8 +20,8 @@ import pytest
 import redis
 import redis.asyncio
 import redis.connection
-import valkey
-import valkey.asyncio
+from valkey import Valkey
+from valkey.asyncio import Valkey as AsyncValkey
 
 import redbolt
 import redbolt.asyncio
@@ -46,15 +46,10 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate:
 
 
 @pytest.fixture
-def front(valkey_node: LocalNode, certificate: Certificate) -> Iterator[TlsFront]:
-    with TlsFront(valkey_node, certificate) as front:
+def front(valkey: LocalNode, certificate: Certificate) -> Iterator[TlsFront]:
+    with TlsFront(valkey, certificate) as front:
         yield front
         redbolt.close()
-
-
-@pytest.fixture
-def valkey_node(valkeys: LocalNodes) -> LocalNode:
-    return valkeys[0]
 
 
 class TlsNode:
@@ -94,9 +89,7 @@ def test_a_url(engine_kind: str, real: TlsNode) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize(
-    "client_class", [redis.Redis, valkey.Valkey, redis.asyncio.Redis, valkey.asyncio.Valkey]
-)
+@pytest.mark.parametrize("client_class", [redis.Redis, Valkey, redis.asyncio.Redis, AsyncValkey])
 def test_a_client(engine_kind: str, real: TlsNode, client_class: Any, protocol: int) -> None:
     settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": real.path, "protocol": protocol}
     user = {"username": "ann", "password": "sesame"}
@@ -148,7 +141,7 @@ def test_a_server_that_cannot_be_trusted(engine_kind: str, real: TlsNode, tmp_pa
     cycle(Lock(f"rediss://localhost:{real.port}?ssl_cert_reqs=none", "name", engine=engine_kind))
 
 
-def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey_node, tmp_path):
+def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey, tmp_path):
     served = Certificate(tmp_path)  # its files are replaced
     for name, options in (
         ("root", "keyUsage=critical,keyCertSign"),
@@ -160,7 +153,7 @@ def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey_n
     ):
         make = f"openssl req -x509 -nodes -newkey ed25519 -subj /CN={name} -keyout {name}.key -out {name}.crt"
         subprocess.run(f"{make} -addext {options}".split(), cwd=tmp_path, check=True, capture_output=True)
-    with TlsFront(valkey_node, served) as front:
+    with TlsFront(valkey, served) as front:
         lock = Lock(front.url.replace("server.crt", "issuer.crt"), "name", engine=engine_kind)
         if sys.version_info >= (3, 13):
             cycle(lock)
@@ -170,8 +163,8 @@ def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey_n
         redbolt.close()
 
 
-def test_a_certificate_of_another_name(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
-    with TlsFront(valkey_node, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
+def test_a_certificate_of_another_name(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+    with TlsFront(valkey, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
         with pytest.raises(SetupError, match="certificate verify failed"):
             Lock(front.url, "name", engine=engine_kind).acquire(blocking=False)
         cycle(Lock(front.url + "&ssl_check_hostname=False", "name", engine=engine_kind))
@@ -226,26 +219,26 @@ def test_the_default_engine(real: TlsNode) -> None:
     assert redbolt.engine(Lock(checked, "name")).reason == reason
 
 
-def test_a_certificate_that_has_expired(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
-    with TlsFront(valkey_node, Certificate(tmp_path, expired=True)) as front:
+def test_a_certificate_that_has_expired(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+    with TlsFront(valkey, Certificate(tmp_path, expired=True)) as front:
         with pytest.raises(SetupError, match=rf"{front.port}: .*certificate has expired"):
             Lock(front.url, "name", engine=engine_kind).acquire()
         redbolt.close()
 
 
 @pytest.mark.slow
-def test_a_certificate_that_is_replaced(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
+def test_a_certificate_that_is_replaced(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
     """The files are read again for new connections, as long-running programs outlive their certificates."""
     ca = tmp_path / "ca.crt"
     for name in ("first", "second"):
         certificate = Certificate(tmp_path, name)
         shutil.copy(certificate.path, ca)
-        with TlsFront(valkey_node, certificate) as front:
+        with TlsFront(valkey, certificate) as front:
             url = f"rediss://{front.host}:{front.port}?ssl_ca_certs={ca}"
             cycle(Lock(url, "name", engine=engine_kind))
             if name == "first":
                 kept, port = Lock(url, "name", engine=engine_kind), front.port
-    with TlsFront(valkey_node, certificate, port) as front:
+    with TlsFront(valkey, certificate, port) as front:
         eventually(lambda: kept.acquire(blocking=False) or None)
         kept.release()
         redbolt.close()
@@ -259,10 +252,8 @@ def test_settings_that_cannot_work(engine_kind: str, real: TlsNode, tmp_path: Pa
             Lock(url, "name", engine=engine_kind).acquire()
 
 
-def test_the_oldest_version_of_tls(
-    engine_kind: str, valkey_node: LocalNode, certificate: Certificate
-) -> None:
-    with TlsFront(valkey_node, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
+def test_the_oldest_version_of_tls(engine_kind: str, valkey: LocalNode, certificate: Certificate) -> None:
+    with TlsFront(valkey, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
         settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": front.ca, "host": front.host}
         cycle(Lock(redis.Redis(port=front.port, **settings), "name", engine=engine_kind))
         newer = redis.Redis(port=front.port, ssl_min_version=ssl.TLSVersion.TLSv1_3, **settings)
@@ -390,7 +381,7 @@ def test_after_the_end_of_sending_replies_are_still_read(certificate: Certificat
         assert eventually(lambda: read(ours)) == b"answer"
 
 
-def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
+def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
     locks = [Lock(front.url, f"name {i}", node_timeout=5, engine=engine_kind) for i in range(6)]
 
     def work(lock: Lock) -> None:
@@ -400,7 +391,7 @@ def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey
 
     for worker in [InBackground(functools.partial(work, lock)) for lock in locks]:
         worker.result()
-    assert raw(valkey_node, "DBSIZE") == 0
+    assert raw(valkey, "DBSIZE") == 0
 
 
 # ---- interrupts and forks, with the same programs as for plain connections ----
@@ -408,7 +399,7 @@ def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
+def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
     arguments: dict[str, Any] = {"times": 100, "span": 0.0015, "contended": False}
     with program(
         "interrupts", "interrupt_acquires", urls=[front.url], engine_kind=engine_kind, **arguments
@@ -418,14 +409,14 @@ def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey_no
     with check_of_time():
         assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
         assert result["inside"] > 10
-    eventually(lambda: raw(valkey_node, "DBSIZE") == 0)
+    eventually(lambda: raw(valkey, "DBSIZE") == 0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
-def test_a_fork(engine_kind: str, front: TlsFront, valkey_node: LocalNode, scenario: str) -> None:
+def test_a_fork(engine_kind: str, front: TlsFront, valkey: LocalNode, scenario: str) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
     with program("forks", scenario, urls=[front.url], engine_kind=engine_kind, **arguments) as process:
         finish(process)
-    eventually(lambda: raw(valkey_node, "DBSIZE") == 0)
+    eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 import pytest
@@ -43,3 +44,10 @@ def job_of(api: str) -> Callable[[Any, Any], Any]:
         return call
 
     return make
+
+
+@pytest.fixture
+def make_job(job_of, decorator):
+    """Makes an idempotent function with the ``decorator``. By default it returns the number of its run."""
+    numbers = count(1)
+    return lambda body=lambda _: next(numbers), **options: job_of(decorator(**options), body)

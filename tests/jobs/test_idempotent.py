@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from decimal import Decimal
 from functools import partial
-from itertools import count
 
 import pytest
 import redis
@@ -34,13 +33,6 @@ def decorator(engine_kind, valkey):
     return partial(redbolt.idempotent, client=valkey.url, name="pay:{order_id}", engine=engine_kind)
 
 
-@pytest.fixture
-def make(job_of, decorator):
-    """Makes an idempotent function. By default it returns the number of its run."""
-    numbers = count(1)
-    return lambda body=lambda _: next(numbers), **options: job_of(decorator(**options), body)
-
-
 def in_loop(main):
     async def closing():
         try:
@@ -51,8 +43,8 @@ def in_loop(main):
     run(closing)
 
 
-def test_each_name_runs_once_until_its_result_is_forgotten(make, node):
-    pay = make(client=lambda: node.url, keep="1h")
+def test_each_name_runs_once_until_its_result_is_forgotten(make_job, node):
+    pay = make_job(client=lambda: node.url, keep="1h")
     assert [pay(), pay(17), pay(order_id=17, more=1), pay(18)] == [1, 1, 1, 2]
     assert raw(node, "MGET", RECORD, "pay:17") == [b"text::1", None]
     assert 3500 < raw(node, "TTL", RECORD) <= 3600
@@ -60,8 +52,8 @@ def test_each_name_runs_once_until_its_result_is_forgotten(make, node):
     assert [pay(17), pay(18)] == [3, 2]
 
 
-def test_a_repeated_call_only_reads(make, valkey):
-    pay = make()
+def test_a_repeated_call_only_reads(make_job, valkey):
+    pay = make_job()
     pay()
     with redis.Redis.from_url(valkey.url) as client:
         client.config_resetstat()
@@ -71,27 +63,27 @@ def test_a_repeated_call_only_reads(make, valkey):
     assert "cmdstat_set" not in stats
 
 
-def test_all_callers_get_the_decoded_value(make):
+def test_all_callers_get_the_decoded_value(make_job):
     same = [None, "", 0, False, 2**80, "椅:\ud800", float("nan")]
     for at, (value, wanted) in enumerate([*zip(same, same, strict=True), ({1: (2,)}, {"1": [2]})]):
-        pay = make({at: value}.pop)  # a second run would fail
+        pay = make_job({at: value}.pop)  # a second run would fail
         assert repr(pay(at)) == repr(pay(at)) == repr(wanted)
 
 
 @pytest.mark.parametrize("codec", [pickle, (str, Decimal)])
-def test_a_codec(make, codec):
-    pay = make({17: Decimal("1.10")}.pop, codec=codec)
+def test_a_codec(make_job, codec):
+    pay = make_job({17: Decimal("1.10")}.pop, codec=codec)
     assert pay() == pay() == Decimal("1.10")
 
 
-def test_an_unusable_result_does_not_let_the_function_run_again(make):
+def test_an_unusable_result_does_not_let_the_function_run_again(make_job):
     for value, codec, message in [
         (object(), None, "cannot be encoded .*object"),
         ("x" * (MAX_RESULT - 1), None, "190,001 bytes"),
         (1, (int, int), "returned int"),
         ("x", (str, int), "cannot be decoded"),
     ]:
-        pay = make({message: value}.pop, codec=codec)
+        pay = make_job({message: value}.pop, codec=codec)
         for wanted in (value, "none"):
             with pytest.raises(ResultUnavailable, match=f"but its result.*{message}") as caught:
                 pay(message)
@@ -99,36 +91,36 @@ def test_an_unusable_result_does_not_let_the_function_run_again(make):
             assert not hasattr(pickle.loads(pickle.dumps(caught.value)), "result")
 
 
-def test_the_largest_result_fits_with_the_longest_name(make):
+def test_the_largest_result_fits_with_the_longest_name(make_job):
     name, value = "n" * (MAX_NAME - 4), "x" * (MAX_RESULT - 2)
-    pay = make({name: value}.pop, fingerprint=True)
+    pay = make_job({name: value}.pop, fingerprint=True)
     assert pay(name, more=SECRET) == pay(name, more=SECRET) == value
     with pytest.raises(ValueError, match="at most 4,000 bytes"):
         pay(name + "n")
 
 
-def test_foreign_data_is_no_result(make, valkey):
+def test_foreign_data_is_no_result(make_job, valkey):
     raw(valkey, "SET", RECORD, "")
     with pytest.raises(ResultUnavailable, match="unknown format"):
-        make()()
+        make_job()()
 
 
-def test_after_an_exception_the_next_caller_runs(make):
+def test_after_an_exception_the_next_caller_runs(make_job):
     with pytest.raises(ZeroDivisionError):
-        make(lambda _: 1 / 0)()
-    assert make(blocking=False)() == 1
+        make_job(lambda _: 1 / 0)()
+    assert make_job(blocking=False)() == 1
 
 
-def test_a_holder_that_lost_its_lease_stores_nothing(make, valkey):
+def test_a_holder_that_lost_its_lease_stores_nothing(make_job, valkey):
     with pytest.raises(LockLost) as caught:
-        make(lambda _: raw(valkey, "DEL", "pay:17"))()
+        make_job(lambda _: raw(valkey, "DEL", "pay:17"))()
     assert caught.value.result == 1
     assert raw(valkey, "GET", RECORD) is None
 
 
-def test_a_busy_lock_is_an_error_only_without_a_result(make, valkey, monkeypatch):
+def test_a_busy_lock_is_an_error_only_without_a_result(make_job, valkey, monkeypatch):
     raw(valkey, "SET", "pay:17", "other")
-    pay, record_in = make(blocking=False), runs._record_in
+    pay, record_in = make_job(blocking=False), runs._record_in
     with pytest.raises(LockTimeout):
         pay()
 
@@ -140,9 +132,9 @@ def test_a_busy_lock_is_an_error_only_without_a_result(make, valkey, monkeypatch
     assert pay() == 5
 
 
-def test_other_arguments_are_an_error(make):
-    pay = make(fingerprint=True)
-    assert pay(a=1, b=2) == pay(17, more=None, b=2, a=1) == make()() == 1
+def test_other_arguments_are_an_error(make_job):
+    pay = make_job(fingerprint=True)
+    assert pay(a=1, b=2) == pay(17, more=None, b=2, a=1) == make_job()() == 1
     with pytest.raises(FingerprintMismatch, match="'pay:17' has already run"):
         pay(a=1, b=3)
 
@@ -205,28 +197,28 @@ def test_a_cancellation_after_the_return_keeps_the_result(decorator, valkey):
     in_loop(main)
 
 
-def test_forgetting_waits_for_a_run(make, valkey):
+def test_forgetting_waits_for_a_run(make_job, valkey):
     def body(_):
         with ThreadPoolExecutor(1) as pool:
             return repr(pool.submit(redbolt.forget_result, valkey.url, "pay:17", blocking=False).exception())
 
-    assert "LockTimeout" in make(body)()
+    assert "LockTimeout" in make_job(body)()
 
 
-def test_a_client_that_decodes_and_adds_a_prefix(make, valkey, caplog):
+def test_a_client_that_decodes_and_adds_a_prefix(make_job, valkey, caplog):
     class Tenant(redis.Redis):
         def set(self, name, *args, **options):
             return super().set(f"shop:{name}", *args, **options)
 
     with Tenant.from_url(valkey.url, decode_responses=True) as client:
-        pay = make(client=client, prefix="shop:", codec=pickle)
+        pay = make_job(client=client, prefix="shop:", codec=pickle)
         assert pay() == pay() == 1
         assert raw(valkey, "EXISTS", "redbolt_result:{shop:pay:17}")
         assert redbolt.forget_result(client, "pay:17", prefix="shop:")
     assert "decode" not in caplog.text
 
 
-def test_wrong_arguments_fail_at_decoration(make, valkeys):
+def test_wrong_arguments_fail_at_decoration(make_job, valkeys):
     for options, message in [
         ({"keep": "soon"}, "keep"),
         ({"keep": 0}, "keep"),
@@ -237,7 +229,7 @@ def test_wrong_arguments_fail_at_decoration(make, valkeys):
         ({"kept": 5}, "kept"),
     ]:
         with pytest.raises((TypeError, ValueError), match=message):
-            make(**options)
+            make_job(**options)
 
 
 @pytest.fixture(scope="module", params=["cluster", "sentinels"])
@@ -251,8 +243,8 @@ def group(request):
 
 
 @pytest.mark.slow
-def test_clusters_and_sentinels(make, group):
-    pay, names = make(client=group.url, name="{order_id}"), ["a", "{a}", "b", "x{b}"]
+def test_clusters_and_sentinels(make_job, group):
+    pay, names = make_job(client=group.url, name="{order_id}"), ["a", "{a}", "b", "x{b}"]
     assert [pay(name) for name in names * 2] == [1, 2, 3, 4] * 2
     assert all(redbolt.forget_result(group.url, name) for name in names)
 
@@ -295,16 +287,16 @@ def test_processes_threads_and_tasks_at_once(engine_kind, valkey):
 
 
 @pytest.mark.slow
-def test_after_a_killed_process_the_next_caller_runs(make, valkey):
+def test_after_a_killed_process_the_next_caller_runs(make_job, valkey):
     code = f"import os, redbolt; redbolt.idempotent({valkey.url!r}, 'pay:17')(os.kill)(os.getpid(), 9)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == -9
     assert raw(valkey, "PEXPIRE", "pay:17", 100)  # instead of waiting for the whole lease
-    assert make()() == 1
+    assert make_job()() == 1
 
 
 @pytest.mark.slow
-def test_results_follow_isolated_locks(make):
-    pay = make()
+def test_results_follow_isolated_locks(make_job):
+    pay = make_job()
     assert pay() == 1
     with isolated_locks():
         assert pay() == pay() == 2

@@ -8,7 +8,6 @@ from decimal import Decimal
 from enum import Enum, StrEnum
 from functools import partial
 from ipaddress import ip_address, ip_interface
-from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -83,13 +82,7 @@ def decorator(engine_kind, valkey):
     return partial(redbolt.idempotent, valkey.url, name="pay:{order_id}", engine=engine_kind)
 
 
-@pytest.fixture
-def make(job_of, decorator):
-    numbers = count(1)
-    return lambda body=lambda _: next(numbers), **options: job_of(decorator(**options), body)
-
-
-def test_a_missing_id_is_refused(make):
+def test_a_missing_id_is_refused(make_job):
     for name, value in [
         *(("pay:{order_id}", value) for value in (None, "", b"", SecretStr(""))),
         ("pay:{order_id!r:>9}", ""),
@@ -99,16 +92,16 @@ def test_a_missing_id_is_refused(make):
         (lambda headers: f"pay:{headers.get('key')}:eu", {}),
     ]:
         with pytest.raises(ValueError, match="without an ID"):
-            make(pytest.fail, name=name)(value)
+            make_job(pytest.fail, name=name)(value)
     with pytest.raises(ValueError, match="without an ID"):
-        make(pytest.fail)(order_id="")
+        make_job(pytest.fail)(order_id="")
 
 
-def test_only_a_missing_id_is_refused(make, decorator):
-    pay = make()
+def test_only_a_missing_id_is_refused(make_job, decorator):
+    pay = make_job()
     assert [pay(value) for value in (0, False, "None", 0)] == [1, 2, 3, 1]
-    assert make(name=lambda order: f"pay:{order or 'all'}")(None) == 4
-    assert make(name=lambda order: f"pay:{order}")("None") == 3
+    assert make_job(name=lambda order: f"pay:{order or 'all'}")(None) == 4
+    assert make_job(name=lambda order: f"pay:{order}")("None") == 3
     assert name_maker("a:{b}:{c}", lambda b, c: 0)((None, ""), {}) == "a:None:"  # as for `locked`
     with pytest.raises(ValueError, match="without an ID"):
         decorator()(lambda order_id: 1)("")
@@ -159,12 +152,12 @@ def test_two_functions_with_one_template_warn(valkeys, caplog):
     assert caplog.text.count("ship are idempotent under the same name") == 1
 
 
-def test_everyday_types_come_back(make):
+def test_everyday_types_come_back(make_job):
     values = [Decimal("1.10"), datetime.now(UTC), date.min, time(1), timedelta(-1, 2, 3), uuid4(), Path("a")]
     values += [b"\xff", {1}, frozenset([(1,)]), ip_address("::1"), ip_interface("192.0.2.1/24")]
     values += [{(1, 2): ["class", None], date.max: [], "list": (1.5, "\ud800")}]
     for at, value in enumerate(values):
-        pay = make({at: {"detail": value}}.pop)
+        pay = make_job({at: {"detail": value}}.pop)
         assert repr(pay(at)) == repr(pay(at)) == repr({"detail": value})
 
 
@@ -193,12 +186,12 @@ def test_objects_come_back_as_the_classes_that_the_function_names(decorator):
     assert decorator()(lambda order_id: None)(2) == {"price": Decimal(1), "state": 1}
 
 
-def test_a_record_cannot_choose_a_class(make, valkey):
+def test_a_record_cannot_choose_a_class(make_job, valkey):
     raw(valkey, "SET", "redbolt_result:{pay:1}", 'typed::["class","decimal:Decimal","1"]')
     raw(valkey, "SET", "redbolt_result:{pay:2}", 'typed::["eval","1"]')
-    assert make()(1) == "1"
+    assert make_job()(1) == "1"
     with pytest.raises(ResultUnavailable, match="cannot be decoded"):
-        make()(2)
+        make_job()(2)
 
 
 def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
@@ -209,13 +202,13 @@ def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
 
 
 @pytest.mark.parametrize("codec", [None, json])
-def test_fingerprints_tell_what_the_caller_sent(make, codec):
+def test_fingerprints_tell_what_the_caller_sent(make_job, codec):
     def field(kind, value):
         return create_model("Model", field=(kind, ...))(field=value)
 
     filled = Payment()
     filled.tags.append("a")
-    pay = make(fingerprint=True, codec=codec)
+    pay = make_job(fingerprint=True, codec=codec)
     for at, (first, other) in enumerate(
         [
             (Payment(method=Card(number="1")), Payment(method=Card(number="2"))),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,7 +13,6 @@ import pytest
 import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.lease import Lease
-from redbolt.local import LocalNodes
 from tests.support.actors import Actors, each_way
 from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
@@ -27,23 +26,10 @@ from tests.support.renewing import (
     lives,
     once_more,
     renewed,
-    witnesses,
 )
 from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, tokens_on
 from tests.support.waiting import NAME, Deployment
-
-
-@pytest.fixture
-def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
-    with witnesses(deployment) as make:
-        yield make
-
-
-@pytest.fixture
-def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
-    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as made:
-        yield made
 
 
 def handed(actors: Actors, lock: AnyLock) -> Lease:
@@ -87,20 +73,20 @@ def test_a_lease_goes_from_a_task_to_a_thread_and_back(
     nothing_left(deployment.servers)
 
 
-def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Deployment, actors) -> None:
+def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant_deployment: Deployment, actors) -> None:
     def work() -> Lease:
-        first = renewed(reentrant)
+        first = renewed(reentrant_deployment)
         first.acquire()
         return handed(actors, first)
 
     lease = InBackground(work).result()
-    lock = renewed(reentrant)
+    lock = renewed(reentrant_deployment)
     lock.adopt(lease)
     assert lock.acquire()
     for held in (3, 2, 1):
-        assert raw(reentrant.servers[0], "HGETALL", NAME) == {lease.token: b"%d" % held}
+        assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {lease.token: b"%d" % held}
         lock.release()
-    nothing_left(reentrant.servers)
+    nothing_left(reentrant_deployment.servers)
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import gc
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -30,7 +30,6 @@ from redbolt._redis.commands import (
     RELEASE,
 )
 from redbolt.lease import Lease
-from redbolt.local import LocalNodes
 from tests.lock.test_interrupts import Interrupt, some
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
@@ -47,7 +46,6 @@ from tests.support.renewing import (
     lives,
     once_more,
     renewed,
-    witnesses,
 )
 from tests.support.requests import InBackground
 from tests.support.scripted import ScriptedNode
@@ -63,13 +61,6 @@ from tests.support.waiters import (
     writes,
 )
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, settled
-
-
-@pytest.fixture
-def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
-    with witnesses(deployment) as make:
-        yield make
-
 
 # ---- which leases are renewed, and how ----
 
@@ -163,42 +154,36 @@ def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) ->
     nothing_left(deployment.servers)
 
 
-@pytest.fixture
-def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
-    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as made:
-        yield made
-
-
-def test_a_lock_held_three_times_is_renewed_as_such(reentrant: Deployment, clock) -> None:
+def test_a_lock_held_three_times_is_renewed_as_such(reentrant_deployment: Deployment, clock) -> None:
     """A renewal keeps the hold count, and each change of the count starts a full lease."""
-    lock, other = renewed(reentrant), renewed(reentrant)
+    lock, other = renewed(reentrant_deployment), renewed(reentrant_deployment)
     lock.acquire()
     token = lease_of(lock).token
     for held in (2, 3):
         clock(9)
         other.acquire()
-        assert raw(reentrant.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
+        assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
         assert lock.left() > 29
     for number, held in enumerate((3, 2, 1), 1):
-        age(reentrant)
+        age(reentrant_deployment)
         clock(10.1)
         once_more(lock, number)
-        assert is_young(reentrant)
-        assert raw(reentrant.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
+        assert is_young(reentrant_deployment)
+        assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
         assert other.hold_count == held  # type: ignore[union-attr]
         lock.release()
-    nothing_left(reentrant.servers)
+    nothing_left(reentrant_deployment.servers)
 
 
 @pytest.mark.slow
-def test_counting_while_renewals_run(reentrant: Deployment) -> None:
+def test_counting_while_renewals_run(reentrant_deployment: Deployment) -> None:
     """The lease is so short that a renewal is nearly always under way. The server's count is always right."""
     wrong: list[Any] = []
     steps = renewals = 0
     ends = time.monotonic() + 30 * SLACK
     while steps < 150 or renewals < 30:
         assert time.monotonic() < ends
-        lock = renewed(reentrant, 0.1)
+        lock = renewed(reentrant_deployment, 0.1)
         lock.acquire()
         lease = lease_of(lock)
         try:
@@ -208,7 +193,7 @@ def test_counting_while_renewals_run(reentrant: Deployment) -> None:
                 ) else lock.release()
                 steps += 1
                 time.sleep(random.uniform(0, 0.05))
-                told = raw(reentrant.servers[0], "HGETALL", NAME)
+                told = raw(reentrant_deployment.servers[0], "HGETALL", NAME)
                 if not lease.held:
                     break  # the machine stalled for longer than a lease
                 if told != {lease.token: b"%d" % lease.count}:
@@ -219,7 +204,7 @@ def test_counting_while_renewals_run(reentrant: Deployment) -> None:
         except LockLost:
             assert lock.lease is None
     assert not wrong
-    nothing_left(reentrant.servers)
+    nothing_left(reentrant_deployment.servers)
 
 
 # ---- arguments ----
@@ -664,18 +649,18 @@ def test_a_forgotten_lock_is_not_renewed(
 
 
 def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(
-    reentrant: Deployment, clock
+    reentrant_deployment: Deployment, clock
 ) -> None:
     """As in Redisson, the thread holds the lock, and any lock object of that name can release it."""
-    renewed(reentrant).acquire()
+    renewed(reentrant_deployment).acquire()
     gc.collect()
-    age(reentrant)
+    age(reentrant_deployment)
     clock(10.6)
-    lock = renewed(reentrant)
+    lock = renewed(reentrant_deployment)
     once_more(lock, 1)
-    assert is_young(reentrant)
+    assert is_young(reentrant_deployment)
     lock.release()
-    nothing_left(reentrant.servers)
+    nothing_left(reentrant_deployment.servers)
 
 
 @each_way

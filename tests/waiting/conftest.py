@@ -2,7 +2,14 @@
 
 import pytest
 
-from tests.support.waiting import Deployment
+from tests.support.waiting import LOCK_TYPES, Deployment
+
+
+@pytest.fixture(params=LOCK_TYPES)
+def lock_type(request: pytest.FixtureRequest) -> str:
+    """Each kind of lock in turn."""
+    name: str = request.param
+    return name
 
 
 @pytest.fixture

@@ -29,7 +29,6 @@ from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters
 from tests.support.waiting import (
     LIMITS,
-    LOCK_TYPES,
     NAME,
     Deployment,
     Limited,
@@ -43,13 +42,6 @@ E = 0.15 * SLACK
 """Seconds that a slow machine may add."""
 SOON = 1.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
-
-
-@pytest.fixture(params=LOCK_TYPES)
-def lock_type(request: pytest.FixtureRequest) -> str:
-    """Each kind of lock in turn."""
-    name: str = request.param
-    return name
 
 
 only = pytest.mark.parametrize

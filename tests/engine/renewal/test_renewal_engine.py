@@ -40,18 +40,6 @@ def five(engine_of, nodes: LocalNodes) -> Engine:
     return engine_of(*[node.url for node in nodes])
 
 
-@pytest.fixture
-def engine(engine_of, valkeys: LocalNodes) -> Engine:
-    """An engine for five Valkey servers."""
-    return engine_of(*[node.url for node in valkeys])
-
-
-@pytest.fixture
-def one(engine_of, valkey: LocalNode) -> Engine:
-    """An engine for one Valkey server."""
-    return engine_of(valkey.url)
-
-
 # ---- when, and for how long ----
 
 

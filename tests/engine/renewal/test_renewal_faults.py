@@ -15,7 +15,7 @@ from redbolt._engine import Engine
 from redbolt._engine.contract import GONE, UNANSWERED
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import give_up_ns
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.leases import DUE, LEASE, keep, life, looked, settled, tokens
@@ -30,18 +30,6 @@ from tests.support.time_checks import check_of_time
 Clock = Callable[[float], None]
 S = 1_000_000_000
 FULL = LEASE - 3
-
-
-@pytest.fixture
-def engine(engine_of, valkeys: LocalNodes) -> Engine:
-    """An engine for five servers."""
-    return engine_of(*[node.url for node in valkeys])
-
-
-@pytest.fixture
-def one(engine_of, valkey: LocalNode) -> Engine:
-    """An engine for one server."""
-    return engine_of(valkey.url)
 
 
 @pytest.fixture

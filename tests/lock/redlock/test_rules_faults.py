@@ -10,18 +10,12 @@ import pytest
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNodes
 from tests.support.clients import BRIEF, SLACK, eventually, raw
-from tests.support.faults import FAULTS, E, Field, T, absent, values, within
+from tests.support.faults import E, Field, T, absent, values, within
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 
 PLACES = {"lock": (1, 1), "one of five": (5, 1), "two of five": (5, 2), "all five": (5, 5)}
 NAME = "name"
-
-
-@pytest.fixture(params=FAULTS)
-def fault(request: pytest.FixtureRequest) -> str:
-    name: str = request.param
-    return name
 
 
 @pytest.fixture(params=PLACES)

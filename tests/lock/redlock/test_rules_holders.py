@@ -22,12 +22,6 @@ SILENT = [name for name in FAULTS if name not in HARMLESS]
 """Faults under which a node cannot vote."""
 
 
-@pytest.fixture(params=FAULTS)
-def fault(request: pytest.FixtureRequest) -> str:
-    name: str = request.param
-    return name
-
-
 @pytest.fixture
 def field(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
     """Five nodes, of which two fail."""

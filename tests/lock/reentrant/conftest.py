@@ -9,7 +9,6 @@ import pytest
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import Ear, Spot
 from tests.support.clients import HasAddress
-from tests.support.monitor import Monitor
 
 
 @pytest.fixture
@@ -36,10 +35,3 @@ def listen() -> Iterator[Callable[[HasAddress, str], Ear]]:
     yield make
     for one in made:
         one.close()
-
-
-@pytest.fixture
-def monitor(valkey: LocalNode) -> Iterator[Monitor]:
-    watching = Monitor(valkey)
-    yield watching
-    watching.close()

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import Spot
-from tests.support.monitor import Monitor
 
 
 @pytest.fixture
@@ -21,10 +18,3 @@ def spot(engine_kind: str, valkey: LocalNode) -> Spot:
 def any_spot(engine_kind: str, node: LocalNode) -> Spot:
     """Each kind of server in turn."""
     return Spot(node, engine_kind)
-
-
-@pytest.fixture
-def monitor(valkey: LocalNode) -> Iterator[Monitor]:
-    watching = Monitor(valkey)
-    yield watching
-    watching.close()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbolt.local import LocalNode
 from tests.long.interop.nodejs import NodeRedisson, NodeRedlock
 from tests.support import npm, redisson
 from tests.support.clients import HasAddress
@@ -113,3 +114,9 @@ def java_redisson(java_peer: JavaPeer) -> Iterator[Callable[..., JavaRedisson]]:
     yield make
     for one in made:
         one.close()
+
+
+@pytest.fixture
+def java(valkey: LocalNode, java_redisson: Callable[..., JavaRedisson]) -> JavaRedisson:
+    """The client of Redisson."""
+    return java_redisson(valkey)

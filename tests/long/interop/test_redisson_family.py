@@ -31,12 +31,6 @@ def ours(
     made.close()
 
 
-@pytest.fixture
-def java(valkey: LocalNode, java_redisson: Callable[..., JavaRedisson]) -> JavaRedisson:
-    """The client of Redisson."""
-    return java_redisson(valkey)
-
-
 def fastest(hand_over: Callable[[], float]) -> float:
     """The shortest of some delays, since the machine may be busy."""
     return min(hand_over() for _ in range(4))

@@ -56,15 +56,9 @@ def ours(make: Make) -> OwnerLock:
 
 
 @pytest.fixture
-def client(valkey: LocalNode, java_redisson: Callable[..., JavaRedisson]) -> JavaRedisson:
-    """The client of Redisson."""
-    return java_redisson(valkey)
-
-
-@pytest.fixture
-def theirs(client: JavaRedisson) -> JavaLock:
+def theirs(java: JavaRedisson) -> JavaLock:
     """The lock "name" of Redisson."""
-    return client.lock("name")
+    return java.lock("name")
 
 
 def not_theirs(lock: JavaLock) -> None:
@@ -134,8 +128,8 @@ def test_an_old_java_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("type", ["lock", "fair", "fenced", "read", "write"])
-def test_the_driver_has_each_type_of_lock(client: JavaRedisson, type: str) -> None:
-    one, two = client.lock("name", "1", type), client.lock("name", "2", type)
+def test_the_driver_has_each_type_of_lock(java: JavaRedisson, type: str) -> None:
+    one, two = java.lock("name", "1", type), java.lock("name", "2", type)
     one.lock()
     assert one.is_held()
     assert two.try_lock() is (type == "read")
@@ -143,33 +137,33 @@ def test_the_driver_has_each_type_of_lock(client: JavaRedisson, type: str) -> No
     assert one.is_locked() is (type == "read")
 
 
-def test_the_driver_has_other_objects(client: JavaRedisson) -> None:
-    assert client.call("fenced.lock", type="fenced", name="fenced", thread="1") == 1
-    assert client.call("fenced.try_lock", type="fenced", name="fenced", thread="2") is None
-    assert client.call("fenced.token", type="fenced", name="fenced") == 1
+def test_the_driver_has_other_objects(java: JavaRedisson) -> None:
+    assert java.call("fenced.lock", type="fenced", name="fenced", thread="1") == 1
+    assert java.call("fenced.try_lock", type="fenced", name="fenced", thread="2") is None
+    assert java.call("fenced.token", type="fenced", name="fenced") == 1
 
-    assert client.call("semaphore.set", name="semaphore", count=3) is True
-    client.call("semaphore.acquire", name="semaphore", count=2)
-    assert client.call("semaphore.try_acquire", name="semaphore", count=2) is False
-    client.call("semaphore.release", name="semaphore")
-    assert client.call("semaphore.available", name="semaphore") == 2
+    assert java.call("semaphore.set", name="semaphore", count=3) is True
+    java.call("semaphore.acquire", name="semaphore", count=2)
+    assert java.call("semaphore.try_acquire", name="semaphore", count=2) is False
+    java.call("semaphore.release", name="semaphore")
+    assert java.call("semaphore.available", name="semaphore") == 2
 
-    assert client.call("permits.set", name="permits") is True
-    permit = client.call("permits.acquire", name="permits", lease_ms=60_000)
-    assert client.call("permits.try_acquire", name="permits") is None
-    assert client.call("permits.release", name="permits", permit=permit) is True
-    assert client.call("permits.available", name="permits") == 1
+    assert java.call("permits.set", name="permits") is True
+    permit = java.call("permits.acquire", name="permits", lease_ms=60_000)
+    assert java.call("permits.try_acquire", name="permits") is None
+    assert java.call("permits.release", name="permits", permit=permit) is True
+    assert java.call("permits.available", name="permits") == 1
 
-    assert client.call("latch.set", name="latch", count=1) is True
-    waiting = client.start("latch.await", name="latch", wait_ms=10_000)
-    client.call("latch.count_down", name="latch")
+    assert java.call("latch.set", name="latch", count=1) is True
+    waiting = java.start("latch.await", name="latch", wait_ms=10_000)
+    java.call("latch.count_down", name="latch")
     assert waiting.result(10) is True
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("name", NAMES)
-def test_what_one_side_holds_is_refused_to_the_other(make: Make, client: JavaRedisson, name: str) -> None:
-    ours, theirs = make(name, 20), client.lock(name)
+def test_what_one_side_holds_is_refused_to_the_other(make: Make, java: JavaRedisson, name: str) -> None:
+    ours, theirs = make(name, 20), java.lock(name)
     for _ in range(2):
         theirs.lock(lease_ms=10_000)
         assert ours.acquire(blocking=False) is False
@@ -259,10 +253,10 @@ def test_only_the_last_release_frees_the_lock(ours: OwnerLock, theirs: JavaLock,
 
 
 def test_our_force_unlock_frees_their_lock(
-    ours: OwnerLock, client: JavaRedisson, theirs: JavaLock, valkey: LocalNode
+    ours: OwnerLock, java: JavaRedisson, theirs: JavaLock, valkey: LocalNode
 ) -> None:
     theirs.lock()
-    next_one = client.lock("name", thread="2")
+    next_one = java.lock("name", thread="2")
     waiting = they_wait(next_one, valkey)
     assert ours.force_unlock() is True
     waiting.result(10)
@@ -348,7 +342,7 @@ def test_the_lock_of_a_killed_python_is_free_for_them_when_its_lease_ends(
 
 
 @pytest.mark.slow
-def test_no_increment_is_lost(make: Make, client: JavaRedisson, valkey: LocalNode) -> None:
+def test_no_increment_is_lost(make: Make, java: JavaRedisson, valkey: LocalNode) -> None:
     """Two threads of each side add to one number, by a GET and a SET."""
     raw(valkey, "SET", "number", 0)
     turns = 30
@@ -378,7 +372,7 @@ def test_no_increment_is_lost(make: Make, client: JavaRedisson, valkey: LocalNod
 
     with ThreadPoolExecutor(4) as pool:
         ours = [pool.submit(we_count, make()) for _ in range(2)]
-        theirs = [pool.submit(they_count, client.lock("name", thread)) for thread in "12"]
+        theirs = [pool.submit(they_count, java.lock("name", thread)) for thread in "12"]
         for one in ours:
             one.result(60 * SLACK)
         taken = sum(one.result(60 * SLACK) for one in theirs)

@@ -1,0 +1,18 @@
+"""Engines for the tests of renewal."""
+
+import pytest
+
+from redbolt._engine import Engine
+from redbolt.local import LocalNode, LocalNodes
+
+
+@pytest.fixture
+def engine(engine_of, valkeys: LocalNodes) -> Engine:
+    """An engine for five Valkey servers."""
+    return engine_of(*[node.url for node in valkeys])
+
+
+@pytest.fixture
+def one(engine_of, valkey: LocalNode) -> Engine:
+    """An engine for one Valkey server."""
+    return engine_of(valkey.url)
