@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias
+
+import pytest
 
 from redbolt import Lock, ReentrantLock
 from redbolt._engine.contract import TRIAL_TOKEN
@@ -22,7 +24,7 @@ from redbolt.lease import Lease
 from .all_nodes import ask_all
 from .clients import SLACK, HasAddress, eventually, raw
 from .requests import InBackground
-from .waiting import NAME, let_go
+from .waiting import NAME, Deployment, let_go
 
 __all__ = [
     "AnyLock",
@@ -31,6 +33,7 @@ __all__ = [
     "Waiters",
     "count_writes",
     "left",
+    "line",
     "nothing_left",
     "token_on",
     "tokens_on",
@@ -158,6 +161,15 @@ def nothing_left(servers: Iterable[HasAddress], timeout: float = 1.0) -> None:
         return True
 
     eventually(clean, timeout, "no key is left")
+
+
+@pytest.fixture
+def line(deployment: Deployment) -> Iterator[Waiters]:
+    """Waiters for the ``deployment``. At the end the queue must be empty, and no key may be left."""
+    made = Waiters(deployment.lock)
+    yield made
+    made.end()
+    nothing_left(deployment.servers)
 
 
 def writes(seen: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.waiters import line  # noqa: F401
 from tests.support.waiting import LOCK_TYPES, Deployment
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -23,16 +22,6 @@ from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment, calls, settled
-
-
-@pytest.fixture
-def line(deployment: Deployment) -> Iterator[Waiters]:
-    """Waiters for that lock. At the end the queue must be empty, and no key may be left."""
-    made = Waiters(deployment.lock)
-    yield made
-    made.end()
-    nothing_left(deployment.servers)
-
 
 # ---- the order ----
 
