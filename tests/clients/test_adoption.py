@@ -211,7 +211,7 @@ def own_client(node: Any, connection_class: Any = Own, **settings: Any) -> redis
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_an_own_connection_class(node: LocalNode, protocol: int) -> None:
+def test_an_own_connection_class_is_used_by_the_pure_engine(node: LocalNode, protocol: int) -> None:
     lock = Lock(guard(own_client(node, db=4, protocol=protocol)), "name")
     reason = "the client's connection class Own is honoured by the pure engine only"
     assert redbolt.engine(lock) == ("pure", reason)
@@ -254,7 +254,7 @@ def test_a_credential_provider_is_asked_for_each_connection(
 
 
 @pytest.mark.parametrize("client_class", [redis.Redis, valkey.Valkey])
-def test_connect_functions(node: LocalNode, client_class: Any) -> None:
+def test_a_connect_function_runs_on_the_pure_engine(node: LocalNode, client_class: Any) -> None:
     def introduce(connection: Any) -> None:
         connection.on_connect()
         connection.send_command("CLIENT", "SETNAME", "by-function")

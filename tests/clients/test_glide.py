@@ -60,7 +60,7 @@ def test_what_valkey_glide_cannot_give() -> None:
         Lock(glide.GlideClientConfiguration([glide.NodeAddress()], credentials=login), "name")
 
 
-def test_the_primary_of_several_servers(valkeys: Any) -> None:
+def test_a_lock_goes_to_the_primary_among_several_servers(valkeys: Any) -> None:
     """The others are replicas, or do not answer."""
     first, second = valkeys[0], valkeys[1]
     raw(first, "REPLICAOF", second.host, second.port)

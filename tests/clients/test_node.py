@@ -71,7 +71,7 @@ def guarded() -> Iterator[LocalNode]:
         ),
     ],
 )
-def test_urls(url: str, expected: Node) -> None:
+def test_a_url_gives_the_expected_node(url: str, expected: Node) -> None:
     node = Node.from_url(url)
     assert node == expected
     assert hash(node) == hash(expected)
@@ -265,7 +265,7 @@ def test_locks_on_equal_nodes_share_their_connections(engine_kind: str, valkey: 
 # ---- real servers ----
 
 
-def test_a_unix_socket(engine_kind: str, nodes: LocalNodes) -> None:
+def test_locks_work_over_unix_sockets(engine_kind: str, nodes: LocalNodes) -> None:
     with Lock(nodes[0].unix_url, "name", engine=engine_kind):
         assert raw(nodes[0], "EXISTS", "name") == 1
         assert nodes[0].unix_path.encode() in raw(nodes[0].url, "CLIENT", "LIST")
@@ -295,7 +295,7 @@ def test_an_unknown_host_name_raises_nodes_unavailable(engine_kind: str) -> None
         lock.acquire(blocking=False)
 
 
-def test_a_password(engine_kind: str, guarded: LocalNode) -> None:
+def test_a_password_is_taken_from_a_url_a_node_or_a_client(engine_kind: str, guarded: LocalNode) -> None:
     assert "w%2Frd" in guarded.url
     cycle(Lock(guarded.url, "name", engine=engine_kind))
     cycle(Lock(guarded.unix_url, "name", engine=engine_kind))

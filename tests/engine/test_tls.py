@@ -78,7 +78,7 @@ def real() -> Iterator[TlsNode]:
 # ---- a real server ----
 
 
-def test_a_url(engine_kind: str, real: TlsNode) -> None:
+def test_the_server_sees_the_settings_of_a_url(engine_kind: str, real: TlsNode) -> None:
     lock = Lock(real.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=engine_kind)
     with lock:
         mine = [one for one in client_list(real.node) if one["name"] == "url"]
@@ -90,7 +90,9 @@ def test_a_url(engine_kind: str, real: TlsNode) -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("client_class", [redis.Redis, Valkey, redis.asyncio.Redis, AsyncValkey])
-def test_a_client(engine_kind: str, real: TlsNode, client_class: Any, protocol: int) -> None:
+def test_a_client_works_and_its_password_is_not_shown(
+    engine_kind: str, real: TlsNode, client_class: Any, protocol: int
+) -> None:
     settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": real.path, "protocol": protocol}
     user = {"username": "ann", "password": "sesame"}
     client = client_class(host="localhost", port=real.port, db=1, **user, **settings)
@@ -119,7 +121,7 @@ def test_a_redlock_of_tls_and_plain_nodes(engine_kind: str, real: TlsNode, valke
     valkeys[0].resume()
 
 
-def test_a_client_certificate(engine_kind: str, real: TlsNode) -> None:
+def test_a_client_certificate_is_presented(engine_kind: str, real: TlsNode) -> None:
     raw(real.node, "CONFIG", "SET", "tls-auth-clients", "yes")
     try:
         # With TLS 1.3 the server may hang up before its alert is read. The cause is unknown then.
@@ -171,7 +173,7 @@ def test_a_certificate_of_another_name(engine_kind: str, valkey: LocalNode, tmp_
         redbolt.close()
 
 
-def test_wrong_credentials(engine_kind: str, real: TlsNode) -> None:
+def test_wrong_credentials_are_a_setup_error_without_the_password(engine_kind: str, real: TlsNode) -> None:
     for who in ("ann:seesame@", "nobody:seesame@"):
         with pytest.raises(SetupError, match=r"AuthenticationError|WRONGPASS") as caught:
             Lock(real.url(who=who), "name", engine=engine_kind).acquire()
@@ -212,7 +214,7 @@ def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real
 # ---- settings and faults ----
 
 
-def test_the_default_engine(real: TlsNode) -> None:
+def test_the_engine_is_native_unless_a_setting_needs_the_pure_one(real: TlsNode) -> None:
     assert str(redbolt.engine(Lock(real.url(), "name"))) == "native (the default)"
     checked = redis.Redis(host="localhost", port=real.port, ssl=True, ssl_validate_ocsp=True)
     reason = "this TLS configuration is honoured by the pure engine only"
@@ -414,7 +416,9 @@ def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey: L
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
-def test_a_fork(engine_kind: str, front: TlsFront, valkey: LocalNode, scenario: str) -> None:
+def test_a_forked_child_leaves_the_streams_of_its_parent_open(
+    engine_kind: str, front: TlsFront, valkey: LocalNode, scenario: str
+) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
     with program("forks", scenario, urls=[front.url], engine_kind=engine_kind, **arguments) as process:

@@ -243,7 +243,7 @@ def group(request):
 
 
 @pytest.mark.slow
-def test_clusters_and_sentinels(make_job, group):
+def test_results_are_kept_on_clusters_and_behind_sentinels(make_job, group):
     pay, names = make_job(client=group.url, name="{order_id}"), ["a", "{a}", "b", "x{b}"]
     assert [pay(name) for name in names * 2] == [1, 2, 3, 4] * 2
     assert all(redbolt.forget_result(group.url, name) for name in names)

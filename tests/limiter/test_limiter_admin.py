@@ -132,7 +132,7 @@ def test_without_the_permission_to_scan_nothing_is_deleted(valkey):
 
 
 @pytest.mark.slow
-def test_in_a_cluster():
+def test_a_limiter_in_a_cluster_is_shown_and_reset():
     with LocalCluster(replicas=0, node_timeout=30) as cluster:
         try:
             for name in ("ann", "bob", "{shop}:llm"):

@@ -430,7 +430,9 @@ def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, event
     assert written == [event.what for event in events] == ["acquired", "released"]
 
 
-def test_statistics(engine_kind: str, valkey: LocalNode, counting: None) -> None:
+def test_statistics_count_events_in_total_and_by_group(
+    engine_kind: str, valkey: LocalNode, counting: None
+) -> None:
     before = redbolt.stats()
     assert (before.acquired, before.groups) == (0, {})
     for number in range(5):
@@ -515,7 +517,7 @@ def test_two_first_calls_at_once(
     assert redbolt.stats().acquired == 1
 
 
-def test_groups_of_names() -> None:
+def test_names_form_a_limited_number_of_groups() -> None:
     for name, group in {
         "order:17": "order:*", "lock:order:17:pay": "lock:order:*:pay", "report": "report",
         "report:2026-12-21": "report:*", "user:5f3e9a": "user:*", "": "", "größe:1": "größe:*",
@@ -528,7 +530,7 @@ def test_groups_of_names() -> None:
     assert stats.groups["..."].acquired == 800
 
 
-def test_a_histogram() -> None:
+def test_a_histogram_gives_the_bucket_of_a_quantile() -> None:
     times = Histogram()
     for seconds in (0.00005, 0.0003, 0.0003, 7, 1000):
         times.add(seconds)

@@ -60,7 +60,7 @@ def test_equal_clients_share_their_connections() -> None:
 
 
 @pytest.mark.slow
-def test_different_clients_do_not() -> None:
+def test_different_clients_do_not_share_their_connections() -> None:
     nodes = [
         Node.from_client(client)
         for client in (

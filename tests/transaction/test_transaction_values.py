@@ -132,7 +132,7 @@ async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
     assert calls(data.server, "DUMP") == 0
 
 
-def test_text(engine_kind, valkey, caplog):
+def test_values_are_text_only_with_decode(engine_kind, valkey, caplog):
     warn_once.cache_clear()
     with redis.Redis.from_url(valkey.url, decode_responses=True) as client:
         client.set("state", "payé")

@@ -67,7 +67,9 @@ def _taken(lock: Any) -> bool:
         return False
 
 
-def test_no_permission(ours: Make, connect: Connect, valkey: LocalNode) -> None:
+def test_a_user_without_rights_gets_the_error_of_redis_py(
+    ours: Make, connect: Connect, valkey: LocalNode
+) -> None:
     raw(valkey, "ACL", "SETUSER", "reader", "on", "nopass", "~*", "+ping", "+client", "+hello")
     try:
         url = f"redis://reader:any@{valkey.host}:{valkey.port}"

@@ -168,7 +168,7 @@ def test_a_stopped_lease_is_not_renewed_and_not_lost(one: Engine, valkey: LocalN
     assert not kept.is_told()
 
 
-def test_a_pause(one: Engine, clock: Clock) -> None:
+def test_a_paused_lease_is_not_renewed(one: Engine, clock: Clock) -> None:
     kept = keep(one)
     renewal = kept.renewal
     renewal.pause()
@@ -399,7 +399,7 @@ def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("leases", [2000])
-def test_many_leases(
+def test_many_leases_share_connections_threads_and_packets(
     engine_kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int
 ) -> None:
     attempt(engine, b"warm up")
@@ -446,7 +446,7 @@ class Interrupt(Exception):
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["called", "interrupted"])
-def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
+def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNodes, how: str) -> None:
     """A handler may call any method of a lease, or interrupt any call: nothing hangs or becomes unusable."""
     current: list[Kept] = []
 
