@@ -11,9 +11,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     cdef ConnectionSet* cs
     cdef int i
     connections.engine = engine
-    connections.make_future = connections.make_first_future = adapter.future
-    if hasattr(adapter, "future_factory"):
-        connections.make_first_future = adapter.future_factory(ReplyFuture)
+    connections.make_future = adapter.future
     connections.listen = adapter.listen
     connections.flush_soon = adapter.flush_soon
     connections.run_timers_by = adapter.run_timers_by
@@ -58,7 +56,7 @@ cdef class LoopConnections:
     cdef int64_t timers_ns      # when the adapter will call `run_timers`
     cdef int64_t wants_ns       # when it should
     cdef unsigned long thread   # the loop's thread
-    cdef object make_future, make_first_future, listen, flush_soon, run_timers_by, wake, notify
+    cdef object make_future, listen, flush_soon, run_timers_by, wake, notify
     cdef list inbox             # takes the events in place of `notify`, if the adapter has one
     cdef dict futures           # futures of the running requests, by number, where the garbage collector sees them
 
@@ -115,7 +113,7 @@ cdef class LoopConnections:
         self.begin()
         self.thread = PyThread_get_thread_ident()
         try:
-            future = self.new_future()
+            future = self.make_future()
             c = loop_request_new(self.e, self.cs)
             c.tries = 1
             c.request.asked = <uint64_t>nodes
@@ -145,7 +143,7 @@ cdef class LoopConnections:
         self.begin()
         self.thread = PyThread_get_thread_ident()
         try:
-            future = self.new_future()
+            future = self.make_future()
             c = loop_request_new(self.e, self.cs)
             try:
                 prepare_ask(&c.request, votes, command.index, key, args, quorum, node_timeout_ns, maybe_written)
@@ -157,12 +155,6 @@ cdef class LoopConnections:
         finally:
             self.finish()
         return future
-
-    cdef object new_future(self):
-        """The future of a new request. Requests that are sent together are answered together, and only the first of
-        them can wake its task directly. For the others, a future of asyncio is faster.
-        """
-        return self.make_future() if self.cs.gathered else self.make_first_future()
 
     cdef int start(self, LoopRequest* c, Votes votes, future) except -1:
         """Begin a request. Takes over the reference."""
@@ -286,41 +278,18 @@ cdef class LoopConnections:
         self.advance(index, POLLOUT)
 
     cdef int advance(self, int index, short events) except -1:
-        """Process the events of a node. The first task whose request they decide goes on at the end of this call. The
-        others are scheduled before that, so they keep their order, and do not depend on what the first one does.
-        """
-        cdef ReplyFuture first = None
+        """Process the events of a node, and deliver the results of the requests that they decide."""
         if not self.begin_callback():
             return 0
-
         try:
-            try:
-                if self.cs.kind:
-                    resume_tracker(self.e, self.cs, self.timers_ns, False)
-                if 0 <= index < self.e.nodes:
-                    loop_advance(self.e, self.cs, index, events)
-                first = self.first_decided()
-                if first is not None:
-                    first.holds_callbacks = True
-                self.deliver_all()
-            finally:
-                self.finish()
-        except:
-            if first is not None:
-                first.release_callbacks()
-            raise
-
-        if first is not None:
-            first.wake_task()
+            if self.cs.kind:
+                resume_tracker(self.e, self.cs, self.timers_ns, False)
+            if 0 <= index < self.e.nodes:
+                loop_advance(self.e, self.cs, index, events)
+            self.deliver_all()
+        finally:
+            self.finish()
         return 0
-
-    cdef ReplyFuture first_decided(self):
-        """The future that gets its result next; None if there is none, or if it is a future of asyncio."""
-        count_all_votes(self.cs)
-        if self.cs.done == NULL:
-            return None
-        future = self.futures.get(self.cs.done.request.number)
-        return future if type(future) is ReplyFuture else None
 
     def flush(self):
         """Send the commands of this iteration of the loop."""
@@ -474,10 +443,10 @@ cdef class LoopConnections:
         if votes.loop_request == c and not (granted and tries):
             votes.let_go()
         loop_request_free(c)
-        if given_up or future is None:
+        if given_up or future is None or future.done():
             return 0
         try:
-            set_result(future, granted if tries else None)
+            future.set_result(granted if tries else None)
         except RuntimeError:
             pass  # the loop was closed
         return 0

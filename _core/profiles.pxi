@@ -2,24 +2,31 @@
 
 import threading
 
-from cpython.dict cimport PyDict_Merge, PyDict_Update
-from cpython.ref cimport Py_INCREF
+from cpython.dict cimport PyDict_Merge, PyDict_Next, PyDict_Update
+from cpython.ref cimport Py_INCREF, PyObject
 from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_New, PyTuple_SET_ITEM
 from cython cimport final
 from libc.stdlib cimport getenv
 
 from redbolt import node as _node
 
+cdef extern from "Python.h":
+    dict PyObject_GenericGetDict(object instance, void* context)
+
 cdef Py_ssize_t MAX_UNCHECKED_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
 cdef object Node = _node.Node
 cdef object node_of_url = _node.node_of_url
 cdef dict of_threading = vars(threading)
-cdef Py_ssize_t thread_kind_at = 0
+
+
+cdef inline dict vars_of(instance):
+    """As ``vars(instance)``, without a call through the interpreter."""
+    return PyObject_GenericGetDict(instance, NULL)
 
 
 cdef inline object thread_kind():
     """`threading.local`, which gevent and eventlet replace."""
-    return field(of_threading, "local", &thread_kind_at)
+    return of_threading["local"]
 
 
 cdef bint are_identical(tuple these, tuple those) noexcept:

@@ -60,14 +60,10 @@ cdef struct LeaseSlots:
     Py_ssize_t _table, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _queue_key, _caller, _holder_key, _votes
     Py_ssize_t _previous, _previous_holds, _label, _is_of_block, _is_busy, _guards, _loss_code, _abandoned, _awaited
 
-cdef struct LockFields:     # where the dicts of a profile's locks have these attributes; see fields.pxi
-    Py_ssize_t key, engine, layout, terms, own_leases, open_blocks, reentry_name, token_label, on_lost
-
 cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
 
 cdef LeaseSlots L
-cdef Py_ssize_t generation_at = 0, observers_at = 0
 cdef int64_t streak_turns, streak_ns, max_streaks
 cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
 
@@ -147,11 +143,11 @@ cdef int load_steps() except -1:
 
 
 cdef inline object process_generation():
-    return field(of_process, "generation", &generation_at)
+    return of_process["generation"]
 
 
 cdef inline bint has_observers() except -1:
-    return field(of_events, "observers", &observers_at)
+    return of_events["observers"]
 
 
 cdef inline object source_of(caller):
@@ -182,7 +178,6 @@ cdef bint has_method(lock, name, original) except -1:
 cdef class Steps:
     """The steps of the locks of one profile."""
 
-    cdef LockFields at
     cdef uint64_t last_thread   # the id of the thread that has called last, or 0
     cdef object last_life       # refers to its `Life`
     cdef object table, terms, lease_ms, settings, thread_kind, of_thread, wake_event
@@ -242,20 +237,20 @@ cdef class Steps:
             _process.check_process()
 
     cdef inline object layout_of(self, lock):
-        return field(vars_of(lock), "_lock_layout", &self.at.layout)
+        return vars_of(lock)["_lock_layout"]
 
     cdef inline list blocks_of(self, lock):
-        return field(vars_of(lock), "_open_blocks", &self.at.open_blocks)
+        return vars_of(lock)["_open_blocks"]
 
     cdef dict leases_of(self, lock, caller):
         """Where the lease of a caller is stored."""
         if self.is_reentrant:
             return get(checked(caller, Caller), REENTRANT)
-        return field(vars_of(lock), "_own_leases", &self.at.own_leases)
+        return vars_of(lock)["_own_leases"]
 
     cdef object holder_key_of(self, lock, caller):
         if self.is_reentrant:
-            return field(vars_of(lock), "_reentry_name", &self.at.reentry_name)
+            return vars_of(lock)["_reentry_name"]
         return get(caller, OWNER) if self.is_per_caller else 0
 
     cpdef lease_of(self, lock, caller):
@@ -272,8 +267,8 @@ cdef class Steps:
         cdef dict attributes = vars_of(lock)
         cdef Py_ssize_t at = FIRST_SLOT
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
-        key = field(attributes, "_server_key", &self.at.key)
-        engine = field(attributes, "_lock_engine", &self.at.engine)
+        key = attributes["_server_key"]
+        engine = attributes["_lock_engine"]
         lease = new_instance(Lease)
         while at <= LAST_SLOT:
             slot(lease, at)[0] = slot(new_one, at)[0]
@@ -323,7 +318,7 @@ cdef class Steps:
         caller = checked(get(lease, L._caller), Caller)
         layout = None if self.is_plain else self.layout_of(lock)
         if self.labels_tokens:
-            label = field(attributes, "_token_label", &self.at.token_label)
+            label = attributes["_token_label"]
             if not label:
                 label = place_label(source_of(caller), type(caller) is Caller)
             put(lease, L._label, label)
@@ -394,7 +389,7 @@ cdef class Steps:
         cdef Votes votes = <Votes>grant
         cdef dict attributes = vars_of(lock)
         cdef int64_t until_ns = NEVER if self.hold_ns == NEVER else rb_now_ns() + self.hold_ns
-        cdef bint has_listener = field(attributes, "_on_lost", &self.at.on_lost) is not None
+        cdef bint has_listener = attributes["_on_lost"] is not None
         engine, key, started_ns = get(checked(lease, Lease), L._engine), get(lease, L.key), <object>votes.started_ns
         put(lease, L.generation, process_generation())
         put(lease, L._length_ms, self.lease_ms)
@@ -416,7 +411,7 @@ cdef class Steps:
                 ))  # fmt: skip
             else:
                 put(lease, L.renewal, engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event))
-            terms = field(attributes, "_lease_terms", &self.at.terms) if self.is_reentrant else self.terms
+            terms = attributes["_lease_terms"] if self.is_reentrant else self.terms
             put(lease, L.renewal_terms, terms)
         self.record(lock, lease)
         if self.first_hold is not None and not has_listener:
@@ -426,7 +421,7 @@ cdef class Steps:
 
     cdef int record(self, lock, lease) except -1:
         caller = get(lease, L._caller)
-        cdef bint has_place = self.labels_tokens and not field(vars_of(lock), "_token_label", &self.at.token_label)
+        cdef bint has_place = self.labels_tokens and not vars_of(lock)["_token_label"]
         if not self.is_per_caller or ((self.is_reentrant or not has_place) and get(lease, L._is_of_block) is False):
             python.record(lock, lease)
             return 0
@@ -579,7 +574,7 @@ cdef class Steps:
         queue, renewal = self.queue_of(lease), get(lease, L.renewal)
         if queue is not None and queue.waiters:
             return False
-        if get(lease, L._engine) is not field(vars_of(lock), "_lock_engine", &self.at.engine):
+        if get(lease, L._engine) is not vars_of(lock)["_lock_engine"]:
             return False
         cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._loss_code)
         if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):

@@ -559,9 +559,7 @@ class LoopAdapter(Protocol):
     """What `LoopConnections` need of an event loop. It outlives neither the loop nor a fork."""
 
     def future(self) -> Future[Any]:
-        """A new future of the loop. If the adapter has a method ``future_factory``, the engine may instead
-        offer it a type of its own, and use the function that it returns.
-        """
+        """A new future of the loop."""
 
     def listen(self, index: int, fd: int, events: int) -> None:
         """Call `LoopConnections.read` and `LoopConnections.write` of node ``index`` whenever ``fd`` is ready.

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Future, SelectorEventLoop
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from redbolt._base.clock import NEVER
 from redbolt._engine import LoopConnections
@@ -17,15 +15,6 @@ __all__ = ["LoopAdapter"]
 
 def _nothing(*anything: object) -> None:
     pass
-
-
-def allows_direct_wake(loop: AbstractEventLoop | None) -> bool:
-    """Whether a task may run inside this loop's call of a reader.
-
-    Only asyncio's own loop qualifies: an iteration of uvloop costs little, and the loop of a GUI may not
-    watch a descriptor while its reader runs. In debug mode, the warning about a slow step must name the task.
-    """
-    return isinstance(loop, SelectorEventLoop) and not loop.get_debug()
 
 
 class LoopAdapter:
@@ -44,12 +33,6 @@ class LoopAdapter:
         """Serve these connections from now on."""
         self._connections = connections
         self._flush = connections.flush
-
-    def future_factory(self, own_type: Callable[..., Future[Any]]) -> Callable[[], Future[Any]]:
-        """What creates the futures of an engine that has its own type of them, which wakes a task directly
-        and is constructed from a weak reference to the event loop. See ``_core/reply_future.pxi``.
-        """
-        return partial(own_type, self._loop.ref) if allows_direct_wake(self._loop.loop) else self.future
 
     def listen(self, index: int, fd: int, events: int) -> None:
         """Call the connections when the descriptor is ready for ``events``."""

@@ -107,7 +107,7 @@ async def async_calls(lock, **how):
 
 @pytest.mark.parametrize(
     ("most", "line"),
-    [(17, async_with), (21, async_calls), (22, partial(async_calls, blocking=False))],
+    [(19, async_with), (23, async_calls), (24, partial(async_calls, blocking=False))],
     ids=["with", "acquire", "blocking=False"],
 )
 def test_a_line_of_a_task(valkey, most, line):

@@ -15,10 +15,9 @@ from unittest import mock
 
 import redbolt.asyncio
 from redbolt._engine import Votes, event_loop
-from redbolt._engine.loop_adapter import LoopAdapter
 from redbolt._waiting import queue as queues
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
-from tests.support.cancels.moments import Aim, aimed_future, aimed_future_factory
+from tests.support.cancels.moments import Aim, aimed_future
 from tests.support.cancels.operations import ENDLESS, NO_OWNER_OUTSIDE, OPERATIONS
 from tests.support.cancels.trial import WAYS, AnyLock, Trial
 from tests.support.cancels.ways import BOUND, Outcome
@@ -202,7 +201,6 @@ class Cell:
         with (
             Stranger(self.servers) as self._stranger,
             mock.patch.object(event_loop.Loop, "future", aimed_future),
-            mock.patch.object(LoopAdapter, "future_factory", aimed_future_factory),
         ):
             self._stranger.ask(["FLUSHALL"])
             with asyncio.Runner(loop_factory=lambda: new_loop(self.loop_kind)) as runner:

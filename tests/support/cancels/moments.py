@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from typing import Any
 
 from redbolt._engine import event_loop
-from redbolt._engine.loop_adapter import LoopAdapter
 
 
 class Aim:
@@ -93,20 +92,11 @@ current_aim: ContextVar[Aim | None] = ContextVar("aim", default=None)
 
 
 _make_future = event_loop.Loop.future
-_future_factory = LoopAdapter.future_factory
 
 
 def aimed_future(loop: event_loop.Loop) -> Future[Any]:
     """Replaces `redbolt._engine.event_loop.Loop.future`."""
-    return _aimed(_make_future(loop))
-
-
-def aimed_future_factory(adapter: LoopAdapter, own_type: Callable[..., Future[Any]]) -> Callable[[], Any]:
-    """Replaces `LoopAdapter.future_factory`."""
-    return _future_factory(adapter, lambda loop_ref: _aimed(own_type(loop_ref)))
-
-
-def _aimed(future: Future[Any]) -> Future[Any]:
+    future = _make_future(loop)
     aim = current_aim.get()
     if aim is not None and not aim.over:
         aim.made(future)

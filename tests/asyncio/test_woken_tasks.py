@@ -1,11 +1,8 @@
-"""On the native engine, a task goes on in the iteration of the loop that has read its reply."""
+"""On the native engine, replies wake their tasks in order, and other tasks get their turns."""
 
 import asyncio
 import contextvars
-import importlib
-import selectors
 import threading
-import weakref
 
 import pytest
 
@@ -13,7 +10,7 @@ import redbolt.asyncio
 from redbolt._engine import engine_for
 from redbolt._redis.quorum import GRANTED
 from tests.support.clients import SLACK, raw
-from tests.support.event_loops import Asker, on_loop, soon, turns
+from tests.support.event_loops import Asker, soon
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, send, wait
@@ -23,17 +20,6 @@ pytestmark = pytest.mark.every_case
 OPTIONS = {"engine": "native", "node_timeout": 20 * SLACK}
 
 
-class CountingSelector(selectors.DefaultSelector):
-    """Counts the iterations of a loop that do not wait, because a callback is scheduled."""
-
-    hurried = 0
-
-    def select(self, timeout=None):
-        events = super().select(timeout)
-        self.hurried += timeout == 0
-        return events
-
-
 async def cycle(node, name="name"):
     async with redbolt.asyncio.Lock(node.url, name, **OPTIONS):
         pass
@@ -41,20 +27,6 @@ async def cycle(node, name="name"):
 
 def run_without_debug(main):
     return asyncio.run(asyncio.wait_for(main(), 10 * SLACK), debug=False)
-
-
-def test_a_reply_needs_no_second_iteration(valkey):
-    selector = CountingSelector()
-
-    async def main():
-        await cycle(valkey)
-        before = selector.hurried
-        for number in range(20):
-            await cycle(valkey, f"name {number}")
-        return selector.hurried - before
-
-    with asyncio.Runner(debug=False, loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as runner:
-        assert runner.run(main()) < 10  # a timer may be due; futures of asyncio take 40
 
 
 def test_other_tasks_run_between_any_two_requests(valkey):
@@ -155,60 +127,3 @@ def test_in_debug_mode_a_slow_step_is_blamed_on_its_task(valkey, caplog):
     asyncio.run(main(), debug=True)
 
     assert sum("the slow one" in message for message in caplog.messages) >= 3
-
-
-# ---- the future itself, beside one of asyncio ----
-
-
-def native_future():
-    return importlib.import_module("redbolt._core").ReplyFuture(weakref.ref(asyncio.get_running_loop()))
-
-
-both_futures = pytest.mark.parametrize("make", [native_future, asyncio.Future], ids=["native", "asyncio"])
-
-
-@both_futures
-@pytest.mark.parametrize("message", [None, "why"])
-@on_loop
-async def test_a_cancelled_task_cancels_its_future(make, message):
-    future = make()
-
-    async def waiter():
-        await future
-
-    task = asyncio.create_task(waiter())
-    await turns()
-    assert asyncio.isfuture(future)
-    assert "pending" in repr(future)
-    with pytest.raises(asyncio.InvalidStateError):
-        future.result()
-
-    task.cancel(message)
-
-    assert future.done()
-    assert future.cancelled()
-    assert not task.done()
-    assert not future.cancel()
-    with pytest.raises(asyncio.CancelledError) as caught:
-        await task
-    assert caught.value.args == (() if message is None else (message,))
-    with pytest.raises(asyncio.CancelledError):
-        future.exception()
-
-
-@both_futures
-@on_loop
-async def test_callbacks_are_scheduled_once_and_in_order(make):
-    future = make()
-    called = []
-    future.add_done_callback(lambda _: called.append("first"))
-    future.add_done_callback(called.append)
-    future.add_done_callback(lambda _: called.append("second"))
-    assert future.remove_done_callback(called.append) == 1
-
-    assert future.cancel()
-    future.add_done_callback(lambda _: called.append("late"))
-    assert not called
-
-    await turns()
-    assert called == ["first", "second", "late"]
