@@ -18,7 +18,7 @@ cdef extern from *:
 
 
 cdef Py_ssize_t offset_of(kind, str name) except -1:
-    descriptor = vars(kind)[name]
+    descriptor = getattr(kind, name)
     if not is_slot(descriptor):
         raise TypeError(f"{name} is not a slot of {kind.__name__}")
     return slot_offset(descriptor)

@@ -119,6 +119,7 @@ cdef int load_steps() except -1:
     global statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost, expected
     from functools import partial
     from redbolt._holders import statements
+    from redbolt._holders.any_lease import StoredLease
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller, Life
     from redbolt._holders.dropped import expected, on_freed
@@ -128,7 +129,8 @@ cdef int load_steps() except -1:
     from redbolt._waiting.table import MAX_STREAKS, STREAK_NS, STREAK_TURNS
     from redbolt.lease import Lease
 
-    offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
+    slots = StoredLease.__slots__ + Lease.__slots__
+    offsets = {name: offset_of(Lease, name) for name in slots if name != "__weakref__"}
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
     ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH = [
         offset_of(Block, name) for name in ("anchor", "caller", "lease", "watch")

@@ -1,4 +1,47 @@
-"""Leases: one acquisition of a lock, its owner, and the time until which it is valid."""
+"""Leases: one acquisition of a lock, its owner, and the time until which it is valid.
+
+Rules:
+
+1. A lease changes only in its own methods, and in the native steps (``_core/steps.pxi``), which do the same.
+   `redbolt._holders.any_lease.StoredLease` has the methods that it shares with the other backends.
+2. Its state is derived from its fields, and not stored: the holder, the agent and the clock each change it,
+   without a mutex.
+3. A signal handler may raise before or after any call. So fields that have to change together are assigned
+   with no call in between, and whoever cleans up must allow for a method that was never entered.
+4. Only HELD and OFFERED are valid. So a release leaves HELD before it sends anything.
+
+States and transitions:
+
+    from        event                                   method              to
+    ----------  --------------------------------------  ------------------  ----------
+    (new)       a caller begins to acquire it           _prepare            acquiring
+    acquiring   a quorum has written its token          _note_grant         HELD
+    acquiring   an error or an interrupt                end                 RELEASED
+    HELD        it has expired before the caller saw it _forget_grant       acquiring
+    HELD        it is renewed or extended               renew               HELD
+    HELD        its owner enters or leaves it again     _add_hold,          HELD
+                                                        _drop_hold
+    HELD        its owner hands it over                 offer               OFFERED
+    OFFERED     another caller adopts it                take_over, _adopt   HELD
+    HELD        its release or commit begins            begin_release,      RELEASING
+                                                        _note_releasing,
+                                                        _begin_commit
+    RELEASING   nothing was sent, or the data of the    _cancel_release,    HELD
+                commit was refused                      _cancel_commit
+    RELEASING   its token is gone from a quorum         end                 RELEASED
+    RELEASING   a waiter of the process has the lock    end                 HANDED_OFF
+    HELD,       it runs out, or the agent finds it lost (none)              LOST
+    OFFERED
+    HELD,       an extension, a re-entry or a commit    lose                LOST
+    RELEASING   finds its token gone
+    RELEASED    the reply to an unconfirmed release     _note_late_loss     LOST
+                says that its token was gone
+    any         the process forks; in the child         (none)              LOST
+
+While a lease is acquiring, its ``value`` is empty and only redbolt sees it. A release that gets no answer
+leaves it RELEASING, and may be repeated. `Lease.abandon` changes no state: it stops the renewal, so that the
+lease runs out.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +56,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
-from redbolt._engine import Engine, Renewal, Votes
+from redbolt._engine import Engine, Renewal, Settings, Votes, WakeEvent
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._engine.settings import Grant
 from redbolt._holders import dropped
+from redbolt._holders.any_lease import StoredLease
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
     from redbolt._holders.callers import Caller, Name
-    from redbolt._holders.requests import UnitOfWork
+    from redbolt._holders.reports import EndEvent
     from redbolt._operations.lock_object import RedisLock
     from redbolt._waiting.table import QueueKey, Table
 
@@ -95,7 +139,7 @@ def _alias(name: str) -> Any:
     return property(lambda lease: getattr(lease, name), lambda lease, value: setattr(lease, name, value))
 
 
-class Lease:
+class Lease(StoredLease):
     """One acquisition of one lock, as ``lock.lease`` returns it. Its validity is computed from the local
     clock, without a request.
 
@@ -106,13 +150,12 @@ class Lease:
     """
 
     __slots__ = (
-        "__weakref__", "_abandoned", "_awaited", "_awaits_end_event", "_caller", "_engine", "_guards",
-        "_holder_key", "_is_busy", "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock",
-        "_loss_code", "_number", "_offers", "_previous", "_previous_holds", "_queue_key", "_request",
-        "_started_ns", "_table", "_valid_until_ns", "_votes", "_was_interrupted", "acquired_ns", "blocks",
-        "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
-        "max_validity_ns", "on_lost", "owner", "receipt_key", "release_unknown", "renewal", "renewal_terms",
-        "token_exposed", "value",
+        "__weakref__", "_abandoned", "_awaited", "_end_event", "_engine", "_guards", "_is_busy",
+        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_offers",
+        "_previous", "_previous_holds", "_queue_key", "_started_ns", "_table", "_valid_until_ns", "_votes",
+        "acquired_ns", "count", "fence", "fence_agreed", "first_written", "generation", "holds",
+        "in_transaction", "key", "max_validity_ns", "on_lost", "owner", "receipt_key", "release_unknown",
+        "renewal", "renewal_terms", "token_exposed", "value",
     )  # fmt: skip
 
     def __init__(
@@ -139,7 +182,6 @@ class Lease:
         self._lock = lock  # the lock object that the lease belongs to
         self._caller: Caller = _UNSET
         self._is_of_block = False  # whether a block or a transaction has acquired it, and so will end it
-        self._request: UnitOfWork | None = None  # what the thread was working on, for a reentrant lock
         self._offers: list[object] | None = None  # what `offer` was given; the next owner pops it
 
         # Where the process finds it.
@@ -150,7 +192,6 @@ class Lease:
 
         # While its acquire is under way.
         self._label = b""  # for the tokens of further attempts
-        self._number = 0  # of a task's acquire; see `redbolt._holders.helpers`
         self._votes: Votes | None = None  # of its first attempt
         self._previous: Lease | None = None  # the caller's lease when the acquire began
         self._previous_holds: list[Hold] | None = None  # the holds of that lease at that time
@@ -174,8 +215,7 @@ class Lease:
         self.release_unknown = False  # a release has begun, and its result is unknown
         self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
         self._is_handed_off = False
-        self._awaits_end_event = False  # observers know that it was acquired, and not that it has ended
-        self._was_interrupted = False  # they were told of its end when its release was interrupted
+        self._end_event: EndEvent | None = None
         self._awaited = False  # a thread or task waits for the loss, and has to be told of any other end
 
         if votes is not None:
@@ -198,6 +238,14 @@ class Lease:
             self._previous = previous
             self._previous_holds = previous.holds
 
+    def _note_label(self, label: bytes) -> None:
+        """Record the label for its tokens."""
+        self._label = label
+
+    def _begin_attempt(self, votes: Votes) -> None:
+        """An attempt is about to be sent. With its votes, an interrupted acquire can undo a grant."""
+        self._votes = votes
+
     def _pop_votes(self) -> Votes | None:
         """Return the votes of its first attempt, and forget them. None if none was sent."""
         votes = self._votes
@@ -214,8 +262,7 @@ class Lease:
         previous = self._previous
         holds = self._previous_holds
         if previous is not None and holds and previous.count > len(holds):
-            previous.count = len(holds)
-            previous.holds = holds
+            previous._restore_holds(len(holds), holds)
 
     def _forget_grant(self) -> None:
         """Its grant has expired before the caller has seen it. Make the lease ready for another one."""
@@ -240,7 +287,55 @@ class Lease:
         self._valid_until_ns = grant.valid_until_ns
         self.value = grant.token
 
+    def _note_fence(self, fence: int | None, is_agreed: bool) -> None:
+        """Record its fencing number, and whether a quorum has that number."""
+        self.fence = fence
+        self.fence_agreed = is_agreed
+
+    def _note_queue(self, queue_key: QueueKey) -> None:
+        """It was handed off to a waiter of this queue, so its release serves that queue."""
+        self._queue_key = queue_key
+
+    # ---- the holds of a reentrant lock ----
+
+    def _note_first_hold(self, hold: Hold) -> None:
+        """Record the hold that has come with its grant."""
+        self.holds = [hold]
+
+    def _add_hold(self, hold: Hold) -> None:
+        """Its owner enters it again. If that fails, `_restore_holds` has to follow."""
+        self.holds = [*(self.holds or ()), hold]
+        self.count += 1
+
+    def _restore_holds(self, count: int, holds: list[Hold] | None) -> None:
+        """Return to an earlier count and its holds. A list of holds is never changed in place."""
+        self.count = count
+        self.holds = holds
+
+    def _drop_hold(self, terms: Terms) -> None:
+        """Its owner releases one of several holds: the latest with these terms, or else the latest of all."""
+        self.count -= 1  # first: an interrupted release counts as done
+        holds = self.holds or []
+        with_terms = [at for at, hold in enumerate(holds) if hold.terms is terms]
+        ended = with_terms[-1] if with_terms else len(holds) - 1
+        self.holds = holds[:ended] + holds[ended + 1 :]
+
+    def _note_extension(self) -> None:
+        """Its owner has extended it. The extension belongs to the latest hold, if it has holds."""
+        if self.holds:
+            extended_ns = self.started_ns + self.length_ms * 1_000_000
+            self.holds = [*self.holds[:-1], self.holds[-1]._replace(extended_ns=extended_ns)]
+
     # ---- in a transaction ----
+
+    def _join_transaction(self) -> None:
+        """From now on, only its transaction may release it."""
+        self.in_transaction = True
+
+    def _leave_transaction(self) -> None:
+        """Its transaction ends without a commit. One plain release then ends all its holds."""
+        self.in_transaction = False
+        self.count = 1
 
     def _begin_reading(self) -> None:
         """Its first attempt also reads data. Others of the process wait for the reply, to join its batch."""
@@ -257,6 +352,10 @@ class Lease:
         self.release_unknown = False
         self._is_busy = False
 
+    def _note_reply(self) -> None:
+        """Its first attempt or its commit is answered or given up, so others need not wait for that."""
+        self._is_busy = False
+
     # ---- its token and state ----
 
     @property
@@ -268,7 +367,6 @@ class Lease:
     @property
     def state(self) -> State:
         """Whether the lease is held, on its way to another owner or to its release, or how it has ended."""
-        # Derived, not stored: the holder, the agent and the clock each change it, without a mutex.
         if self.lost_reason:
             return State.LOST
         if self.ended:
@@ -373,7 +471,58 @@ class Lease:
         if renewal is not None:
             renewal.note_unanswered(max_validity_ns)
 
+    # ---- its renewal ----
+
+    def _start_renewal(
+        self, terms: Terms, settings: Settings, grant: Grant, until_ns: int, wake_event: WakeEvent
+    ) -> Renewal:
+        """Let the agent renew it, or only monitor it; see `redbolt._engine.Engine.renew`."""
+        self.renewal = self._engine.renew(self.key, self.value, settings, grant, until_ns, wake_event)
+        self.renewal_terms = terms
+        return self.renewal
+
+    def _keep_guards(self, of_lock: object, of_caller: object) -> None:
+        """Keep the weak references whose callbacks stop its renewal when its lock or its caller is gone."""
+        self._guards = of_lock, of_caller
+
+    def _drop_guards(self) -> None:
+        """Its holder has given it up, so the end of its lock or its caller no longer matters."""
+        self._guards = None
+        dropped.forget(self)
+
+    def abandon(self) -> None:
+        """Stop the renewal, because the lease has no holder. The lease then expires."""
+        renewal = self.renewal
+        # Do not use `inherited`: a finalizer may call this in a forked child that is not yet initialized.
+        if renewal is None or self._abandoned:
+            return
+        if self.generation == process.generation and not process.fork_is_pending():
+            renewal.stop()
+            self._abandoned = True
+
+    def stop_renewal(self) -> None:
+        """Stop the agent's work for the lease. The validity of the last renewal remains."""
+        renewal = self.renewal
+        if renewal is None:
+            return
+
+        self._started_ns = renewal.started_ns
+        self._length_ms = renewal.length_ms
+        self._valid_until_ns = renewal.valid_until_ns
+        self.first_written |= renewal.maybe_written
+        renewal.stop()
+        if renewal.lost:
+            self._loss_code = self._loss_code or renewal.lost
+            self._valid_until_ns = 0
+        self.renewal = None
+        self.renewal_terms = None
+        dropped.forget(self)
+
     # ---- how it ends ----
+
+    def _note_listener(self, on_lost: Callable[[Lease, str], object]) -> None:
+        """Record the callback of its lock for a loss."""
+        self.on_lost = on_lost
 
     @property
     def listeners(self) -> list[Callable[[Lease, str], object]]:
@@ -405,6 +554,18 @@ class Lease:
             self._abandoned = True
         return True
 
+    def _note_releasing(self) -> None:
+        """A release begins that may do more than delete its token. Its renewal goes on meanwhile."""
+        self.release_unknown = True  # until the result is known
+
+    def _cancel_release(self) -> None:
+        """Nothing was sent after `begin_release`. Its renewal stays stopped: another release follows."""
+        self.release_unknown = False
+
+    def _note_receipt_key(self, key: bytes) -> None:
+        """Record where the server stores the reply to its release."""
+        self.receipt_key = key
+
     def end(self, handed_off: bool = False) -> None:
         """Record that the lease was released or handed off, and stop its renewal."""
         if handed_off:
@@ -434,33 +595,9 @@ class Lease:
             self._loss_code = reason
         self.end()
 
-    def abandon(self) -> None:
-        """Stop the renewal, because the lease has no holder. The lease then expires."""
-        renewal = self.renewal
-        # Do not use `inherited`: a finalizer may call this in a forked child that is not yet initialized.
-        if renewal is None or self._abandoned:
-            return
-        if self.generation == process.generation and not process.fork_is_pending():
-            renewal.stop()
-            self._abandoned = True
-
-    def stop_renewal(self) -> None:
-        """Stop the agent's work for the lease. The validity of the last renewal remains."""
-        renewal = self.renewal
-        if renewal is None:
-            return
-
-        self._started_ns = renewal.started_ns
-        self._length_ms = renewal.length_ms
-        self._valid_until_ns = renewal.valid_until_ns
-        self.first_written |= renewal.maybe_written
-        renewal.stop()
-        if renewal.lost:
-            self._loss_code = self._loss_code or renewal.lost
-            self._valid_until_ns = 0
-        self.renewal = None
-        self.renewal_terms = None
-        dropped.forget(self)
+    def _note_late_loss(self) -> None:
+        """The reply to an unconfirmed release says that its token was gone."""
+        self._loss_code = GONE
 
     @property
     def found_lost(self) -> str:
@@ -489,16 +626,16 @@ class Lease:
         lock = self.lock
         return Lost(self) if lock is None else lock._loss_of(self)
 
-    def successor(self, owner: int) -> Lease:
-        """Return a lease for the same acquisition with another owner. The caller must `pass_on` this one."""
-        successor = copy(self)
-        successor.owner = owner
-        successor.count = 1
-        successor.blocks = 0
-        successor.holds = None
-        successor.on_lost = None
-        successor._lock = None
-        return successor
+    # ---- for observers ----
+
+    def _note_acquired(self, acquired_ns: int, end_event: EndEvent | None) -> None:
+        """Observers are told of its acquire, which may have ended well after the grant was requested."""
+        self.acquired_ns = acquired_ns
+        self._end_event = end_event
+
+    def _note_end_event(self, end_event: EndEvent | None) -> None:
+        """Record what observers know of its end."""
+        self._end_event = end_event
 
     # ---- change of owner ----
 
@@ -535,11 +672,6 @@ class Lease:
         self.blocks = 0  # the ``with`` block in which it was acquired no longer owns it
         return True
 
-    def _assign(self, caller: Caller, holder_key: int | Name) -> None:
-        """Record whose current lease it is, and under which key it is stored."""
-        self._caller = caller
-        self._holder_key = holder_key
-
     def _adopt(self, lock: RedisLock, caller: Caller) -> None:
         """After `take_over`: belong to this lock and caller, and forget the listeners of the last holder."""
         self._lock = weakref.ref(lock)
@@ -549,6 +681,17 @@ class Lease:
         self.on_lost = None
         if self.holds:
             self.holds = [hold._replace(on_lost=None) for hold in self.holds]
+
+    def successor(self, owner: int) -> Lease:
+        """Return a lease for the same acquisition with another owner. The caller must `pass_on` this one."""
+        successor = copy(self)
+        successor.owner = owner
+        successor.count = 1
+        successor.blocks = 0
+        successor.holds = None
+        successor.on_lost = None
+        successor._lock = None
+        return successor
 
     def pass_on(self) -> None:
         """End this lease, and leave its renewal to its `successor`."""

@@ -1,17 +1,38 @@
-"""Copies of weak collections. Iterating over one fails if another thread adds to it meanwhile."""
+"""Weak collections that are safe beside other threads and signal handlers."""
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
-from weakref import WeakSet, WeakValueDictionary
+from typing import Any, Generic, TypeVar
+from weakref import WeakSet, WeakValueDictionary, ref
 
-__all__ = ["copy_members", "copy_values"]
+__all__ = ["SideTable", "copy_members", "copy_values"]
 
 T = TypeVar("T")
 
 
+class SideTable(Generic[T]):
+    """A value for each of some objects, while the object is alive. A value must not refer to its object.
+
+    Unlike a `weakref.WeakKeyDictionary`, it runs no Python code when an object is freed. The exception of a
+    signal handler would be lost there. The garbage collector removes a value before it runs finalizers.
+    """
+
+    __slots__ = ("_remove", "_values")
+
+    def __init__(self) -> None:
+        self._values: dict[ref[object], T] = {}
+        self._remove = self._values.pop
+
+    def __setitem__(self, key: object, value: T) -> None:
+        self._values[ref(key, self._remove)] = value
+
+    def get(self, key: object) -> T | None:
+        """Return the value of an object; None if it has none."""
+        return self._values.get(ref(key))
+
+
 def copy_members(items: WeakSet[T]) -> list[T]:
-    """Return the members of a weak set."""
+    """Return the members of a weak set. Iterating over it fails if another thread adds to it meanwhile."""
     while True:
         try:
             return list(items)

@@ -1,19 +1,50 @@
-"""The protocol that a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
+"""What a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Sized
 
     import typing_extensions
 
+    from redbolt._holders.blocks import Block
     from redbolt._holders.callers import Caller, Name
-    from redbolt._holders.requests import UnitOfWork
     from redbolt.lease import Lease
 
-__all__ = ["AnyLease", "LeaseT"]
+__all__ = ["AnyLease", "LeaseT", "StoredLease"]
+
+
+class StoredLease:
+    """The base of both kinds of lease: where one is stored, and how many open blocks own it.
+
+    Each method changes the lease and then the collection, with no call in between: a signal handler may
+    raise after a call, and by then both must have changed.
+    """
+
+    __slots__ = ("_caller", "_holder_key", "blocks")
+
+    blocks: int
+    _caller: Caller
+    _holder_key: int | Name
+
+    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | Name) -> None:
+        """Become a lease of ``caller``, under ``key`` in the ``leases`` of that caller or of a lock."""
+        self._caller = caller
+        self._holder_key = key
+        leases[key] = self
+
+    def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None:
+        """Count a block that owns this lease, and add it to the open blocks of its lock."""
+        self.blocks += 1
+        open_blocks.append(block)
+
+    def _close_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None:
+        """Undo `_open_block`. A lease that was adopted meanwhile no longer counts the block."""
+        if self.blocks:
+            self.blocks -= 1
+        open_blocks.remove(block)
 
 
 class AnyLease(Protocol):
@@ -25,7 +56,6 @@ class AnyLease(Protocol):
         blocks: how many of these holds belong to open ``with`` blocks.
         release_unknown: whether a release has begun whose result is unknown.
         _caller, _holder_key: where it is stored; see `redbolt._holders.callers.store_lease`.
-        _request: what its thread was working on when it acquired a reentrant lock.
     """
 
     owner: int
@@ -34,7 +64,12 @@ class AnyLease(Protocol):
     release_unknown: bool
     _caller: Caller
     _holder_key: int | Name
-    _request: UnitOfWork | None
+
+    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | Name) -> None: ...
+
+    def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
+
+    def _close_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
 
     @property
     def held(self) -> bool:

@@ -121,9 +121,10 @@ def begin_block(lock: Owned[LeaseT], block: Block[LeaseT], lease: LeaseT | None)
     released: they may never end. Among many blocks, they are looked for only when the number has doubled.
     """
     block.lease = lease
-    if lease is not None:
-        lease.blocks += 1  # first, as in `forget_block`
-    lock._open_blocks.append(block)
+    if lease is None:
+        lock._open_blocks.append(block)
+    else:
+        lease._open_block(block, lock._open_blocks)
 
     if lease is not None and block.caller.is_thread:
         outer = enclosing.get()
@@ -141,10 +142,10 @@ def _is_current(block: Block[LeaseT]) -> bool:
 def forget_block(lock: Owned[LeaseT], block: Block[LeaseT]) -> None:
     """Remove a block from the open blocks of its lock and of this context. Idempotent."""
     if block in lock._open_blocks:
-        # The count changes first: a signal handler may raise after a call, when both must have changed.
-        if block.lease is not None and block.lease.blocks:
-            block.lease.blocks -= 1
-        lock._open_blocks.remove(block)
+        if block.lease is None:
+            lock._open_blocks.remove(block)
+        else:
+            block.lease._close_block(block, lock._open_blocks)
     block.anchor = None  # another context may still refer to the block
 
     outer = enclosing.get()

@@ -18,7 +18,7 @@ from redbolt._engine import Engine
 from redbolt._holders.any_lease import AnyLease, LeaseT
 from redbolt._holders.blocks import Block, is_inside
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.requests import current_request, warn_if_shared
+from redbolt._holders.requests import note_request, warn_if_shared
 
 if TYPE_CHECKING:
     from redbolt._engine.drivers import Sender
@@ -102,7 +102,7 @@ class Caller:
 
     def note_request(self, lease: AnyLease) -> None:
         """Record for which task or request this thread has acquired a reentrant lock."""
-        lease._request = current_request(self.owner)
+        note_request(lease, self.owner)
 
     def note_reentry(self, lease: AnyLease) -> None:
         """Warn if this thread re-enters a lock for another task or request."""
@@ -161,15 +161,11 @@ def lease_of(lock: Owned[LeaseT], caller: Caller) -> LeaseT | None:
 
 def store_lease(lock: Owned[LeaseT], caller: Caller, lease: LeaseT) -> None:
     """Make a lease the current one of a caller."""
-    lease._caller = caller
     name = lock._reentry_name
     if name is None:
-        owner = caller.owner if lock._is_per_caller else ANYBODY
-        lease._holder_key = owner
-        lock._own_leases[owner] = lease
+        lease._store(caller, lock._own_leases, caller.owner if lock._is_per_caller else ANYBODY)
     else:
-        lease._holder_key = name
-        caller.reentrant[name] = lease
+        lease._store(caller, caller.reentrant, name)
 
 
 def drop_expired(caller: Caller) -> None:

@@ -11,22 +11,25 @@ from contextvars import ContextVar
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
+from redbolt._base.weak import SideTable
 from redbolt._holders.callers import Caller, lease_of
 
 if TYPE_CHECKING:
     from redbolt._operations.lock_object import RedisLock
 
-__all__ = ["helped_holder", "number_acquire"]
+__all__ = ["acquire_numbers", "helped_holder", "number_acquire"]
 
 _MAX_ANCESTORS: Final = 16  # tasks that start one another for ever must not pile up
 
 _numbers: Final = count(1)
 _latest: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar("redbolt_latest_acquires", default=())
 """The running task and its ancestors, the nearest first, each with the number of its latest acquire."""
+acquire_numbers: Final[SideTable[int]] = SideTable()
+"""For each lease that a task has acquired, the number of that acquire."""
 
 
 def number_acquire(caller: Caller) -> int:
-    """Note that the running task begins an acquire. Returns the number for its lease."""
+    """Note that the running task begins an acquire. Returns its number, for `acquire_numbers`."""
     number = next(_numbers)
     ancestors = _latest.get()
     if ancestors:
@@ -43,6 +46,7 @@ def helped_holder(lock: RedisLock, caller: Caller) -> Caller | None:
         return None
     for ancestor, number in _latest.get():
         lease = lease_of(lock, ancestor)
-        if lease is not None and 0 < lease._number <= number:
+        acquired_at = None if lease is None else acquire_numbers.get(lease)
+        if acquired_at is not None and acquired_at <= number:
             return ancestor
     return None

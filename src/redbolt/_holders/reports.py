@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from redbolt._base.clock import now_ns
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from redbolt._operations.lock_object import RedisLock
 
 __all__ = [
+    "EndEvent",
     "ReleaseReport",
     "outcome_of_release",
     "report_acquire",
@@ -27,10 +29,19 @@ __all__ = [
 T = TypeVar("T")
 
 
+class EndEvent(Enum):
+    """What observers know of the end of a lease. It is kept in the lease, since finalizers need it too."""
+
+    DUE = auto()
+    """They know that it was acquired, and not that it has ended."""
+    SENT = auto()
+    """They were told of its end when it was given up after an interrupt."""
+
+
 def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) -> None:
     """Report the result of an acquire."""
-    lease.acquired_ns = ended_ns = now_ns()
-    lease._awaits_end_event = acquired and bool(lease.value)
+    ended_ns = now_ns()
+    lease._note_acquired(ended_ns, EndEvent.DUE if acquired and lease.value else None)
     report("acquired" if acquired else "refused", lock, began_ns, ended_ns=ended_ns)
 
 
@@ -48,10 +59,9 @@ def report_interrupt(lock: Source, lease: Lease, has_expired: bool = False) -> N
     """Report the end of a lease that is given up after an interrupt or a cancellation. If it has ended
     already, only the caller knows whether it had expired.
     """
-    if not lease._awaits_end_event:
+    if lease._end_event is not EndEvent.DUE:
         return
-    lease._awaits_end_event = False
-    lease._was_interrupted = True
+    lease._note_end_event(EndEvent.SENT)
 
     is_lost = has_expired or lease.found_lost or (not lease.ended and now_ns() >= lease.valid_until_ns)
     renewals = 0 if lease.renewal is None else lease.renewal.renewed
@@ -83,9 +93,9 @@ class ReleaseReport:
     def __init__(self, held: Iterable[tuple[RedisLock, Lease | None]]) -> None:
         self._endings: list[_Ending] = []
         for lock, lease in held:
-            if lease is not None and lease.count == 1 and not lease._was_interrupted:
+            if lease is not None and lease.count == 1 and lease._end_event is not EndEvent.SENT:
                 is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
-                lease._awaits_end_event = False
+                lease._note_end_event(None)  # this report takes over
                 self._endings.append(_Ending(lock, lease, lease.acquired_ns, lease.renewal, is_lost))
 
     def ended(self, error: Exception | None = None) -> None:
@@ -100,7 +110,7 @@ class ReleaseReport:
         later.
         """
         for lock, lease, *_ in self._endings:
-            lease._awaits_end_event = True
+            lease._note_end_event(EndEvent.DUE)
             if not lease.is_claimed():
                 report_interrupt(lock, lease)
 

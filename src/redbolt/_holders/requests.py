@@ -13,11 +13,12 @@ from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.log import warn_once
+from redbolt._base.weak import SideTable
 from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.blocks import is_inside
 from redbolt.lease import Lease
 
-__all__ = ["UnitOfWork", "current_request", "warn_if_shared"]
+__all__ = ["note_request", "warn_if_shared"]
 
 _SHARED: Final = (
     "a task or request has entered a reentrant lock that another one holds: a blocking lock belongs to its"
@@ -41,6 +42,15 @@ class UnitOfWork(NamedTuple):
     task: weakref.ref[Any] | None
     job: weakref.ref[Any] | None
     context: int
+
+
+_requests: Final[SideTable[UnitOfWork]] = SideTable()
+"""For each reentrant lease that began without a block, what its thread was working on."""
+
+
+def note_request(lease: AnyLease, owner: int) -> None:
+    """Record for which task or request the calling thread, whose number is ``owner``, has got a lease."""
+    _requests[lease] = current_request(owner)
 
 
 def current_request(owner: int) -> UnitOfWork:
@@ -81,7 +91,7 @@ def warn_if_shared(lease: AnyLease, owner: int) -> None:
     """Warn, once in a process, if the thread that enters a lock again has acquired its lease (or its claim on
     ZooKeeper) for another task or request.
     """
-    first = lease._request
+    first = _requests.get(lease)
     if first is None:  # it began with a block, which tells the same at less cost
         is_other = lease.blocks > 0 and (not is_inside(lease) or _is_suspended(lease))
     else:

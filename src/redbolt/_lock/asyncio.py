@@ -29,7 +29,7 @@ from redbolt._holders.blocks import (
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import AwaitableLoss, BlockGuard
-from redbolt._holders.helpers import helped_holder, number_acquire
+from redbolt._holders.helpers import acquire_numbers, helped_holder, number_acquire
 from redbolt._holders.labels import Holder
 from redbolt._holders.statements import watched
 from redbolt._holders.tasks import Lost, awaiting, caller_and_engine, caller_of, running_task
@@ -131,7 +131,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
 
         lease = self._lock_steps.new_lease(self, caller)
-        lease._number = number
+        acquire_numbers[lease] = number
         try:
             return await acquire_lease(self, engine, lease, options)
         except BaseException:
@@ -259,7 +259,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         bound = self._lock_steps.exit_of_statement(self)
         caller, engine = awaiting(self)
         block, lease = self._lock_steps.new_block(self, caller)
-        lease._number = number_acquire(caller)
+        acquire_numbers[lease] = number_acquire(caller)
         is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
 
         try:

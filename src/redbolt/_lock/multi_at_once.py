@@ -232,7 +232,7 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundFields | 
         if lock._lock_steps.begin_release(lock, lease, sender) is None:
             for begun_lock, begun_lease in pairs[: len(keys)]:
                 keep_for_retry(begun_lock, begun_lease)
-                begun_lease.release_unknown = False  # nothing was sent
+                begun_lease._cancel_release()
             return None
         keys.append(lease.key)
 

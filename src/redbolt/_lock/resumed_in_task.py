@@ -9,7 +9,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._holders.blocks import (
     forget_block,
 )
-from redbolt._holders.helpers import number_acquire
+from redbolt._holders.helpers import acquire_numbers, number_acquire
 from redbolt._holders.statements import watched
 from redbolt._holders.tasks import awaiting
 from redbolt._lock.asyncio import AsyncLock
@@ -37,7 +37,7 @@ class AsyncResumed(Generic[LockT]):
         bound = steps.exit_of_statement(self)
         caller, engine = awaiting(lock)
         block, lease = steps.new_block(lock, caller)
-        lease._number = number_acquire(caller)
+        acquire_numbers[lease] = number_acquire(caller)
         try:
             if not await acquire_lease(lock, engine, lease, self._options):
                 await run_async(raise_not_resumed(lock, engine), engine)

@@ -259,11 +259,12 @@ class _Acquire:
         return token is None or not self._engine.pending(token)
 
     def _attempt(self) -> Operation[bool]:
-        """Make one attempt. Its votes stay in the lease meanwhile, so that an interrupt can undo a grant."""
+        """Make one attempt."""
         lease = self._lease
         piggyback = self._piggyback or Piggyback(b"", 0)
         votes = self._spec.votes(self._engine, piggyback.commands, piggyback.count)
-        self._first = lease._votes = votes
+        self._first = votes
+        lease._begin_attempt(votes)
         token = self._options.token
         if token is None and self._new_token is not None:
             token = self._new_token()

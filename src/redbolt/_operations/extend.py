@@ -37,9 +37,7 @@ def extend(
         return max(wanted_ms, lock._lease_terms.lease_ms) if lease.renewed else wanted_ms
 
     done = yield from _without_renewals(lock, engine, lease, "extend", length)
-    if lease.holds:  # the extension belongs to the last hold
-        extended_ns = lease.started_ns + lease.length_ms * 1_000_000
-        lease.holds = [*lease.holds[:-1], lease.holds[-1]._replace(extended_ns=extended_ns)]
+    lease._note_extension()
     return done
 
 

@@ -115,7 +115,7 @@ def count_again(
         message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it had a fence")
         raise spec.errors.LockLost(message, spec.key)
 
-    lease.fence, lease.fence_agreed = number_of(votes, 1)
+    lease._note_fence(*number_of(votes, 1))
 
 
 def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:

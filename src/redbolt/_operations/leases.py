@@ -37,7 +37,7 @@ from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt._waiting.waiter import Piggyback
-from redbolt.lease import Hold, Lease, RenewalGuard
+from redbolt.lease import Hold, Lease, RenewalGuard, Terms
 
 __all__ = [
     "acquired_since",
@@ -89,7 +89,7 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
 def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
     """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
-    lease._label = label_of(lock, lease._caller, 3)  # here, since the fewest frames are in between
+    lease._note_label(label_of(lock, lease._caller, 3))  # here, since the fewest frames are in between
     return Block(anchor_of_block(3), lease._caller), lease
 
 
@@ -108,7 +108,8 @@ def first_attempt(
     key = lease.key
     profile = lock._lock_profile
     layout = lock._lock_layout
-    lease._label = lease._label or label_of(lock, lease._caller)  # here, since few frames are in between
+    if not lease._label:
+        lease._note_label(label_of(lock, lease._caller))  # here, since few frames are in between
     if lease._previous is not None or not key or not layout.is_ready:
         return None
 
@@ -122,7 +123,8 @@ def first_attempt(
         return None
 
     has_more = piggyback is not None or profile.has_options
-    votes = lease._votes = votes_for(lock, sender, piggyback) if has_more else sender.votes()
+    votes = votes_for(lock, sender, piggyback) if has_more else sender.votes()
+    lease._begin_attempt(votes)
     token = None
     if lease._label:
         token = new_token(lease._label)
@@ -176,15 +178,15 @@ def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = N
         return False
 
     hold(lock, lease, votes)
-    lease._is_busy = False
     if piggyback is not None:
+        lease._note_reply()
         piggyback.receive(votes.token, votes)
     return lease.fence_agreed
 
 
 def _end_busy(lease: Lease) -> None:
     """Wake the waiters that have held back while this lease's first attempt was under way."""
-    lease._is_busy = False
+    lease._note_reply()
     _unlist(lease)
     if (queue := queue_of(lease)) is not None:
         queue.wake_first()
@@ -200,8 +202,7 @@ def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
 
     until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
     if terms.renewed or lock._on_lost is not None:
-        renew(lease, lock._lock_profile.settings, grant, until_ns)
-        lease.renewal_terms = terms
+        renew(lease, terms, lock._lock_profile.settings, grant, until_ns)
 
     record(lock, lease)
     if lock._lock_profile.has_options or lock._on_lost is not None:
@@ -214,10 +215,10 @@ def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns:
     options = lock._lock_profile.options
     terms = lock._lease_terms
     if layout.is_reentrant:
-        lease.holds = [Hold(terms, until_ns)]
+        lease._note_first_hold(Hold(terms, until_ns))
     if options.fence:
         assert not isinstance(grant, Lease)  # such a lock is never handed off
-        lease.fence, lease.fence_agreed = number_of(grant, options.quorum)
+        lease._note_fence(*number_of(grant, options.quorum))
     if options.replicas and terms.renewed:  # the last renewal may not have reached the replicas yet
         lease.note_unanswered(0, terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns)
     if layout.note_grant is not None:
@@ -227,12 +228,10 @@ def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns:
         listen(lease, lock._on_lost)
 
 
-def renew(lease: Lease, settings: Settings, grant: Grant, until_ns: int) -> Renewal:
+def renew(lease: Lease, terms: Terms, settings: Settings, grant: Grant, until_ns: int) -> Renewal:
     """Let the agent renew a lease, or only monitor it."""
-    engine = lease._engine
-    wake_event = losses_of(engine).wake_event  # the next holder may have an on_lost callback
-    lease.renewal = engine.renew(lease.key, lease.value, settings, grant, until_ns, wake_event)
-    return lease.renewal
+    wake_event = losses_of(lease._engine).wake_event  # the next holder may have an on_lost callback
+    return lease._start_renewal(terms, settings, grant, until_ns, wake_event)
 
 
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
@@ -274,8 +273,7 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
     if len(leases) > _MAX_EXPIRED_HOLDERS:
         oldest = next(other for other in leases.copy() if other != ANYBODY)
         leases.pop(oldest, None)
-    before._holder_key = before.owner
-    leases[before.owner] = before
+    before._store(before._caller, leases, before.owner)
 
 
 def _keep_permit(lock: RedisLock, before: Lease | None) -> None:
@@ -284,8 +282,7 @@ def _keep_permit(lock: RedisLock, before: Lease | None) -> None:
     if len(leases) > _MAX_EXPIRED_HOLDERS and not (oldest := next(iter(leases.copy().values()))).held:
         remove_lease(lock, oldest)
     if before is not None and not before.inherited:
-        before._holder_key = -process.number()
-        leases[before._holder_key] = before
+        before._store(before._caller, leases, -process.number())
 
 
 def guard_renewal(lock: RedisLock, lease: Lease) -> None:
@@ -301,7 +298,7 @@ def guard_renewal(lock: RedisLock, lease: Lease) -> None:
             callback()
         else:
             of_caller = weakref.ref(life, callback)
-    lease._guards = of_lock, of_caller
+    lease._keep_guards(of_lock, of_caller)
     if lease.renewed and lease.is_claimed() and not lease._abandoned:
         label = b"" if lock._token_label else lease._label
         dropped.expect_release(lease, lease.key, label, MethodType(is_lost, lease.renewal))
@@ -346,7 +343,7 @@ def _drop_expired_orphans(lock: RedisLock) -> None:
 def listen(lease: Lease, on_lost: OnLost) -> None:
     """Have the ``on_lost`` of its lock called when a lease is lost."""
     # The agent must not refer to the callback: the lock could then never be garbage-collected.
-    lease.on_lost = lease._caller.listener(on_lost)
+    lease._note_listener(lease._caller.listener(on_lost))
     report_loss(lease)
 
 
@@ -523,8 +520,7 @@ def forget(lock: RedisLock, lease: Lease) -> None:
     """
     remove_lease(lock, lease)
     if lease._guards is not None:
-        lease._guards = None
-        dropped.forget(lease)
+        lease._drop_guards()
     if not lease._is_busy:
         _unlist(lease)
 

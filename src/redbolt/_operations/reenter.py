@@ -79,7 +79,7 @@ def _set_count(
 def _reenter(
     lock: RedisLock, engine: Sender, lease: Lease, retry: Retry, deadline_ns: int | None
 ) -> Operation[bool]:
-    """Add one hold. If that fails, the caller restores the count.
+    """Have the server count the hold that was just added to a lease.
 
     Returns:
         True if the hold was added; False if the lock was not held any more, or if its validity ended first.
@@ -91,7 +91,6 @@ def _reenter(
     """
     spec, start_renewal = _wanted(lock, lease)
     tries = 0
-    lease.count += 1
     while lease.held:
         votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
         if votes.verdict == GRANTED and lease.held:
@@ -138,17 +137,17 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
     count = lease.count
     holds = lease.holds
     hold = _hold(lock, lease)
-    lease.holds = [*(holds or ()), hold]
     try:
+        lease._add_hold(hold)
         if (yield from _reenter(lock, engine, lease, retry, deadline_ns)):
             if hold.on_lost is not None:
                 leases.report_loss(lease)
             return True
     except BaseException:
-        lease.count, lease.holds = count, holds  # an interrupt may also come after the hold was counted
+        lease._restore_holds(count, holds)  # an interrupt may also come after the hold was counted
         raise
 
-    lease.count, lease.holds = count, holds
+    lease._restore_holds(count, holds)
     _lose(lock, engine, lease)
     return False
 
@@ -171,12 +170,7 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[Non
 
     The server receives the total count, not a decrement, so it does not matter if this command is lost.
     """
-    lease.count -= 1
-    holds = lease.holds or []
-    of_this_lock = [at for at, hold in enumerate(holds) if hold.terms is lock._lease_terms]
-    ended = of_this_lock[-1] if of_this_lock else len(holds) - 1
-    lease.holds = holds[:ended] + holds[ended + 1 :]
-
+    lease._drop_hold(lock._lease_terms)
     if lease.held:
         spec, start_renewal = _wanted(lock, lease)
         votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
@@ -234,8 +228,7 @@ def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None
     valid_until_ns = lease.valid_until_ns
 
     settings = settings_for(type(lock._lock_layout), terms, options.quorum, options.node_timeout_ns)
-    renewal = leases.renew(lease, settings, lease, until_ns)
-    lease.renewal_terms = terms
+    renewal = leases.renew(lease, terms, settings, lease, until_ns)
 
     if length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
         renewal.note(started_ns, length_ms, valid_until_ns)

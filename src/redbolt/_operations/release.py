@@ -191,7 +191,7 @@ def release(
 
     state = _Release(lock, engine, lease, queue, votes, is_repeat)
     try:
-        lease.release_unknown = True  # until the result is known
+        lease._note_releasing()
         if votes is None:
             leases.forget(lock, lease)
             if queue is not None and state.may_hand_off:
@@ -334,6 +334,7 @@ class _Release:
     def interrupt(self) -> None:
         """Clean up after an exception: have the token deleted, and let the holder repeat the release."""
         lease = self._lease
+        lease._note_releasing()  # the interrupt may have come before the first call
         if not self._has_sent_delete and not lease.ended:  # the engine has no delete that it could repeat
             lease.abandon()
             self._lock._lock_spec.undo(self._engine, lease.value, lease.maybe_written)

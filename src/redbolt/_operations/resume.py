@@ -36,7 +36,8 @@ def exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Ope
     spec = lock._lock_spec
     label = lease._label or label_of(lock, lease._caller)
     new_token = lock._lock_steps.new_token(label) if label else None
-    votes = lease._votes = spec.votes(engine)  # so that an interrupt can undo a grant
+    votes = spec.votes(engine)
+    lease._begin_attempt(votes)
     if not (yield Attempt(votes, (spec.key, new_token, spec._replace(command=RESUME), (token,)))):
         lease._pop_votes()
         if votes.verdict == REFUSED:

@@ -18,7 +18,6 @@ from typing import Final
 from redbolt._base import events, process
 from redbolt._base.background import OnDemand, real_lock
 from redbolt._base.clock import now_ns
-from redbolt._engine.contract import GONE
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._engine.registry import on_close
 from redbolt._holders.loss_messages import log_loss
@@ -231,7 +230,7 @@ def _note_misses(listed: list[_Pending]) -> None:
 
 def _report_loss(one: _Pending) -> None:
     lock, lease = one.lock, one.lease
-    lease._loss_code = GONE
+    lease._note_late_loss()
     reason = lease.found_lost
     log_loss(lease, f"lock {quoted(lease.key)} was lost before it was released: {reason}")
 

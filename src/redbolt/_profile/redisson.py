@@ -146,7 +146,7 @@ class RedissonLayout(_OwnersLayout):
 
     def release(self, lease: Lease) -> CommandCall:
         if not lease.receipt_key:  # created once and reused when the release is repeated
-            lease.receipt_key = _names_on(self._nodes).receipt_key % (self._tagged_key, process.number())
+            lease._note_receipt_key(_names_on(self._nodes).receipt_key % (self._tagged_key, process.number()))
         return REENTRANT_RELEASE, (lease.value, self.channel, lease.receipt_key, _RECEIPT_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:

@@ -12,9 +12,8 @@ from redbolt._base import process
 from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
-from redbolt._holders.callers import Caller, Name
+from redbolt._holders.any_lease import StoredLease
 from redbolt._holders.loss_messages import log_loss
-from redbolt._holders.requests import UnitOfWork
 from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.workers import Lane
 from redbolt.errors import quoted
@@ -26,7 +25,7 @@ _CALLBACK_THREADS = 4
 _CHECK_NS = 200_000_000  # the end of a session wakes nobody, so a loss is looked for this often
 
 
-class Claim:
+class Claim(StoredLease):
     """One caller's hold on a lock. A reader shares the grant that its caller has already.
 
     Attributes:
@@ -37,9 +36,6 @@ class Claim:
         found_lost: its release has found it lost.
     """
 
-    _caller: Caller
-    _holder_key: int | Name = 0
-    _request: UnitOfWork | None = None
     release_unknown = False  # the backend repeats such a release by itself
 
     def __init__(self, key: bytes, grant: SessionGrant, owner: int) -> None:
@@ -48,6 +44,7 @@ class Claim:
         self.owner = owner
         self.count = 1
         self.blocks = 0
+        self._holder_key = 0
         self.found_lost = False
         self.acquired_ns = now_ns()
         grant.claims += 1

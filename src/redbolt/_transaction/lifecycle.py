@@ -83,7 +83,7 @@ class HeldLocks:
                     " itself, and cannot be inside another block of the lock",
                     lock._server_key,
                 )
-            lease.in_transaction = True
+            lease._join_transaction()
             self.held.append((lock, lease))
         self.lock, self.lease = self.held[0]
 
@@ -94,7 +94,7 @@ class HeldLocks:
         ]
         self.lock, self.lease = self.held[0]
         for _, lease in self.held:
-            lease.in_transaction = True
+            lease._join_transaction()
 
     def data_at_hand(self, items: Collection[Item], piggyback: Piggyback | None) -> Data | None:
         """The usual beginning of `read`: the data has come with the lock. None if `read` has to follow,
@@ -280,8 +280,7 @@ class HeldLocks:
         try:
             for lock, lease in reversed(self.held):
                 if lease not in self._over:
-                    lease.in_transaction = False
-                    lease.count = 1
+                    lease._leave_transaction()
                     yield from release(lock, engine, lease)
                     self._over.append(lease)
         except LockError as problem:
@@ -321,7 +320,7 @@ class HeldLocks:
         is_handed_off = heir is not None and heir.lease is not None
         steps = lock._lock_steps
         steps.end_lease(lease, is_handed_off)
-        lease._is_busy = False
+        lease._note_reply()
         steps.forget(lock, lease)
         if heir is not None:
             heir.settle()

@@ -395,7 +395,7 @@ class Queue:
         self.handoffs += 1
         self.handed_off_ns = now_ns()
         if not waiter.accepted and self.table is not None:
-            lease._queue_key = self.table_key
+            lease._note_queue(self.table_key)
             self.table.leases[self.table_key[0]] = weakref.ref(lease)
         if self.stall_checker is waiter:
             self.stall_checker = None

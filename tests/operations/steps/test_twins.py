@@ -8,7 +8,7 @@ import pytest
 import redbolt
 from redbolt._operations import steps as python_steps
 from redbolt._operations.lock_steps import LockSteps
-from redbolt.lease import Lease
+from tests.support.leases import LEASE_FIELDS
 
 pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 
@@ -25,7 +25,7 @@ LOCKS = {
 }
 VARYING = {
     "value", "fence", "receipt_key", "acquired_ns", "renewal", "_started_ns", "_valid_until_ns", "_votes",
-    "_label", "_guards", "_request",
+    "_label", "_guards",
 }  # fmt: skip
 """Fields that differ from lease to lease. Only their types and truth are compared."""
 
@@ -43,7 +43,7 @@ def test_the_native_steps_fulfil_the_protocol(valkey, method):
 
 
 def fields(lease):
-    values = {name: getattr(lease, name) for name in Lease.__slots__ if name != "__weakref__"}
+    values = {name: getattr(lease, name) for name in LEASE_FIELDS}
     return {name: (type(value), bool(value)) if name in VARYING else value for name, value in values.items()}
 
 

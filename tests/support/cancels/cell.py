@@ -15,6 +15,7 @@ from unittest import mock
 
 import redbolt.asyncio
 from redbolt._engine import Votes, event_loop
+from redbolt._engine.loop_adapter import LoopAdapter
 from redbolt._waiting import queue as queues
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from tests.support.cancels.moments import Aim, aimed_future

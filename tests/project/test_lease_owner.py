@@ -1,0 +1,74 @@
+"""A lease changes only in its own methods, and its file lists the transitions between its states."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import redbolt
+from redbolt.lease import Lease, State
+from tests.support.leases import LEASE_FIELDS
+
+SOURCES = Path(redbolt.__file__).parent
+SETTABLE = {*LEASE_FIELDS, *[name for name, value in vars(Lease).items() if getattr(value, "fset", None)]}
+OF_OTHER_CLASSES = {
+    ("_admin/redis_locks.py", "held.holds"),
+    ("_base/process.py", "values.value"),
+    ("_limiter/base.py", "other._lock"),
+    ("_pure/maintenance.py", "conn_set.owner"),
+    ("_pure/pool.py", "conn_set.owner"),
+    ("_sessions/holding.py", "mine.count"),
+    ("_sql/row.py", "lease.fence"),
+    ("_transaction/commit.py", "error.key"),
+    ("_zookeeper/recipe.py", "me.fence"),
+}
+"""Fields that only have the same name as one of a `Lease`."""
+
+
+def foreign_writes(source):
+    """The targets of the statements that change such a field of another object than ``self``."""
+    return [
+        ast.unparse(node)
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute)
+        and not isinstance(node.ctx, ast.Load)
+        and node.attr in SETTABLE
+        and ast.unparse(node.value) != "self"
+    ]
+
+
+def test_no_other_module_assigns_a_field_of_a_lease():
+    found = {
+        (path.relative_to(SOURCES).as_posix(), target)
+        for path in SOURCES.rglob("*.py")
+        if path != SOURCES / "lease.py"
+        for target in foreign_writes(path.read_text())
+    }
+
+    assert found == OF_OTHER_CLASSES
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("lease.count += 1", ["lease.count"]),
+        ("votes = self._lease._votes = None", ["self._lease._votes"]),
+        ("lease.fence, other = pair", ["lease.fence"]),
+        ("lease.latch = key", ["lease.latch"]),
+        ("self.count = lease.count", []),
+    ],
+)
+def test_which_statements_count(source, expected):
+    assert foreign_writes(source) == expected
+
+
+def test_the_table_of_transitions_names_each_state_and_only_real_methods():
+    header, *rows = redbolt.lease.__doc__.split("\n\n")[4].splitlines()
+    methods_at, targets_at = header.index("method"), header.rindex("to")
+    methods = {name for row in rows for name in re.findall(r"\w+", row[methods_at:targets_at])} - {"none"}
+    targets = {row[targets_at:] for row in rows}
+
+    assert methods
+    assert methods <= vars(Lease).keys()
+    assert targets >= State.__members__.keys()
