@@ -57,9 +57,9 @@ def idempotent(
 
     **Fingerprints.** It does not matter whether an argument is passed by position or by keyword. A list
     matches a tuple, ``1`` matches ``1.0``, and the order of a dict or a set is ignored. Arguments may also
-    contain strings, bytes, None, decimals, dates, times, UUIDs, paths, IP addresses, enums, dataclasses, and
-    pydantic's models, URLs and secrets. Any other type raises TypeError before the function runs. A result
-    that was stored without a fingerprint matches any call.
+    contain strings, bytes, None, decimals, dates, times, timedeltas, UUIDs, paths, IP addresses, enums,
+    dataclasses, and pydantic's models, URLs and secrets. Any other type raises TypeError before the function
+    runs. A result that was stored without a fingerprint matches any call.
 
     All fields of a pydantic model are compared, including excluded ones and those of a subclass, except a
     single value that a ``default_factory`` has generated, such as an ID. In a dataclass, a generated value

@@ -21,8 +21,9 @@ class Lock(SyncLock):
     node-redlock use the same layout, so their locks and this one exclude one another.
 
     You can assign to ``blocking``, ``blocking_timeout``, ``raise_on_release_error`` and ``retry`` later, and
-    add attributes of your own. Assigning to another option raises AttributeError, because it would have no
-    effect. A lock can be pickled while it is not held.
+    add attributes of your own. Assigning to another option, such as ``prefix``, has no effect; a new
+    ``name``, ``timeout``, ``sleep``, ``thread_local``, ``waiting`` or ``fence`` raises AttributeError. A lock
+    can be pickled while it is not held.
 
     A ``with`` block is recognized by its stack frame, or in code compiled with Cython by its thread or task.
     If a compiled generator can move to another thread or task inside a block, give that block its own lock

@@ -272,8 +272,8 @@ class Node:
 
         Each set of credentials, such as an IAM token or a credential provider object, gets its own
         connections. So share one provider among your clients. Of the credentials that are idle, the three
-        most recently used stay connected. The others disconnect within a minute, and reconnect when they are
-        used again.
+        most recently used stay connected. The others disconnect after an idle minute, or sooner if there are
+        more than 32, and reconnect when they are used again.
 
         A streaming provider, such as that of redis-entraid, has to start renewing an asyncio client's tokens
         in that client's event loop. An asyncio lock sees to that. Before you use a synchronous lock on such a

@@ -86,7 +86,8 @@ def trace(
 
     - ``db.system.name``: ``redis``, ``postgresql``, ``mysql`` or ``zookeeper``.
     - ``db.operation.name``: ``acquire``, ``release``, or a method such as ``take``.
-    - ``server.address``, ``server.port``, ``db.namespace``: for a lock on one Redis server.
+    - ``server.address``, ``server.port``, ``db.namespace``: for a lock on one Redis server. Behind Sentinel
+      and in a cluster, the address and the port are left out.
     - ``redbolt.group``, ``redbolt.type``: as the labels ``lock`` and ``type`` of the metrics.
     - ``redbolt.outcome``: that of the event or the call; ``interrupted`` for a cancelled acquire.
     - ``error.type``: the class of the exception, such as ``LockLost``.

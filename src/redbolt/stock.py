@@ -57,7 +57,7 @@ class Stock(StockBase):
             hash tag, as in ``"{shop}:stock:"``. A prefix given to `connect` is put before it.
         keep: how long an id is remembered after the last change of its order, or after its reservation has
             ended. Default: one day. A process with a shorter ``keep`` does not shorten the time of an
-            existing order.
+            existing order, provided that its user may run ``PTTL``.
         log: the key of a stream in which each change is logged, atomically with the change. Default None.
         lock: the name of the lock under which other code changes a count, such as ``"lock:{article}"``. A
             call that changes the count waits while that lock is held. Default None.

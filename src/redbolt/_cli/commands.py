@@ -305,8 +305,8 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     stays, and the lock is released on the other servers. --force leaves a rate limiter and a Semaphore with
     holders alone. It deletes any other count, and prints its value.
 
-    The exit code is 1 if nothing was released, 2 if every key needs --force, and 69 if too few servers
-    answer.
+    The exit code is 1 if nothing was released, 2 if every key needs --force, and 69 if no lock is found and
+    too few servers answer.
     """
     found = [admin.who(url, name)[0] for url in nodes]
     if not any(one.kind for one in found):

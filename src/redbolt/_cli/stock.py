@@ -39,9 +39,9 @@ def stock_commands() -> None:
 
     The commands take a single --node. Times are in UTC, and control characters in names are escaped.
 
-    The exit code 69 also means that the server has refused the request, or that a key holds something other
-    than a count. If the message says that a change was or may have been made, repeat it with the same --id.
-    Invalid options give the exit code 2.
+    The exit code is 69 if the server does not answer or refuses the request, or if a key holds something
+    other than a count. If the message says that a change was or may have been made, repeat it with the same
+    --id. Invalid options give the exit code 2.
 
     \b
     The fields with --json:

@@ -1,7 +1,8 @@
 """The names of a limiter's further keys. Its own key is a sorted set of bookings; see ``rate.lua``.
 
-The set has one member for each call, whatever its weight, and expires when the last call has left the longest
-window. The further keys are ``redbolt_quota:{name}:QUOTA`` and ``redbolt_claim:{name}``.
+The set has one member for each booking, whatever its weight; waiters of one process may share a booking. It
+expires when the last one has left the longest window. The further keys are ``redbolt_quota:{name}:QUOTA`` and
+``redbolt_claim:{name}``.
 """
 
 from redbolt._redis.keys import related_key

@@ -1,7 +1,8 @@
 """The table of the locks in one database, and the warnings about whatever could give a lock two holders.
 
 ``id`` is the SHA-256 of the lock's name, so names that differ in case or accents are different locks. Now and
-then, an acquire deletes rows that have been free for a day. The rows of ``once`` jobs are kept.
+then, an acquire has the renewal thread delete rows that have been free for a day. The rows of ``once`` jobs
+are kept.
 
 Each new connection runs one query on the catalog, to check the table and the server's settings.
 """

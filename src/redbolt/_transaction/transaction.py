@@ -67,9 +67,10 @@ class Transaction(ABC, Generic[Text_co]):
     value, which delays other tasks of the event loop.
 
     Attributes:
-        results: after the commit, the replies to the commands of `run`, in order: bytes, an int, None, or a
-            list. If the replies exceed 1,000,000 bytes or contain a time above 2^53, the data is written, but
-            the commit raises `ReleaseUnconfirmed` with a message that they cannot be read.
+        results: after the commit, the replies to the commands of `run`, in order: bytes (text with
+            ``decode=True``), an int, None, or a list. If the replies exceed 1,000,000 bytes or contain a time
+            above 2^53, the data is written, but the commit raises `ReleaseUnconfirmed` with a message that
+            they cannot be read.
     """
 
     results: Sequence[Any] = ()
@@ -199,9 +200,9 @@ class Transaction(ABC, Generic[Text_co]):
 
         Commands and assignments are carried out in their order. The replies are in `results` afterwards.
 
-        ``tx[key]`` reflects ``SET``, ``DEL``, ``INCRBY`` and the related counter commands, ``HSET``,
-        ``HINCRBY``, ``HDEL``, ``SADD`` and ``SREM``. Reading a key that any other command has changed raises
-        RuntimeError.
+        ``tx[key]`` reflects ``SET`` without options, ``DEL``, ``UNLINK``, ``INCR``, ``INCRBY``, ``DECR``,
+        ``DECRBY``, ``HSET``, ``HMSET``, ``HINCRBY``, ``HDEL``, ``SADD`` and ``SREM``. Reading a value that
+        any other command may have changed raises RuntimeError.
 
         The common commands on strings, hashes, lists, sets, sorted sets and streams cost the same however
         large the collection is. For others, such as ``RENAME``, ``LSET`` or ``APPEND``, the server first

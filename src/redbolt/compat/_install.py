@@ -42,8 +42,10 @@ def install() -> Callable[[], None]:
     - A test or a subclass has replaced a method that a lock uses, such as ``execute_command`` or ``set``, or
       a wrapper does more than forward these methods. redbolt would bypass that code. The wrappers of tracers,
       such as OpenTelemetry, Sentry and Datadog, do not count.
-    - It has a single connection, or has sent ``SELECT`` or ``AUTH`` since this call. redbolt might use
-      another database or user.
+    - It changes keys, or encodes commands or reads replies in its own way.
+    - It has a single connection, or has sent ``SELECT``, ``AUTH``, ``HELLO`` or ``RESET`` since this call.
+      redbolt might use another database or user.
+    - The lock's name or token is not a str or bytes of 1 to 15,999 characters.
     - It has sent ``WAIT`` or ``WAITAOF``, which would not count redbolt's writes. If redbolt has sent a lock
       before the first such call, one warning says so.
     - Its user lacks a right that redbolt needs, or redbolt's connection has just failed.

@@ -2,8 +2,9 @@
 
 On its own connections, redbolt turns ``autocommit`` on, even against ``init_connect``, and sets ``sql_mode``
 to ``STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION``. It lifts the restrictions of ``sql_safe_updates``,
-``sql_big_selects`` and ``sql_select_limit``. Each acquire and renewal checks ``read_only``. A statement that
-has lost a race under ``innodb_snapshot_isolation`` is repeated.
+``sql_big_selects`` and ``sql_select_limit``. Each acquire and renewal checks ``read_only``, but with
+``binlog_format = STATEMENT`` only the login does. A statement that has lost a race under
+``innodb_snapshot_isolation`` is repeated.
 """
 
 from __future__ import annotations

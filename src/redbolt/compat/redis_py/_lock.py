@@ -41,9 +41,10 @@ class Lock(Common[Redis], ThreadSender):
     - It is not a subclass of ``redis.lock.Lock``, and the client's hooks and metrics do not see its commands.
     - The client's ``select()`` and ``auth()`` do not apply. A client with a single connection logs one
       warning about this.
-    - Its user also needs ``TYPE``, ``GETRANGE``, and ``DELIFEQ`` or ``DELEX`` if the server has one of them.
-    - ``socket_timeout`` also applies to connecting. None means 60 seconds (10 in a cluster), because redbolt
-      needs a deadline after which it undoes an unanswered attempt.
+    - Its user also needs ``TYPE`` and ``GETRANGE``. Without ``DELIFEQ`` or ``DELEX``, releases use a script.
+    - ``socket_timeout`` also applies to connecting, unless ``socket_connect_timeout`` is shorter. None means
+      60 seconds (10 in a cluster), because redbolt needs a deadline after which it undoes an unanswered
+      attempt.
     - An acquire that is interrupted, cancelled or not answered is undone. With a token of your own, it is not
       undone after Ctrl-C, nor if it is cancelled after its reply has arrived.
     - A token is not set again while its undo is pending, because the undo would delete the new lock. On a
