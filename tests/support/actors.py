@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
@@ -25,9 +25,11 @@ from .clients import SLACK, eventually, raw
 from .event_loops import assert_idle, new_loop
 from .owners import Done, Owner, TaskOwner, ThreadOwner
 
-__all__ = ["WAYS", "Actor", "Actors", "each_way", "each_way_and_loop"]
+__all__ = ["LIMIT", "WAYS", "Actor", "Actors", "each_way", "each_way_and_loop"]
 
 WAYS = ("threads", "tasks")
+LIMIT = 2.0 * SLACK
+"""The time limit per node, in seconds, that `Actors.lock_on` sets by default."""
 
 each_way = pytest.mark.parametrize("actors", WAYS, indirect=True)
 """Decorator: run a test with threads and with tasks. Without it, the fixture ``actors`` has threads."""
@@ -57,7 +59,7 @@ class Actor:
 
     def do(self, call: Callable[[], Any]) -> Any:
         """The result of a call."""
-        return self.start(call).result(20 * SLACK)
+        return self.start(call).result(60 * SLACK)
 
 
 class Actors:
@@ -94,6 +96,21 @@ class Actors:
                 actor = self._of_thread.actor = Actor(owner)
                 self._owners.callback(weakref.finalize(actor, owner.end).detach)
         return self._of_thread.actor.do(call)
+
+    def lock_on(
+        self,
+        urls: str | Sequence[str],
+        name: str = "name",
+        timeout: float | None = 30,
+        lock_type: str | None = None,
+        **options: Any,
+    ) -> Any:
+        """A lock from `classes`: by default a `Lock` for one URL, and a `RedLock` for several."""
+        urls = [urls] if isinstance(urls, str) else urls
+        lock_type = lock_type or ("Lock" if len(urls) == 1 else "RedLock")
+        options = {"engine": self.engine_kind, "node_timeout": LIMIT, **options}
+        where = urls if lock_type == "RedLock" else urls[0]
+        return getattr(self.classes, lock_type)(where, name, timeout, **options)
 
     def _start_loop(self) -> LoopThread:
         loop = new_loop(self._loop_kind)

@@ -63,14 +63,18 @@ class TaskOwner:
 
     async def _work(self) -> None:
         while (found := await self._calls.get()) is not None:
-            call, done = found
-            try:
-                result = call()
-                if isinstance(result, Awaitable):
-                    result = await result
-                done.set_result(Done(result, time.monotonic()))
-            except Exception as error:
-                done.set_exception(error)
+            await self._make(*found)
+            del found  # an idle task must not keep the lock of its last call alive
+
+    @staticmethod
+    async def _make(call: Callable[[], Any], done: Future[Done]) -> None:
+        try:
+            result = call()
+            if isinstance(result, Awaitable):
+                result = await result
+            done.set_result(Done(result, time.monotonic()))
+        except Exception as error:
+            done.set_exception(error)
 
     def start(self, call: Callable[[], Any]) -> Future[Done]:
         """Start a call, which may return an awaitable; it begins after all earlier ones have ended."""
