@@ -9,6 +9,7 @@ import random
 import sys
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ import redbolt.asyncio
 import redbolt.compat
 from tests.long.history.claims import Event
 from tests.long.history.worker import now_ns
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import Actors
 from tests.support.clients import eventually
 
 __all__ = ["KINDS"]
@@ -39,8 +40,9 @@ class PausingWorker:
         self.number, self.kind, self.urls = settings["number"], settings["kind"], settings["urls"]
         self.healed = Path(settings["healed"])
         self.until = time.monotonic() + settings["seconds"]
-        self.loop = LoopThread() if settings["api"] == "tasks" else None
-        self.client = (redis.asyncio if self.loop else redis).Redis.from_url(self.urls[0])
+        self.actors = Actors(settings["api"], settings["engine_kind"])
+        self.has_tasks = settings["api"] == "tasks"
+        self.client = (redis.asyncio if self.has_tasks else redis).Redis.from_url(self.urls[0])
         if self.kind == INSTALLED:
             redbolt.compat.install()
         self.events: list[Event] = []
@@ -48,14 +50,13 @@ class PausingWorker:
         self.wrong: list[str] = []
 
     def lock(self, name: str, lease: float | None) -> Any:
-        module: Any = redbolt.asyncio if self.loop else redbolt
+        """Actors only acquire and release it. Its state is read directly, so that the times are exact."""
+        module: Any = redbolt.asyncio if self.has_tasks else redbolt
         if self.kind == INSTALLED:
-            lock = self.client.lock(name, lease)
-        elif self.kind == "Lock":
-            lock = module.Lock(self.client, name, lease, thread_local=False)
-        else:
-            lock = module.RedLock(self.urls, name, lease, thread_local=False)
-        return LoopThreadLock(self.loop, lock) if self.loop else lock
+            return self.client.lock(name, lease)
+        if self.kind == "Lock":
+            return module.Lock(self.client, name, lease, thread_local=False)
+        return module.RedLock(self.urls, name, lease, thread_local=False)
 
     def pause(self, where: str) -> None:
         """Sleep, more often briefly than for long. The end of the history cuts a pause short."""
@@ -70,7 +71,7 @@ class PausingWorker:
         lease = random.choice(LEASES[:-1] if self.kind == INSTALLED else LEASES)
         lock = self.lock(name, lease)
         asked = now_ns()
-        if not lock.acquire(blocking_timeout=random.choice((0, 2))):
+        if not self.actors.do(partial(lock.acquire, blocking_timeout=random.choice((0, 2)))):
             self.seen["refused"] += 1
             return
 
@@ -88,7 +89,7 @@ class PausingWorker:
             self.events.append(Event(now_ns(), "renewed", name, me, until))
 
         self.events.append(Event(now_ns(), "released", name, me))
-        lock.release()
+        self.actors.do(lock.release)
         self.seen["released"] += 1
 
     def check_recovery(self) -> None:
@@ -97,8 +98,8 @@ class PausingWorker:
         time.sleep(SHORTEST)
         lock = self.lock(f"only for {self.number}", 60)
         try:
-            lock.acquire(blocking=False)
-            lock.release()  # raises if the lock was refused
+            self.actors.do(partial(lock.acquire, blocking=False))
+            self.actors.do(lock.release)  # raises if the lock was refused
         except ERRORS as error:
             self.wrong.append(f"{self.kind} of worker {self.number} fails on healthy servers: {error!r}")
 
@@ -111,9 +112,9 @@ class PausingWorker:
             self.pause("between locks")
         self.check_recovery()
 
-        if self.loop:
-            self.loop.do(self.client.aclose())
-            self.loop.close()
+        if self.has_tasks:
+            self.actors.do(self.client.aclose)
+        self.actors.close()
         redbolt.close()
         return {"events": self.events, "seen": self.seen, "wrong": self.wrong}
 

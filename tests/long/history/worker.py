@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from functools import partial
 from typing import Any
 
 import redis
@@ -20,7 +21,7 @@ from redbolt._base import clock as _clock
 from tests.long.history.claims import Event
 from tests.long.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import Actors
 
 THREADS = 2
 NAMES = ("one", "two", "three")
@@ -44,7 +45,7 @@ class Worker:
         self.engine_kind: str = settings["engine_kind"]
         self.options: dict[str, Any] = settings.get("options", {})
         self.fenced: str | None = settings.get("fenced")
-        self.desk = LoopThread() if settings["api"] == "tasks" else None
+        self.actors = Actors(settings["api"], self.engine_kind)
         self.until = now_ns() + int(settings["seconds"] * 1e9)
         self.witness = redis.Redis.from_url(settings["witness"], socket_timeout=60)
         self.events: list[Event] = []
@@ -59,15 +60,14 @@ class Worker:
         self.wrong: list[str] = []
 
     def lock(self, name: str, length: float, renew: bool) -> Any:
+        """Actors only acquire and release it. Its state is read directly, so that the times are exact."""
         options: dict[str, Any] = {
             "renew": renew, "engine": self.engine_kind, "node_timeout": self.limit,
             "restart_grace": self.grace, "sleep": 0.05, "fence": name == self.fenced, **self.options,
         }  # fmt: skip
-        if self.desk is None:
+        if self.actors.api == "threads":
             return redbolt.RedLock(self.urls, name, length, **options)
-        return LoopThreadLock(
-            self.desk, redbolt.asyncio.RedLock(self.urls, name, length, thread_local=False, **options)
-        )
+        return redbolt.asyncio.RedLock(self.urls, name, length, thread_local=False, **options)
 
     def work(self, thread: int) -> None:
         rng = random.Random(1000 * self.number + thread)
@@ -119,7 +119,7 @@ class Worker:
             self.events.append(Event(held, "lost", name, me))
         self.events.append(Event(now_ns(), "released", name, me))
         try:
-            lock.release()
+            self.actors.do(lock.release)
         except LockError:
             self.seen["not released"] += 1
 
@@ -127,10 +127,11 @@ class Worker:
         """Wait for the lock. A worker next to the servers polls every millisecond instead."""
         deadline = time.monotonic() + limit
         while self.asks and time.monotonic() < deadline:
-            if lock.acquire(blocking=False):
+            if self.actors.do(partial(lock.acquire, blocking=False)):
                 return True
             time.sleep(0.001)
-        return bool(lock.acquire(blocking_timeout=max(0.0, deadline - time.monotonic())))
+        left = max(0.0, deadline - time.monotonic())
+        return bool(self.actors.do(partial(lock.acquire, blocking_timeout=left)))
 
     def valid_until(self, lock: Any) -> int:
         """The end of the lock's validity by the shared clock; 0 if it is no longer held."""
@@ -143,8 +144,7 @@ class Worker:
             thread.start()
         for thread in threads:
             thread.join()
-        if self.desk is not None:
-            self.desk.close()
+        self.actors.close()
         redbolt.close()
         return {"events": self.events, "seen": self.seen, "wrong": self.wrong}
 
