@@ -24,8 +24,7 @@ from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import outage, table, wait_loop
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
-from tests.support.actors import Actors
-from tests.support.both_apis import WAYS, Make, making
+from tests.support.actors import WAYS, Actors
 from tests.support.clients import (
     Client,
     agents,
@@ -242,9 +241,14 @@ def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
 
 
 @pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    """Makes a lock, for threads or for tasks."""
-    with making(request.param, engine_kind) as make:
+def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
+    """`Actors.lock_on`, for threads or for tasks. All callers share the lease, unless it is reentrant."""
+    with closing(Actors(request.param, engine_kind)) as actors:
+
+        def make(*arguments: Any, lock_type: str | None = None, **options: Any) -> Any:
+            is_per_caller = lock_type == "ReentrantLock"
+            return actors.lock_on(*arguments, lock_type=lock_type, thread_local=is_per_caller, **options)
+
         yield make
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.both_apis import WAYS
+from tests.support.actors import WAYS
 from tests.support.clients import SLACK, raw
 from tests.support.programs import finish, program
 from tests.support.time_checks import check_of_time

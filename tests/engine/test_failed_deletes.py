@@ -18,7 +18,7 @@ from redbolt._redis.commands import EXTEND, HAND_OFF, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.support.both_apis import LIMIT, WAYS
+from tests.support.actors import LIMIT, WAYS
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.leases import settled
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said, warmed_up

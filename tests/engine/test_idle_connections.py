@@ -19,7 +19,6 @@ import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import Make
 from tests.support.clients import SLACK, agents, eventually, open_sockets, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
@@ -41,7 +40,7 @@ def middle(valkey: LocalNode) -> Iterator[Middlebox]:
 @pytest.mark.timing
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
 def test_a_job_that_runs_every_ten_minutes(
-    make: Make, middle: Middlebox, clock: Callable[[float], None], reset: bool
+    make, middle: Middlebox, clock: Callable[[float], None], reset: bool
 ) -> None:
     lock = make(middle.url)
     for _ in range(4):
@@ -58,7 +57,7 @@ def test_a_job_that_runs_every_ten_minutes(
 
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
 def test_the_release_of_a_long_job(
-    make: Make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None], reset: bool
+    make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None], reset: bool
 ) -> None:
     lock = make(middle.url, timeout=3600)
     assert lock.acquire(blocking=False)
@@ -72,7 +71,7 @@ def test_the_release_of_a_long_job(
 
 
 @pytest.mark.timing
-def test_all_nodes_forget(make: Make, valkeys: LocalNodes, clock: Callable[[float], None]) -> None:
+def test_all_nodes_forget(make, valkeys: LocalNodes, clock: Callable[[float], None]) -> None:
     middles = [Middlebox(server) for server in list(valkeys)[:3]]
     try:
         lock = make([middle.url for middle in middles])
@@ -94,9 +93,7 @@ def test_all_nodes_forget(make: Make, valkeys: LocalNodes, clock: Callable[[floa
             middle.close()
 
 
-def test_renewals_go_on(
-    make: Make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
-) -> None:
+def test_renewals_go_on(make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]) -> None:
     """A lease of an hour is renewed every twenty minutes: its connection is idle in between."""
     lock = make(middle.url, timeout=3600, renew=True)
     assert lock.acquire(blocking=False)
@@ -136,7 +133,7 @@ def test_an_idle_connection_is_asked_first(
 
 @pytest.mark.timing
 def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
-    make: Make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
+    make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
 ) -> None:
     lock = make(middle.url, node_timeout=0.2 * SLACK)
     assert lock.acquire(blocking=False)
@@ -177,7 +174,7 @@ def close_connections(server: LocalNode) -> None:
 
 
 @pytest.mark.every_case
-def test_a_connection_that_the_server_has_closed_fails_no_call(make: Make, valkey: LocalNode, clock) -> None:
+def test_a_connection_that_the_server_has_closed_fails_no_call(make, valkey: LocalNode, clock) -> None:
     lock = make(valkey.url, timeout=3600)
     assert lock.acquire(blocking=False)
     lock.release()
@@ -226,7 +223,7 @@ def is_closed_by_peer(one: socket.socket) -> bool:
     return bool(poll.poll(0))
 
 
-def test_a_connection_that_the_server_has_closed_fails_no_renewal(make: Make, valkey, clock) -> None:
+def test_a_connection_that_the_server_has_closed_fails_no_renewal(make, valkey, clock) -> None:
     lock = make(valkey.url, timeout=60, renew=True)
     assert lock.acquire(blocking=False)
     renewal = lock.lease.renewal
@@ -315,7 +312,7 @@ def our_sockets(port: int) -> Iterator[socket.socket]:
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has other names for it")
-def test_every_connection_uses_tcp_keepalive_including_the_trackers(make: Make, valkey: LocalNode) -> None:
+def test_every_connection_uses_tcp_keepalive_including_the_trackers(make, valkey: LocalNode) -> None:
     raw(valkey, "SET", NAME, "somebody else's")
     lock = make(valkey.url, blocking_timeout=30)
     before = len(list(our_sockets(valkey.port)))

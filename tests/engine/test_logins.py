@@ -15,18 +15,11 @@ from redis.credentials import UsernamePasswordCredentialProvider
 import redbolt
 from redbolt._engine import engine_for, engines, registry
 from redbolt.local import LocalCluster, LocalNode, LocalSentinels
-from tests.support.both_apis import WAYS, Make, making, use
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
 FEW = 3  # idle logins that stay connected
-
-
-@pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    with making(request.param, engine_kind) as made:
-        yield made
 
 
 @pytest.fixture
@@ -65,13 +58,20 @@ def in_time(clock: Callable[[float], None], predicate: Callable[[], object]) -> 
     eventually(lambda: predicate() or clock(2), 20)
 
 
-def crowd(make: Make, url: str, count: int = 8, **options: object) -> None:
+def use(lock) -> None:
+    assert lock.acquire(blocking=False)
+    assert lock.extend(60)
+    assert lock.owned()
+    lock.release()
+
+
+def crowd(make, url: str, count: int = 8, **options: object) -> None:
     for number in range(count):
         use(make(login(url, number), f"order:{number}", **options))
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-def test_idle_logins_go(make: Make, server: LocalNode, clock, lock_type: str) -> None:
+def test_idle_logins_go(make, server: LocalNode, clock, lock_type: str) -> None:
     crowd(make, server.url, 12, lock_type=lock_type)
     assert connections(server) >= 12
     in_time(clock, lambda: connections(server) <= FEW and logins() <= FEW)
@@ -91,12 +91,12 @@ def test_a_provider_for_each_client_is_freed(server: LocalNode, clock) -> None:
 
 
 @pytest.mark.slow
-def test_a_flood_of_logins_is_bounded_at_once(make: Make, server: LocalNode) -> None:
+def test_a_flood_of_logins_is_bounded_at_once(make, server: LocalNode) -> None:
     crowd(make, server.url, 400)
     eventually(lambda: connections(server) <= 40 and logins() <= 300)
 
 
-def test_engines_for_different_servers_and_databases_stay(make: Make, server: LocalNode, clock) -> None:
+def test_engines_for_different_servers_and_databases_stay(make, server: LocalNode, clock) -> None:
     for db in range(1, 7):
         use(make(f"redis://tenant:secret@{server.host}:{server.port}/{db}"))
     crowd(make, server.url)
@@ -104,7 +104,7 @@ def test_engines_for_different_servers_and_databases_stay(make: Make, server: Lo
     assert logins() == 6 + FEW
 
 
-def test_kept_locks_lose_their_connections_and_go_on_working(make: Make, server: LocalNode, clock) -> None:
+def test_kept_locks_lose_their_connections_and_go_on_working(make, server: LocalNode, clock) -> None:
     locks = [make(login(server.url, number)) for number in range(8)]
     for _ in range(2):
         for lock in locks:
@@ -112,7 +112,7 @@ def test_kept_locks_lose_their_connections_and_go_on_working(make: Make, server:
         in_time(clock, lambda: connections(server) <= FEW)
 
 
-def test_a_holder_and_a_waiter_are_not_harmed(make: Make, server: LocalNode, clock) -> None:
+def test_a_holder_and_a_waiter_are_not_harmed(make, server: LocalNode, clock) -> None:
     holder = make(login(server.url, "holder"), timeout=3600, renew=True)
     waiter = make(login(server.url, "waiter"), timeout=3600)
     assert holder.acquire()
@@ -126,7 +126,7 @@ def test_a_holder_and_a_waiter_are_not_harmed(make: Make, server: LocalNode, clo
 
 
 def test_an_engine_that_owes_an_undo_stays(
-    make: Make, engine_kind: str, server: LocalNode, clock, monkeypatch
+    make, engine_kind: str, server: LocalNode, clock, monkeypatch
 ) -> None:
     monkeypatch.setattr(registry, "_IDLE_NS", 30_000_000_000)  # this undo is given up after a minute
     raw(server, "SET", "name", "token")
@@ -146,7 +146,7 @@ def test_an_engine_that_owes_an_undo_stays(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cluster", "sentinels"])
-def test_clusters_and_sentinels(make: Make, clock, kind: str) -> None:
+def test_clusters_and_sentinels(make, clock, kind: str) -> None:
     is_cluster = kind == "cluster"
     with LocalCluster(1, 0, node_timeout=30) if is_cluster else LocalSentinels(1, 1, down_after=30) as group:
         permit(*(group if is_cluster else [group.primary, *group.sentinels]))

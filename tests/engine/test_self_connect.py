@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.both_apis import WAYS
+from tests.support.actors import WAYS
 from tests.support.clients import SLACK
 from tests.support.programs import program
 from tests.support.programs.island import NO_ISLAND

@@ -6,17 +6,16 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from typing import Any, TypeAlias
 
 import pytest
 
 import redbolt
-import redbolt.asyncio
 from redbolt import NodesUnavailable, ReleaseUnconfirmed
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import WAYS, Actors
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.faults import E, within
 from tests.support.requests import InBackground, by_name
@@ -152,27 +151,11 @@ def bad(_servers: dict[str, LocalNode], word: str) -> LocalNode:
     return _servers[word]
 
 
-@pytest.fixture(params=["threads", "tasks"])
+@pytest.fixture(params=WAYS)
 def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
     """Give a function that makes a lock, for threads or for tasks."""
-    with ExitStack() as stack:
-        desk = LoopThread() if request.param == "tasks" else None
-        if desk is not None:
-            stack.callback(desk.close)
-
-        def lock(*urls: str, **options: Any) -> Any:
-            faces: Any = redbolt if desk is None else redbolt.asyncio
-            options = {"engine": engine_kind, "node_timeout": LIMIT, "sleep": 0.05, **options}
-            if desk is not None:
-                options["thread_local"] = False
-            made = (
-                faces.Lock(urls[0], NAME, 10, **options)
-                if len(urls) == 1
-                else faces.RedLock(urls, NAME, 10, **options)
-            )
-            return made if desk is None else LoopThreadLock(desk, made)
-
-        yield lock
+    with closing(Actors(request.param, engine_kind)) as actors:
+        yield lambda *urls: actors.lock_on(urls, NAME, 10, node_timeout=LIMIT, sleep=0.05)
 
 
 # ---- their effect on a lock ----

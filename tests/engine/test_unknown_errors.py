@@ -14,7 +14,6 @@ from redbolt._redis.commands import COMMANDS, EXISTS, RELEASE, Command, Decoder
 from redbolt._redis.packing import pack_arguments
 from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import Make, use
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import TOKEN, ask, by_name, causes, said, warmed_up
 from tests.support.resp import OK, command, error, reply_length
@@ -67,23 +66,25 @@ class Proxy(ScriptedNode):
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "RedLock"])
 @pytest.mark.parametrize("words", WORDS)
-def test_a_lock_behind_a_proxy(make: Make, valkeys: LocalNodes, lock_type: str, words: str) -> None:
+def test_a_lock_behind_a_proxy(make, valkeys: LocalNodes, lock_type: str, words: str) -> None:
     """The proxy accepts only SET, reads and EVAL."""
     refused = dict.fromkeys((*ENVOY, "EVALSHA", "IFEQ", "PING"), words)
     servers = list(valkeys)[: 3 if lock_type == "RedLock" else 1]
     proxies = [Proxy(server, refused) for server in servers]
     try:
-        urls = [proxy.url for proxy in proxies]
-        lock = make(urls if lock_type == "RedLock" else urls[0], lock_type=lock_type)
+        lock = make([proxy.url for proxy in proxies], lock_type=lock_type)
         for _ in range(2):
-            use(lock)
+            assert lock.acquire(blocking=False)
+            assert lock.extend(60)
+            assert lock.owned()
+            lock.release()
             eventually(lambda: [raw(server, "EXISTS", NAME) for server in servers] == [0] * len(servers))
     finally:
         for proxy in proxies:
             proxy.close()
 
 
-def test_who_waits_behind_a_proxy_polls(make: Make, valkey: LocalNode) -> None:
+def test_who_waits_behind_a_proxy_polls(make, valkey: LocalNode) -> None:
     refused = dict.fromkeys(ENVOY, WORDS[0])
     with Proxy(valkey, refused) as proxy:
         raw(valkey, "SET", NAME, "somebody else's", "PX", int(300 * SLACK))
@@ -93,7 +94,7 @@ def test_who_waits_behind_a_proxy_polls(make: Make, valkey: LocalNode) -> None:
 
 
 @pytest.mark.parametrize("words", [OF_OTHER_TYPE, "WRONGTYPE Operation against a key of another kind"])
-def test_a_lock_whose_name_has_another_type_now_is_lost(make: Make, valkey: LocalNode, words: str) -> None:
+def test_a_lock_whose_name_has_another_type_now_is_lost(make, valkey: LocalNode, words: str) -> None:
     with Proxy(valkey, {"DELIFEQ": WORDS[1], "DELEX": words}) as proxy:
         lock = make(proxy.url)
         assert lock.acquire(blocking=False)
@@ -193,7 +194,7 @@ def test_what_a_node_lacks_is_found_out_anew(
         ask(engine, EXISTS)
 
 
-def test_an_error_of_the_last_variant_is_reported(make: Make, valkey: LocalNode) -> None:
+def test_an_error_of_the_last_variant_is_reported(make, valkey: LocalNode) -> None:
     refused = dict.fromkeys((*ENVOY, "EVALSHA", "EVAL"), WORDS[0])
     with Proxy(valkey, refused) as proxy:
         lock = make(proxy.url)

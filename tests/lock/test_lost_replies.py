@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any, Literal
 
 import pytest
 
-import redbolt
-import redbolt.asyncio
 from redbolt import LockError, LockLost
 from redbolt.local import LocalNodes
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import Actors
 from tests.support.clients import BRIEF, PATIENT, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
@@ -29,27 +27,11 @@ class Wire:
         self._stack = ExitStack()
         self.nodes = list(nodes)[:count]
         self.proxies = [self._stack.enter_context(FaultProxy(node)) for node in self.nodes]
-        self._desk = LoopThread() if api == "tasks" else None
-        if self._desk is not None:
-            self._stack.callback(self._desk.close)
-        self._kind = engine_kind
+        self._actors = self._stack.enter_context(closing(Actors(api, engine_kind)))
 
     def lock(self, **options: Any) -> Any:
-        faces: Any = redbolt if self._desk is None else redbolt.asyncio
-        urls = [proxy.url for proxy in self.proxies]
-        options = {
-            "engine": self._kind,
-            "node_timeout": BRIEF,
-            "thread_local": False,
-            "sleep": 0.02,
-            **options,
-        }
-        made = (
-            faces.Lock(urls[0], NAME, 20, **options)
-            if len(urls) == 1
-            else faces.RedLock(urls, NAME, 20, **options)
-        )
-        return made if self._desk is None else LoopThreadLock(self._desk, made)
+        options = {"node_timeout": BRIEF, "thread_local": False, "sleep": 0.02, **options}
+        return self._actors.lock_on([proxy.url for proxy in self.proxies], NAME, 20, **options)
 
     def replies(self) -> int:
         """The number of replies from the node that has sent the most."""
@@ -167,7 +149,7 @@ def test_hand_off(wire: Wire) -> None:
         lock, next_one = wire.lock(), wire.lock()
         assert until_it_works(lambda: lock.acquire(blocking_timeout=5 * SLACK))
         waiting = InBackground(lambda: next_one.acquire(blocking_timeout=10 * SLACK))
-        eventually(lambda: (lock if isinstance(lock, redbolt.Lock) else lock.lock)._wait_queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
         if lose is not None:
             wire.lose(*lose)
         until_it_works(lock.release)

@@ -1,4 +1,4 @@
-"""Use `redbolt.asyncio` locks from a thread, so that tests for threads also run with them."""
+"""An event loop in a thread of its own, in which other threads run coroutines."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 import redbolt.asyncio
-from redbolt.lease import Lease
 
 from .clients import SLACK
 
-__all__ = ["LoopThread", "LoopThreadLock"]
+__all__ = ["LoopThread"]
 
 T = TypeVar("T")
 _LIMIT = 60.0 * SLACK
@@ -45,52 +44,3 @@ class LoopThread:
         self._thread.join()
         self._loop.close()
         assert not self._complaints, self._complaints
-
-
-class LoopThreadLock:
-    """A `redbolt.asyncio` lock with the methods of a lock for threads; all threads share its lease."""
-
-    def __init__(self, desk: LoopThread, lock: redbolt.asyncio.Lock) -> None:
-        self._desk, self.lock = desk, lock
-
-    def acquire(self, **arguments: Any) -> bool:
-        async def call() -> bool:
-            return await self.lock.acquire(**arguments)
-
-        return self._desk.do(call())
-
-    def extend(self, *arguments: Any, **options: Any) -> bool:
-        async def call() -> bool:
-            return await self.lock.extend(*arguments, **options)
-
-        return self._desk.do(call())
-
-    def release(self) -> None:
-        async def call() -> None:
-            await self.lock.release()
-
-        self._desk.do(call())
-
-    def owned(self) -> bool:
-        async def call() -> bool:
-            return await self.lock.owned()
-
-        return self._desk.do(call())
-
-    def __enter__(self) -> LoopThreadLock:
-        assert self.acquire()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.release()
-
-    @property
-    def held(self) -> bool:
-        return self.lock.held
-
-    @property
-    def lease(self) -> Lease | None:
-        return self.lock.lease
-
-    def left(self) -> float:
-        return self.lock.left()

@@ -17,11 +17,10 @@ from types import TracebackType
 from typing import Any
 
 import redbolt
-import redbolt.asyncio
 from redbolt.local import LocalNode, LocalNodes
 
+from .actors import Actors
 from .all_nodes import ask_all
-from .async_in_thread import LoopThread, LoopThreadLock
 from .clients import SLACK
 from .proxy import FaultProxy
 from .resp import NIL, OK, command, push, reply_length
@@ -283,9 +282,8 @@ class Field:
     ) -> None:
         self.of, self.fault, self.engine_kind = of, fault, engine_kind
         self._stack = ExitStack()
-        self._desk = LoopThread() if tasks else None
-        if self._desk is not None:
-            self._stack.callback(self._desk.close)
+        self._actors = Actors("tasks" if tasks else "threads", engine_kind)
+        self._stack.callback(self._actors.close)
         self.bad = [FAULTS[fault](servers[i]) for i in range(bad)]
         for one in self.bad:
             self._stack.callback(one.close)
@@ -300,18 +298,8 @@ class Field:
 
     def lock(self, name: str, timeout: float = 10.0, **options: Any) -> Any:
         """A lock on these nodes, with the time limit `T` per node."""
-        options.setdefault("node_timeout", T)
-        options.setdefault("engine", self.engine_kind)
-        options.setdefault("blocking", False)
-        faces: Any = redbolt
-        if self._desk is not None:
-            faces = redbolt.asyncio
-            options["thread_local"] = False
-        if self.of == 1:
-            made = faces.Lock(self.urls[0], name, timeout, **options)
-        else:
-            made = faces.RedLock(self.urls, name, timeout, **options)
-        return made if self._desk is None else LoopThreadLock(self._desk, made)
+        options = {"node_timeout": T, "blocking": False, **options}
+        return self._actors.lock_on(self.urls, name, timeout, **options)
 
     def warm_up(self) -> None:
         """Open connections to all nodes, with a longer time limit than `T`."""

@@ -16,7 +16,7 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable
 from redbolt.local import LocalNodes
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.programs import expect, finish, program, tell
 from tests.support.proxy import FaultProxy
@@ -31,23 +31,15 @@ class Hammer:
     """Threads that each acquire and release a lock of their own, until the end of the block."""
 
     def __init__(self, urls: list[str], engine_kind: str, api: str) -> None:
-        self._desk = LoopThread() if api == "tasks" else None
-        faces: Any = redbolt if self._desk is None else redbolt.asyncio
+        self._actors = Actors(api, engine_kind)
         self.cycles = [0] * THREADS
         self.faults: Counter[str] = Counter()
         """How often each cause was reported."""
         self._stop = threading.Event()
-        options: dict[str, Any] = {"engine": engine_kind, "blocking": False, "node_timeout": 1.0 * SLACK}
-        if self._desk is not None:
-            options["thread_local"] = False
         locks = [
-            faces.Lock(urls[0], f"name {number}", 10, **options)
-            if len(urls) == 1
-            else faces.RedLock(urls, f"name {number}", 10, **options)
+            self._actors.lock_on(urls, f"name {number}", 10, blocking=False, node_timeout=1.0 * SLACK)
             for number in range(THREADS)
         ]
-        if self._desk is not None:
-            locks = [LoopThreadLock(self._desk, lock) for lock in locks]
         self._threads = [
             threading.Thread(target=self._work, args=(number, lock)) for number, lock in enumerate(locks)
         ]
@@ -72,8 +64,7 @@ class Hammer:
         self._stop.set()
         for thread in self._threads:
             thread.join()
-        if self._desk is not None:
-            self._desk.close()
+        self._actors.close()
 
     def served(self) -> None:
         """Wait until each thread has done some more cycles."""

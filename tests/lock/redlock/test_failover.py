@@ -15,7 +15,6 @@ import pytest
 from redbolt import NodesUnavailable
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import Make
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
@@ -50,7 +49,7 @@ def service(valkeys: LocalNodes) -> Iterator[Service]:
     raw(old, "REPLICAOF", "NO", "ONE")
 
 
-def test_the_first_try_after_a_failover_succeeds(make: Make, service: Service) -> None:
+def test_the_first_try_after_a_failover_succeeds(make, service: Service) -> None:
     lock = make(service.url)
     assert lock.acquire(blocking=False)
     lock.release()
@@ -63,7 +62,7 @@ def test_the_first_try_after_a_failover_succeeds(make: Make, service: Service) -
 
 
 @pytest.mark.parametrize("verb", ["release", "extend", "owned"])
-def test_a_lock_that_is_held_goes_on(make: Make, service: Service, verb: str) -> None:
+def test_a_lock_that_is_held_goes_on(make, service: Service, verb: str) -> None:
     lock = make(service.url)
     assert lock.acquire(blocking=False)
     service.fail_over(NAME)
@@ -76,7 +75,7 @@ def test_a_lock_that_is_held_goes_on(make: Make, service: Service, verb: str) ->
     assert raw(service.new, "EXISTS", NAME) == 0
 
 
-def test_every_connection_of_the_process_is_of_the_same_doubt(make: Make, service: Service) -> None:
+def test_every_connection_of_the_process_is_of_the_same_doubt(make, service: Service) -> None:
     """Four threads have a connection each, and after the failover none of their attempts fails."""
     locks = [make(service.url, f"{number}") for number in range(4)]
     barrier = threading.Barrier(len(locks))
@@ -96,7 +95,7 @@ def test_every_connection_of_the_process_is_of_the_same_doubt(make: Make, servic
 
 
 @pytest.mark.slow
-def test_a_renewed_lock_survives(make: Make, service: Service) -> None:
+def test_a_renewed_lock_survives(make, service: Service) -> None:
     lock = make(service.url, timeout=1.2 * SLACK, renew=True)
     assert lock.acquire(blocking=False)
     lease = lock.lease
@@ -113,7 +112,7 @@ def test_a_renewed_lock_survives(make: Make, service: Service) -> None:
 
 
 @pytest.mark.slow
-def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make: Make, service: Service) -> None:
+def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make, service: Service) -> None:
     for server in (service.old, service.new):
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
     lock = make(service.url, blocking_timeout=20 * SLACK)
@@ -126,7 +125,7 @@ def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make: Make, serv
 
 
 @contextmanager
-def trying(make: Make, url: str, seconds: float) -> Iterator[set[str]]:
+def trying(make, url: str, seconds: float) -> Iterator[set[str]]:
     """Attempts without a pause; yields the causes of their errors."""
     lock, told = make(url), set[str]()
     end = time.monotonic() + seconds
@@ -137,7 +136,7 @@ def trying(make: Make, url: str, seconds: float) -> Iterator[set[str]]:
     yield told
 
 
-def test_a_server_that_stays_a_replica_is_not_connected_to_for_each_try(make: Make, service: Service) -> None:
+def test_a_server_that_stays_a_replica_is_not_connected_to_for_each_try(make, service: Service) -> None:
     raw(service.old, "REPLICAOF", service.new.host, service.new.port)
     seconds = 0.8
     with trying(make, service.url, seconds) as told:

@@ -9,10 +9,10 @@ import pytest
 import redis
 
 import redbolt
+import redbolt.asyncio
 from redbolt import Locker, LockLost, NodesUnavailable, RedLock, ReentrantLock, SetupError
 from redbolt._engine import Settings
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.async_in_thread import LoopThreadLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import Field
 from tests.support.requests import InBackground
@@ -52,7 +52,7 @@ def test_a_quorum_that_has_forgotten_grants_twice_or_not(
         first = field.lock(NAME, LEASE, quorum=5, **options)
         second = field.lock(NAME, LEASE, **options)
         eventually(lambda: granted(first), 3 * LEASE + 2, "all servers are old enough")
-        engine = (first.lock if isinstance(first, LoopThreadLock) else first)._lock_engine
+        engine = first._lock_engine
         eventually(lambda: not engine.pending(first.lease.token), what="all servers have answered")
         for server in list(valkeys)[3:]:
             raw(server, "DEL", NAME)

@@ -7,13 +7,13 @@ import resource
 import sys
 import time
 import warnings
+from functools import partial
 from typing import Any
 
 import redbolt
 from redbolt._engine import engine_for
 from redbolt.node import as_node
-from tests.support.both_apis import making
-from tests.support.clients import eventually, raw, thread_count
+from tests.support.clients import SLACK, eventually, raw, thread_count
 from tests.support.programs import main
 from tests.support.time_checks import check_of_time
 
@@ -65,23 +65,28 @@ def no_threads(url: str, engine_kind: str, lock_type: str, renew: bool) -> dict[
     """Acquire a lock as a user who may not start threads."""
     engine_for((as_node(url),), engine_kind)
     raw(url, "PING")  # load everything from disk before the permissions are dropped
-    with making("threads", engine_kind) as make:
-        lock = make(url, "warm", 5, lock_type=lock_type)
-        lock.acquire()
+    options = {
+        "engine": engine_kind,
+        "node_timeout": 2.0 * SLACK,
+        "thread_local": lock_type == "ReentrantLock",
+    }
+    make = partial(getattr(redbolt, lock_type), url, **options)
+    lock = make("warm", 5)
+    lock.acquire()
+    lock.release()
+    redbolt.close()
+    eventually(lambda: thread_count() == 1)
+    resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+    os.setresuid(54321, 54321, 54321)
+    lock = make("name", 5, renew=renew)
+    try:
+        told = repr(lock.acquire(blocking=False))
+    except RuntimeError as error:
+        told = f"RuntimeError: {error}"
+    there = raw(url, "EXISTS", "name")
+    if told == "True":
         lock.release()
-        redbolt.close()
-        eventually(lambda: thread_count() == 1)
-        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
-        os.setresuid(54321, 54321, 54321)
-        lock = make(url, "name", 5, lock_type=lock_type, renew=renew)
-        try:
-            told = repr(lock.acquire(blocking=False))
-        except RuntimeError as error:
-            told = f"RuntimeError: {error}"
-        there = raw(url, "EXISTS", "name")
-        if told == "True":
-            lock.release()
-        return {"told": told, "there": there, "left": raw(url, "EXISTS", "name")}
+    return {"told": told, "there": there, "left": raw(url, "EXISTS", "name")}
 
 
 def forks(url: str, engine_kind: str) -> list[str]:

@@ -8,13 +8,11 @@ import json
 import sys
 import tracemalloc
 from pathlib import Path
-from typing import Any
 
 import redbolt
-import redbolt.asyncio
 from redbolt import LockError
 from redbolt._pure.pool import _pools
-from tests.support.async_in_thread import LoopThread, LoopThreadLock
+from tests.support.actors import WAYS, Actors
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
 from tests.support.programs.leaks import forgotten
@@ -45,21 +43,13 @@ def allocated() -> int:
     return 0
 
 
-def use(urls: list[str], engine_kind: str, desk: LoopThread | None, limit: float) -> int:
+def use(urls: list[str], actors: Actors, limit: float) -> int:
     """Acquire and release locks, some of them renewed. Returns how often that succeeded."""
-    faces: Any = redbolt if desk is None else redbolt.asyncio
     good = 0
     for number in range(CYCLES):
-        options: dict[str, Any] = {
-            "engine": engine_kind, "blocking": False, "node_timeout": limit, "renew": number % 3 == 0,
-        }  # fmt: skip
-        if desk is not None:
-            options["thread_local"] = False
-        lock = (faces.Lock if len(urls) == 1 else faces.RedLock)(
-            urls[0] if len(urls) == 1 else urls, f"name {number % 4}", 10, **options
+        lock = actors.lock_on(
+            urls, f"name {number % 4}", 10, blocking=False, node_timeout=limit, renew=number % 3 == 0
         )
-        if desk is not None:
-            lock = LoopThreadLock(desk, lock)
         with contextlib.suppress(LockError):
             if lock.acquire():
                 try:
@@ -101,16 +91,17 @@ def rounds(urls: list[str], engine_kind: str) -> None:
         return None if is_more else now
 
     def is_well() -> bool:
-        return all(use(urls, engine_kind, one, 0.5 * SLACK) == CYCLES for one in (None, desk))
+        return all(use(urls, actors, 0.5 * SLACK) == CYCLES for actors in both)
 
     while sys.stdin.readline():
-        desk = LoopThread()
-        for one in (None, desk):
-            use(urls, engine_kind, one, 0.02 * SLACK)
+        both = [Actors(way, engine_kind) for way in WAYS]
+        for actors in both:
+            use(urls, actors, 0.02 * SLACK)
         print("used", flush=True)
         sys.stdin.readline()
         eventually(is_well, 10)
-        desk.close()
+        for actors in both:
+            actors.close()
         eventually(is_forgotten, 5, "no engine is left")
         left = eventually(settled, 5, "all is closed")
         first = first or left or {}

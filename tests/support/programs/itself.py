@@ -6,12 +6,13 @@ from __future__ import annotations
 
 import logging
 import socket
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from redbolt import LockError
-from tests.support.both_apis import making
+from tests.support.actors import Actors
 from tests.support.clients import eventually
 from tests.support.programs import main
 from tests.support.programs.island import leave
@@ -39,8 +40,8 @@ def meets_itself(engine_kind: str, api: str) -> None:
         one.connect(("127.0.0.1", PORT))
         assert one.getsockname() == one.getpeername()
         one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-    with making(api, engine_kind) as make:
-        lock = make(f"redis://127.0.0.1:{PORT}")
+    with closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(f"redis://127.0.0.1:{PORT}")
         for _ in range(5):
             with pytest.raises(LockError, match="refused"):
                 lock.acquire(blocking_timeout=0.2)

@@ -6,11 +6,12 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import redbolt
-from tests.support.both_apis import making
+from tests.support.actors import Actors
 from tests.support.clients import SLACK, raw
 from tests.support.programs import main
 
@@ -28,8 +29,8 @@ def silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[
     """
     has(path, dead, good)
     took = []
-    with making(api, engine_kind) as make:
-        lock = make(URL, node_timeout=0.4 * SLACK, blocking_timeout=10 * SLACK, sleep=0.05)
+    with closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(URL, node_timeout=0.4 * SLACK, blocking_timeout=10 * SLACK, sleep=0.05)
         for _ in range(2):
             started = time.monotonic()
             assert lock.acquire()
@@ -42,8 +43,8 @@ def silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[
 def refusing(path: str, engine_kind: str, api: str, dead: int, good: int) -> None:
     """The first address refuses connections: the second one is tried in the same request."""
     has(path, dead, good)
-    with making(api, engine_kind) as make:
-        lock = make(URL)
+    with closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(URL)
         assert lock.acquire(blocking=False)
         lock.release()
 
@@ -51,8 +52,8 @@ def refusing(path: str, engine_kind: str, api: str, dead: int, good: int) -> Non
 def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
     """The name resolves to another server after the first one has become a replica."""
     has(path, int(old.rpartition(":")[2]))
-    with making(api, engine_kind) as make:
-        lock = make(URL)
+    with closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(URL)
         assert lock.acquire(blocking=False)
         lock.release()
         has(path, int(new.rpartition(":")[2]))
@@ -66,8 +67,8 @@ def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> 
     """The name resolves to two servers, and the first one is a replica."""
     raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
     has(path, *[int(url.rpartition(":")[2]) for url in (old, new)])
-    with making(api, engine_kind) as make:
-        lock = make(URL, blocking_timeout=10 * SLACK, sleep=0.05)
+    with closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(URL, blocking_timeout=10 * SLACK, sleep=0.05)
         assert lock.acquire()
         lock.release()
     return {}
