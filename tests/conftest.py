@@ -12,12 +12,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 
 import redbolt
+import redbolt.asyncio
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for
@@ -80,6 +81,12 @@ def engine_kind(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     choose(name)
     return name
+
+
+@pytest.fixture
+def forced_engine(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each engine in turn, also for locks that name none."""
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
 
 
 @pytest.fixture(params=LOOPS)
@@ -257,6 +264,17 @@ def api(request: pytest.FixtureRequest) -> str:
     """Locks for threads, and those of `redbolt.asyncio`."""
     name: str = request.param
     return name
+
+
+@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=WAYS)
+def module(request: pytest.FixtureRequest) -> ModuleType:
+    """The module with the locks for threads, and that with the locks for tasks."""
+    return request.param
+
+
+@pytest.fixture
+def task_lock(engine_kind: str, valkey: LocalNode) -> redbolt.asyncio.Lock:
+    return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
 
 
 @pytest.fixture

@@ -25,6 +25,8 @@ from tests.support.async_in_thread import LoopThread
 from tests.support.clients import eventually, raw
 from tests.support.refusals import NOSCRIPT, READONLY, UNKNOWN_COMMAND, Refuser
 
+pytestmark = pytest.mark.usefixtures("forced_engine")
+
 REFUSALS = (READONLY, NOSCRIPT, UNKNOWN_COMMAND)
 CONFIRMED = {"replicas": 1, "node_timeout": LIMIT}
 OWN_SERVERS = "quorum"  # only the servers that a test can put a forwarder before offer it
@@ -83,11 +85,6 @@ def behind_refuser(case, valkey):
             assert visit.leave() is None
         yield scene, refuser
     redbolt.close()
-
-
-@pytest.fixture(autouse=True)
-def _engine(engine_kind, monkeypatch):
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
 
 
 def refusals_of_attempts(lock_type):

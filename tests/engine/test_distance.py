@@ -1,10 +1,8 @@
 """The default node timeout follows the distance of the servers; one that is given is fixed."""
 
 import asyncio
-import inspect
 import os
 import pickle
-import re
 import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from itertools import cycle, product
@@ -13,11 +11,13 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt import NodesUnavailable, RedLock
+from redbolt import RedLock
 from redbolt._redis.timeouts import adaptive_ns, longest_ns, shortened_ns
 from tests.conftest import KINDS
 from tests.support.clients import eventually
 from tests.support.distance import DistantServers
+from tests.support.event_loops import awaited
+from tests.support.lock_uses import limit_ms
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
@@ -36,27 +36,16 @@ def away(tmp_path, monkeypatch):
         redbolt.close()
 
 
-async def result(value):
-    return await value if inspect.isawaitable(value) else value
-
-
-def limit_ms(lock):
-    """The limit that an attempt on a silent server reports."""
-    with pytest.raises(NodesUnavailable) as caught:
-        lock.acquire(blocking=False)
-    return int(re.search(r"within (\d+) ms", str(caught.value))[1])
-
-
 @both_apis
 @pytest.mark.parametrize(("round_trip", "tls"), [(0.02, False), (0.15, True)])
 def test_a_first_acquire_and_a_release_after_idle_minutes(engine_kind, api, away, clock, round_trip, tls):
     lock = api.RedLock(away.nodes(round_trip, tls), "name", 600, engine=engine_kind)
 
     async def use():
-        assert await result(lock.acquire(blocking=False))
-        assert await result(lock.owned())
+        assert await awaited(lock.acquire(blocking=False))
+        assert await awaited(lock.owned())
         clock(300)
-        await result(lock.release())
+        await awaited(lock.release())
 
     asyncio.run(use())
 
@@ -106,21 +95,21 @@ def test_each_type_on_one_distant_server(engine_kind, away, clock):
         arguments = {"Semaphore": (1, 600), "PlainSemaphore": (), "CountDownLatch": ()}.get(name, (600,))
         made = getattr(api, name)(own_url, "name", *arguments, engine=engine_kind)
         if name == "CountDownLatch":
-            assert await result(made.set_count(1))
-            assert not await result(made.wait(0))
+            assert await awaited(made.set_count(1))
+            assert not await awaited(made.wait(0))
             idle.wait()
-            assert await result(made.count_down()) == 0
-            assert await result(made.wait(0))
+            assert await awaited(made.count_down()) == 0
+            assert await awaited(made.wait(0))
             return
         if name == "PlainSemaphore":
-            assert not await result(made.acquire(blocking=False))
-            assert await result(made.set_permits(1))
+            assert not await awaited(made.acquire(blocking=False))
+            assert await awaited(made.set_permits(1))
         lock = made.write if name == "ReadWriteLock" else made
-        assert await result(lock.acquire(blocking=False))
+        assert await awaited(lock.acquire(blocking=False))
         if name == "PlainSemaphore":  # its acquire leaves a reply under way, which must precede the minutes
-            assert await result(lock.available()) == 0
+            assert await awaited(lock.available()) == 0
         idle.wait()
-        await result(lock.release())
+        await awaited(lock.release())
 
     side_by_side(use, cases)
 
@@ -135,9 +124,9 @@ def test_distant_sentinels_and_clusters(away, clock):
         if api is redbolt.asyncio:
             url = url.replace("//:", "//default:")  # so that it shares nothing with the threads
         lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=engine_kind)  # not in a slot of the seed
-        assert await result(lock.acquire(blocking=False))
+        assert await awaited(lock.acquire(blocking=False))
         idle.wait()
-        await result(lock.release())
+        await awaited(lock.release())
 
     side_by_side(use, cases)
 
@@ -151,10 +140,10 @@ def test_locks_by_key(engine_kind, api, away):
     )
 
     async def use():
-        token = await result(locker.acquire("key", 30, 1))
+        token = await awaited(locker.acquire("key", 30, 1))
         with check_of_time():
             assert token
-            assert await result(manager.unlock("key", token))
+            assert await awaited(manager.unlock("key", token))
 
     asyncio.run(use())
 

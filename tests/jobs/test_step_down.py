@@ -19,26 +19,21 @@ async def call(method, *arguments):
     return await awaited(method(*arguments))
 
 
-@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def api(request):
-    return request.param
-
-
 @pytest.fixture
 def server(engine_kind, valkey):
     return {"client": valkey.url, "engine": engine_kind}
 
 
 @pytest.fixture
-def election(api, server, monkeypatch):
+def election(module, server, monkeypatch):
     """Runs ``scenario(stand)``, where ``await stand(on_change)`` adds a candidate."""
     monkeypatch.setattr("redbolt.election._TURN", 0.2)
     shared = {"name": uuid.uuid4().hex, **server}
 
     async def main(scenario):
         async def stand(on_change=None, **options):
-            me = api.leader(on_change=on_change, **shared | options)
-            if api is redbolt:
+            me = module.leader(on_change=on_change, **shared | options)
+            if module is redbolt:
                 stack.callback(me._thread.join, LIMIT)
                 return stack.enter_context(me)
             return await stack.enter_async_context(me)
@@ -102,14 +97,14 @@ class TestOnEachBackend:
         assert ("has failed" in caplog.text) == fails
 
 
-def test_work_that_the_callback_waits_for_can_step_down(election, api, monkeypatch):
-    monkeypatch.setattr(f"{api.__name__}.election.HAND_OVER", 0.01)
-    monkeypatch.setattr(f"{api.__name__}.election.GRACE", 0.01)
+def test_work_that_the_callback_waits_for_can_step_down(election, module, monkeypatch):
+    monkeypatch.setattr(f"{module.__name__}.election.HAND_OVER", 0.01)
+    monkeypatch.setattr(f"{module.__name__}.election.GRACE", 0.01)
     news, done = [], threading.Event()
 
     def work(leads):
         news.append(leads)
-        return done.wait(LIMIT) if api is redbolt else soon(done.is_set)
+        return done.wait(LIMIT) if module is redbolt else soon(done.is_set)
 
     async def scenario(stand):
         me = await stand(work)
@@ -125,7 +120,7 @@ def test_work_that_the_callback_waits_for_can_step_down(election, api, monkeypat
     election(scenario)
 
 
-@pytest.mark.parametrize("api", [redbolt.asyncio])
+@pytest.mark.parametrize("module", [redbolt.asyncio])
 def test_close_does_not_interrupt_a_step_down(election):
     async def scenario(stand):
         news, stopped = [], asyncio.Event()
@@ -157,8 +152,8 @@ def test_the_pause_outlasts_that_of_a_polling_candidate(election, options, pause
 
 
 @pytest.mark.slow
-def test_wait_reports_a_wrong_password_until_it_is_right(election, api, valkey, monkeypatch):
-    monkeypatch.setattr(f"{api.__name__}.election._PAUSE", 0.05)
+def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valkey, monkeypatch):
+    monkeypatch.setattr(f"{module.__name__}.election._PAUSE", 0.05)
     user = uuid.uuid4().hex
 
     async def scenario(stand):
@@ -180,15 +175,15 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, api, valkey, 
         raw(valkey, "ACL", "DELUSER", user)
 
 
-def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, api, monkeypatch):
-    monkeypatch.setattr(f"{api.__name__}.election._PAUSE", 0.05)
+def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, module, monkeypatch):
+    monkeypatch.setattr(f"{module.__name__}.election._PAUSE", 0.05)
 
     def fail(*arguments, **options):
         raise OSError("too many open files")
 
     async def scenario(stand):
         with monkeypatch.context() as patch:
-            patch.setattr(api.Lock, "acquire", fail)
+            patch.setattr(module.Lock, "acquire", fail)
             me = await stand()
             with pytest.raises(OSError, match="too many open files"):
                 await call(me.wait, LIMIT)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import time
-from typing import Any
 
 import pytest
 
@@ -13,15 +12,10 @@ import redbolt
 from redbolt import LockTimeout
 from redbolt._base.tokens import new_token, read_label
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import Actors, actors_anywhere
 from tests.support.clients import SLACK, eventually, raw
 
-
-@pytest.fixture(params=WAYS)
-def actors(request: pytest.FixtureRequest, engine_kind: str, node: LocalNode) -> Any:
-    made = Actors(request.param, engine_kind, node)
-    yield made
-    made.close()
+actors = actors_anywhere
 
 
 def host() -> str:

@@ -19,12 +19,7 @@ from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
 
-pytestmark = pytest.mark.usefixtures("_engine")
-
-
-@pytest.fixture
-def _engine(engine_kind, monkeypatch):
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+pytestmark = pytest.mark.usefixtures("forced_engine")
 
 
 @pytest.mark.slow

@@ -11,10 +11,7 @@ from redbolt import LockLost, ReleaseUnconfirmed
 from redbolt.asyncio import multi
 from tests.support.clients import PATIENT, eventually, raw
 
-
-@pytest.fixture(autouse=True)
-def _each_engine(engine_kind, monkeypatch):
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+pytestmark = pytest.mark.usefixtures("forced_engine")
 
 
 def pair(module, url):

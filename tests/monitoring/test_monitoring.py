@@ -22,17 +22,12 @@ from redbolt._base import events as _events
 from redbolt._operations.ownership import is_held_by_anybody
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
-from tests.support.actors import WAYS, Actor, Actors
+from tests.support.actors import Actor, Actors, actors_on_valkey
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.signals import Interrupted
 from tests.support.time_checks import check_of_time
 
-
-@pytest.fixture(params=WAYS)
-def actors(request: pytest.FixtureRequest, engine_kind: str, valkey: LocalNode) -> Iterator[Actors]:
-    made = Actors(request.param, engine_kind, valkey)
-    yield made
-    made.close()
+actors = actors_on_valkey
 
 
 @pytest.fixture

@@ -11,10 +11,12 @@ import redbolt.asyncio
 from redbolt._operations import unconfirmed
 from redbolt._pure.maintenance import Maintenance
 from tests.lock.test_interrupts import Interrupt, interrupted
-from tests.support.actors import Actors
+from tests.support.actors import actors_on_valkey
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
+
+actors = actors_on_valkey
 
 KINDS = {
     "Lock": lambda api, url, **options: api.Lock(url, "name", **options),
@@ -26,13 +28,6 @@ KINDS = {
     "Semaphore": lambda api, url, **options: api.Semaphore(url, "name", permits=1, **options),
     "connect": lambda api, url, **options: api.connect(url, **options).lock("name"),
 }
-
-
-@pytest.fixture(params=["threads", "tasks"])
-def actors(request, engine_kind, valkey):
-    made = Actors(request.param, engine_kind, valkey)
-    yield made
-    made.close()
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,16 @@ from .clients import SLACK, eventually, raw
 from .event_loops import assert_idle, new_loop
 from .owners import Done, Owner, TaskOwner, ThreadOwner
 
-__all__ = ["LIMIT", "WAYS", "Actor", "Actors", "each_way", "each_way_and_loop"]
+__all__ = [
+    "LIMIT",
+    "WAYS",
+    "Actor",
+    "Actors",
+    "actors_anywhere",
+    "actors_on_valkey",
+    "each_way",
+    "each_way_and_loop",
+]
 
 WAYS = ("threads", "tasks")
 LIMIT = 2.0 * SLACK
@@ -149,6 +158,20 @@ class Actors:
     def close(self) -> None:
         """End all threads and tasks."""
         self._owners.close()
+
+
+@pytest.fixture(params=WAYS)
+def actors_on_valkey(request: pytest.FixtureRequest, engine_kind: str, valkey: LocalNode) -> Iterator[Actors]:
+    """Threads and tasks in turn, on an empty server, for each engine. A module may name it ``actors``."""
+    with closing(Actors(request.param, engine_kind, valkey)) as made:
+        yield made
+
+
+@pytest.fixture(params=WAYS)
+def actors_anywhere(request: pytest.FixtureRequest, engine_kind: str, node: LocalNode) -> Iterator[Actors]:
+    """The same for each kind of server."""
+    with closing(Actors(request.param, engine_kind, node)) as made:
+        yield made
 
 
 class _Classes:

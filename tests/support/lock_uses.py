@@ -1,7 +1,11 @@
-"""Short uses of a lock, each of which acquires and releases it."""
+"""Short uses of a lock, after which the caller does not hold it."""
+
+import re
+
+import pytest
 
 import redbolt.asyncio
-from redbolt import Lock
+from redbolt import Lock, NodesUnavailable
 
 
 def pass_through(lock: Lock) -> None:
@@ -23,3 +27,9 @@ def cycle(lock: Lock) -> None:
         lock.extend(1)
         lock.reacquire()
     assert not lock.locked()
+
+
+def limit_ms(lock):
+    with pytest.raises(NodesUnavailable) as caught:
+        lock.acquire(blocking=False)
+    return int(re.search(r"within (\d+) ms", str(caught.value))[1])

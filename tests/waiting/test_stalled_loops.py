@@ -22,11 +22,6 @@ def thread_lock(engine_kind, valkey):
     return redbolt.Lock(valkey.url, "name", engine=engine_kind)
 
 
-@pytest.fixture
-def task_lock(engine_kind, valkey):
-    return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
-
-
 def visit_in_thread(lock):
     with lock:
         return lock.held

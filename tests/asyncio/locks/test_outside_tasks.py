@@ -2,9 +2,6 @@
 
 import asyncio
 
-import pytest
-
-import redbolt.asyncio
 from tests.support.clients import raw
 
 
@@ -23,22 +20,17 @@ async def in_callback(coroutine):
     return (await ended)[0]
 
 
-@pytest.fixture
-def lock(engine_kind, valkey):
-    return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
-
-
-def test_a_block_does_not_begin(lock, valkey):
-    error = asyncio.run(in_callback(lock.__aenter__()))
+def test_a_block_does_not_begin(task_lock, valkey):
+    error = asyncio.run(in_callback(task_lock.__aenter__()))
 
     assert isinstance(error, RuntimeError)
     assert "no task is running" in str(error)
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_a_block_ends_without_an_error_and_awaits_nothing(lock):
+def test_a_block_ends_without_an_error_and_awaits_nothing(task_lock):
     async def work():
-        await lock.__aenter__()
-        return await in_callback(lock.__aexit__(None, None, None))
+        await task_lock.__aenter__()
+        return await in_callback(task_lock.__aexit__(None, None, None))
 
     assert isinstance(asyncio.run(work()), StopIteration)

@@ -30,11 +30,6 @@ SETTINGS = ["protocol=3", "client_name=shop", "socket_connect_timeout=3"]
 each_kind = pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 
 
-@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def module(request):
-    return request.param
-
-
 @pytest.fixture(scope="module")
 def cluster():
     with LocalCluster(2, 0, node_timeout=30) as servers:

@@ -1,15 +1,14 @@
 """With the default node timeout, a `RedLock` waits as long as a `Lock`, but not for a silent minority."""
 
-import re
 from contextlib import ExitStack
 
 import pytest
 
 import redbolt
-from redbolt import NodesUnavailable
 from tests.support.actors import each_way
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually, raw, urls_of
+from tests.support.lock_uses import limit_ms
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
@@ -38,12 +37,6 @@ def new(actors, proxies, valkeys):
             pass
     wait_for_writes(list(valkeys)[:3])
     return make
-
-
-def limit_ms(lock):
-    with pytest.raises(NodesUnavailable) as caught:
-        lock.acquire(blocking=False)
-    return int(re.search(r"within (\d+) ms", str(caught.value))[1])
 
 
 @pytest.mark.parametrize("kind", ["RedLock", "ReentrantRedLock"])

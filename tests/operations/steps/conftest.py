@@ -41,5 +41,5 @@ def lock_type(request):
 
 
 @pytest.fixture(autouse=True)
-def _each_engine(monkeypatch, engine_kind):
-    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+def _each_engine(forced_engine):
+    """All tests of this folder run on each engine."""
