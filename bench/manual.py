@@ -24,7 +24,7 @@ PLAN = "--passes 8 --seconds 0.09"
 RUNS = {
     "overview": "overview",
     "switch": "switch --only clients",
-    "usage": "usage --plot usage.svg",
+    "usage": "usage",
     "sales": "sales",
     "peers": f"--peers --cycles 300 {PLAN}",
     "types": f"--types --engine native {PLAN}",
@@ -37,10 +37,9 @@ RUNS = {
 TRIALS = {"overview": "--seconds 0.4", "switch": "--passes 1 --seconds 1", "server": ""}
 """The options for ``--trial``, where they differ from those of the other runs."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
-LEFT_OUT = re.compile(
-    r"url|connect|lock_class|kept|blocking|max_hold|on_lost|with,|fingerprint|await|async [a@]"
-)
+LEFT_OUT = re.compile(r"url|connect|lock_class|kept|acquire|max_hold|on_lost|with,|fingerprint|await|async @")
 """Rows of ``usage`` that would only repeat a figure."""
+PLAIN_LOCK = "with Lock(client, name)"
 BARE = "two bare statements"
 ON_DATABASES = {
     BARE: "the two statements alone, by the same driver",
@@ -121,6 +120,40 @@ def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
     return markdown(head, ((name, f"{row[figure]:,.0f}", speed(row)) for name, row in shown.items()))
 
 
+def usage_tables() -> Iterator[str]:
+    """Yield the table of options and types beside a plain `Lock`, and that of other uses beside redis-py.
+
+    Only the screen of ``make bench`` compares a plain `Lock` with redis-py's.
+    """
+    found = rows("usage", "a new lock")
+    shown = {name: row for name, row in found.items() if not LEFT_OUT.search(name)}
+    plain_peer = found[PLAIN_LOCK]["peer"]
+    variants = {name: round(row["p50_us"]) for name, row in shown.items() if row.get("peer") == plain_peer}
+    body = ((name, f"{took:,}", f"{took / variants[PLAIN_LOCK]:.1f}") for name, took in variants.items())
+    yield markdown(("a new lock each time", "µs", "time vs. a plain `Lock`"), body)
+
+    others = {name: row for name, row in shown.items() if name not in {*variants, plain_peer, "C baseline"}}
+    yield speeds(("other uses", "µs", "speed vs. redis-py"), others, found, "p50_us")
+
+
+def workers() -> str:
+    """Return the table of the sales of many processes, without those on the screen of ``make bench``."""
+    beside, away, behind_gunicorn = (
+        rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")
+    )
+    on_screen = {row["name"] for row in section("Sales a second")["rows"]}
+
+    def cell(row: Mapping[str, Any]) -> str:
+        return f"{row['sales']:,.0f} ({row['share']:.0%})"
+
+    body = []
+    for name, row in beside.items():
+        distant = "[above](#over-a-network)" if name.removesuffix(" lock") in on_screen else cell(away[name])
+        body.append((name, cell(row), distant, cell(behind_gunicorn[name])))
+    head = "sales per second (fairness)", "32 workers", "16 workers, 0.5 ms away", "32 gunicorn workers"
+    return markdown(head, body)
+
+
 def lock_types() -> str:
     """Return the table of the types of locks beside Redisson's."""
     found = rows("types", "types of locks, one")
@@ -135,11 +168,12 @@ def lock_types() -> str:
 
 
 def switching() -> str:
-    """Return the table of the ways of switching, on each kind of client."""
+    """Return the table of the ways of switching, on the clients whose figures ``make bench`` lacks."""
     ways = (way if " " in way else f"`{way}`" for way in WAYS)
     body = (
         (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
         for kind, row in read("switch")["clients"].items()
+        if kind not in ("plain", "subclass")
     )
     return markdown(("speed vs. redis-py on the same client", *ways), body)
 
@@ -172,25 +206,16 @@ def databases() -> str:
 
 def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, in their order."""
-    usage = rows("usage", "a new lock")
-    shown = {name: row for name, row in usage.items() if not LEFT_OUT.search(name)}
-    yield speeds(("a new lock each time", "µs", "speed vs. redis-py"), shown, usage, "p50_us")
+    yield from usage_tables()
     yield switching()
-    places = [rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")]
-    yield markdown(
-        ("sales per second (fairness)", "32 workers", "16 workers, 0.5 ms away", "32 gunicorn workers"),
-        (
-            (name, *(f"{place[name]['sales']:,.0f} ({place[name]['share']:.0%})" for place in places))
-            for name in places[0]
-        ),
-    )
+    yield workers()
     yield server_costs()
     sales = rows("sales", "100")
     shown = {name: row for name, row in sales.items() if "kept" not in name}
     yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
     yield times("a granted call", rows("usage", "a granted call"))
-    yield times("one server", rows("peers", "one node"), "eentrant|compat")
-    yield times("five servers", rows("peers", "5 nodes"))
+    yield times("one server", rows("peers", "one node"), "eentrant|compat|^redis-py")
+    yield times("five servers", rows("peers", "5 nodes"), "^redlock-py")
     yield lock_types()
     yield times("lock", rows("zookeeper", "where"))
     yield databases()

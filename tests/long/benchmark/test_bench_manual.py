@@ -40,6 +40,24 @@ def test_both_readmes_have_the_same_factors():
     assert english == chinese
 
 
+def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):
+    found = {
+        "C baseline": {"p50_us": 10},
+        "redis-py": {"p50_us": 80},
+        manual.PLAIN_LOCK: {"p50_us": 20, "peer": "redis-py"},
+        "acquire() and release()": {"p50_us": 19, "peer": "redis-py"},
+        "with a fence": {"p50_us": 30, "peer": "redis-py"},
+        "redis-py: sale": {"p50_us": 150},
+        "sale": {"p50_us": 75, "peer": "redis-py: sale"},
+    }
+    monkeypatch.setattr(manual, "rows", lambda run, title: found)
+
+    variants, others = (table.splitlines()[2:] for table in manual.usage_tables())
+
+    assert variants == [f"| {manual.PLAIN_LOCK} | 20 | 1.0 |", "| with a fence | 30 | 1.5 |"]
+    assert others == ["| redis-py: sale | 150 |  |", "| sale | 75 | 2.0 |"]
+
+
 @pytest.mark.parametrize(("figure", "speed"), [("p50_us", "4.0"), ("sales", "0.2")])
 def test_a_ratio_follows_from_the_numbers_beside_it(figure, speed):
     found = {"theirs": {figure: 400.2}, "ours": {figure: 99.6, "peer": "theirs"}}
