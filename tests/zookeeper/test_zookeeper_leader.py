@@ -3,9 +3,9 @@
 import pytest
 
 from redbolt import SetupError, zookeeper
-from tests.jobs.test_step_down import LIMIT, TestOnEachBackend, api, call, election
+from tests.jobs.test_step_down import LIMIT, TestOnEachBackend, call, election
 
-__all__ = ["TestOnEachBackend", "api", "election"]
+__all__ = ["TestOnEachBackend", "election"]
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
 
