@@ -191,7 +191,8 @@ def test_names_cannot_control_the_terminal(call, valkey, form):
         done = call(*words, *form, color=True)
         assert done.exit_code == 0
         assert "[2J" in done.output
-        assert done.output.removesuffix("\n").isprintable()
+        assert done.stdout.removesuffix("\n").isprintable()
+        assert done.stderr.removesuffix("\n").isprintable()  # says where a negative answer has looked
 
 
 @pytest.mark.parametrize(
