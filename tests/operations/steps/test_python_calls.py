@@ -75,7 +75,7 @@ LINES = {
     "ReentrantLock": (15, lambda to: block(redbolt.ReentrantLock, to.client)),
     "FairLock": (15, lambda to: block(redbolt.FairLock, to.client)),
     "Semaphore": (25, lambda to: block(redbolt.Semaphore, to.client, permits=2)),
-    "transaction": (42, lambda to: block(transaction, to.client, inside=sell)),
+    "transaction": (43, lambda to: block(transaction, to.client, inside=sell)),
     "update": (44, lambda to: lambda name: redbolt.Lock(to.client, name).update(sell, "stock")),
     "MultiLock": (30, lambda to: block(three, redbolt.connect(to.client))),
 }
