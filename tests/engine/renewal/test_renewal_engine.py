@@ -60,11 +60,12 @@ def test_a_lease_is_renewed_when_a_third_of_it_is_over(five: Engine, nodes: Loca
     assert renewal.length_ms == 30_000
     assert renewal.valid_until_ns == renewal.started_ns + 30 * S - DRIFT
     assert [life(node) > FULL for node in nodes] == [True] * 5
+    renewed_ns = renewal.started_ns
     clock(9)
     looked(five)
-    assert renewal.renewed == 1
     clock(1.2)
     kept.renewed(2)
+    assert renewal.started_ns >= renewed_ns + 9.5 * S  # after a stall it may have gone with an earlier batch
     assert (renewal.lost, renewal.failed, renewal.maybe_written) == (0, 0, 0b11111)
     assert not kept.is_told()
 

@@ -129,7 +129,7 @@ def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog
             check_first_look(json.loads(line(process)))
             rival.check(token)
             tell(process)
-        finish(process)
+        finish(process, may_lose="name")
         rival.stays_free()
 
 

@@ -17,6 +17,8 @@ from tests.support.programs.greenlets import before_all
 
 pytestmark = [pytest.mark.slow, libraries]
 NAME = "invoice"
+BRIEF_LOCKS = r"\{invoice\}:\d+:\d+"
+"""Those of the busy greenlets. A failover loses the ones that have not reached the replica."""
 
 
 @pytest.fixture(params=["busy", "blocked"])
@@ -31,7 +33,7 @@ def holder(library, request):
             expect(process, "holding")
             yield
             tell(process)
-            assert json.loads(finish(process)) is True
+            assert json.loads(finish(process, may_lose=BRIEF_LOCKS)) is True
 
     return hold
 

@@ -50,12 +50,12 @@ def _no_guard_zones_on_the_stack(monkeypatch):
     monkeypatch.setenv("ASAN_OPTIONS", "detect_stack_use_after_return=1", prepend=":")
 
 
-def told(scenario: str, library: str, when: str, **arguments: Any) -> Any:
+def told(scenario: str, library: str, when: str, may_lose: str = "", **arguments: Any) -> Any:
     """The result of a scenario of `tests.support.programs.greenlets`."""
     require(library)
     flags = before_all(library) if when == FIRST else ()
     with program("greenlets", scenario, flags, library=library, when=when, **arguments) as process:
-        return json.loads(finish(process))
+        return json.loads(finish(process, may_lose=may_lose))
 
 
 def three_urls(nodes: LocalNodes) -> list[str]:
@@ -128,7 +128,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
     library: str, when: str, valkeys: LocalNodes
 ) -> None:
     tried, heard, held, calls = False, True, False, 1
-    seen = told("losses", library, when, urls=three_urls(valkeys))
+    seen = told("losses", library, when, may_lose="plain|reentrant|many", urls=three_urls(valkeys))
     assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
 
 

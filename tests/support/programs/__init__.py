@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -76,9 +77,12 @@ def tell(process: subprocess.Popen[str]) -> None:
     process.stdin.flush()
 
 
-def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0) -> str:
+def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0, may_lose: str = "") -> str:
     """Wait until the program ends, at most ``limit`` seconds (x SLACK). Check its exit code, and that
     it wrote nothing to standard error. The failure is `Late` if the program has only missed time limits.
+
+    Args:
+        may_lose: a regular expression for the names of the locks whose loss it may log there.
 
     Returns:
         What it wrote to standard output.
@@ -88,6 +92,8 @@ def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0) -> 
     except subprocess.TimeoutExpired as late:
         late.add_note(f"its standard error:\n{(late.stderr or b'').decode(errors='replace')}")
         raise
+    if may_lose:
+        errors = re.sub(rf"(?m)^LockLost: lock '(?:{may_lose})' was lost.*\n", "", errors)
     if (process.returncode, errors) != (code, ""):
         raise failure(f"it ended with {process.returncode}:\n{output}{errors}", process.returncode, errors)
     return output
