@@ -154,6 +154,12 @@ _NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _STRING_HEAD = re.compile(rb"\$([0-9]{1,19})\r\n")
 _TYPES = frozenset(b"+-:$=*%~>|,#(_")
 _BREAKS = re.compile(rb"[\r\n]")
+_UNUSED_SCALARS = {
+    ord(","): ("double", re.compile(rb"(?i)[-+]?(inf|nan|(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?)")),
+    ord("#"): ("bool", re.compile(rb"[tTfF]")),
+    ord("("): ("bignum", re.compile(rb"-?\d*")),
+}
+"""The name and form of each type that no lock needs. Nothing after a malformed value can be trusted."""
 
 
 class _Garbage(Exception):
@@ -290,7 +296,8 @@ def _line(key_id: int, line: bytes) -> tuple[int, bytes | int | None, int, int]:
         if _BREAKS.search(line):
             raise _Garbage("Bad simple string value")
         return (STATUS if key_id == 0x2B else ERROR), line, -1, 0
-    if key_id in b",#(":
+    if key_id in _UNUSED_SCALARS:
+        _check_unused_scalar(key_id, line)
         return OTHER, None, -1, 0
     if key_id == 0x5F:
         if line:
@@ -311,6 +318,12 @@ def _line(key_id: int, line: bytes) -> tuple[int, bytes | int | None, int, int]:
         raise _Garbage("Multi-bulk length out of range")
     kind = PUSH if key_id == 0x3E else _ATTRIBUTE if key_id == 0x7C else OTHER
     return kind, None, -1, number * 2 if key_id in b"%|" else number
+
+
+def _check_unused_scalar(key_id: int, line: bytes) -> None:
+    name, form = _UNUSED_SCALARS[key_id]
+    if not form.fullmatch(line):
+        raise _Garbage(f"Bad {name} value")
 
 
 # ---- votes ----
