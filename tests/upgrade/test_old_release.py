@@ -15,6 +15,7 @@ from redbolt.local import LocalCluster, LocalSentinels
 from tests.support import old_release
 from tests.support.clients import raw
 from tests.support.event_loops import awaited
+from tests.support.old_process import OldProcess
 from tests.upgrade.surface import pickles
 
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
@@ -32,6 +33,12 @@ print(lock.acquire(blocking=False))
 with lock:
     print("held")
     sys.stdin.read()
+"""
+
+RESUMER = """
+import sys, redbolt
+with redbolt.Lock(sys.argv[1], "name").resume(sys.argv[2]):
+    print(redbolt.Lock(sys.argv[1], "name").acquire(blocking=False))
 """
 
 
@@ -116,6 +123,26 @@ def test_old_and_new_processes_exclude_one_another(release, kind, engine_kind, v
         assert lock.acquire()
         lock.release()
     assert old.returncode == 0
+
+
+def test_a_lock_of_an_old_process_can_be_resumed(release, engine_kind, valkey):
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
+    with OldProcess(release) as old:
+        theirs = old.create("redbolt.Lock", valkey.url, "name", 60)
+        assert theirs.acquire(token="handed on")
+
+        with lock.resume("handed on"):
+            assert not theirs.owned()
+            assert theirs.locked()
+        assert not theirs.locked()
+
+
+@pytest.mark.parametrize("release", old_release.since("9eb689f"), indirect=True)
+def test_an_old_process_can_resume_a_lock(release, engine_kind, valkey):
+    token = redbolt.Locker(valkey.url, engine=engine_kind).acquire("name", timeout=60)
+
+    assert old_release.run("-c", RESUMER, valkey.url, token, release=release) == b"False\n"
+    assert not raw(valkey, "EXISTS", "name")
 
 
 @pytest.mark.timing  # older releases pickle a RedLock with a fixed node timeout of 50 ms

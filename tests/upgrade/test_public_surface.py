@@ -18,7 +18,7 @@ from tests.upgrade.surface import describe, project
 ROOT = Path(__file__).parents[2]
 RELEASES = {
     name: json.loads((ROOT / f"tests/upgrade/surface/{name}.json").read_text())
-    for name in ("e5c6cf9", "77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4")
+    for name in ("e5c6cf9", "77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f")
 }
 
 NEVER_DOCUMENTED = re.compile(

@@ -37,6 +37,7 @@ LOCKS = [
     *in_both_apis(
         "Lock(url, b'name', 7, prefix='shop:', fence=True, renew=True, max_hold=60, retry=redbolt.Retry(2))",
         "Lock(url, 'name', confirm_release=False)",
+        "Lock(url, 'name', max_hold=20)",
         "RedLock([url], 'name')",
         "RedLock([url], 'name', confirm_release=False)",
         "ReentrantLock(url, 'name')",
@@ -99,6 +100,7 @@ DATABASE_SERVERS = in_both_apis("sql.connect(url, prefix='shop:')")
 UNCONNECTED = [
     *(f"redbolt.Lock(f'{scheme}://{{host}}:{{port}}', 'name')" for scheme in ("rediss", "cluster")),
     "redbolt.Lock(f'sentinel://{host}:{port}/main', 'name')",
+    "redbolt.Lock(redis.Sentinel([(host, port)], min_other_sentinels=1).master_for('main'), 'name')",
     "redbolt.Lock(redis.Redis(host, port, ssl=True), 'name')",
     "redbolt.Lock(glide.GlideClusterClientConfiguration([address], address_resolver=resolve), 'name')",
     *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
@@ -156,7 +158,8 @@ ON_ONE_NODE = [
     *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
-NEW_IN_09257B4 = ("confirm_release=", "1, thread_local=", "Counts(waiting=")
+NEW_IN_9EB689F = ("max_hold=20", "min_other_sentinels=")
+NEW_IN_09257B4 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_9EB689F)
 NEW_IN_C2E0D75 = (
     "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_09257B4,
 )  # fmt: skip
@@ -172,6 +175,7 @@ CANNOT_PICKLE = {
     "d879968": NEW_IN_691C65A,
     "691c65a": NEW_IN_C2E0D75,
     "c2e0d75": NEW_IN_09257B4,
+    "09257b4": NEW_IN_9EB689F,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 
