@@ -36,7 +36,7 @@ OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients
 
 .PHONY: setup test test-gate test-long lint format docs clean bench bench-micro instructions wheel release-check
 .PHONY: test-cases test-timing test-mysql test-newest test-oldest test-types test-windows test-all test-rest
-.PHONY: sanitize mutants peer-suites soak simulate history release-dist
+.PHONY: sanitize mutants peer-suites soak simulate history recovery release-dist
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -82,7 +82,7 @@ test-cases: setup
 	$(PYTEST) --long -m "not timing" $(or $(ARGS),$(SHARED))
 
 test-timing: setup
-	$(PYTEST) --long -m timing $(or $(ARGS),$(TIMED))
+	$(PYTEST) --long -m "timing and not recovery" $(or $(ARGS),$(TIMED))
 
 # The names that earlier releases had.
 test-rest: test-gate test-cases test-timing
@@ -144,6 +144,10 @@ simulate: setup
 history: setup
 	$(BIN)/python -m $(HISTORY) $(ARGS)
 
+# ARGS="-k silence" selects some of the pairwise cases, and ARGS="--cases='silence-*-pure-tasks'" any of the whole table.
+recovery: setup
+	$(PYTEST) --long $(if $(findstring ::,$(ARGS)),,tests/recovery/test_table.py) $(ARGS)
+
 lint: setup
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
@@ -174,8 +178,8 @@ UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT
 	UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1
 
 # The pure engine, the simulation, the builds, and the locks on ZooKeeper and databases use none of the native engine.
-# The benchmarks only repeat its usual calls.
-UNSANITIZED := engine/pure project/test_simulation* project/test_build.py long/release zookeeper sql long/benchmark
+# The benchmarks only repeat its usual calls, and the table of recovery has a stage of its own.
+UNSANITIZED := engine/pure project/test_simulation* project/test_build.py long/release zookeeper sql long/benchmark recovery
 sanitize: SHARED = --numprocesses=5 --dist=loadfile --pairwise $(UNSANITIZED:%=--ignore-glob='tests/%') \
 	-k "not (zookeeper or postgresql or mariadb)"
 sanitize: export REDBOLT_TEST_ENGINES = native

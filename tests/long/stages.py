@@ -31,6 +31,7 @@ STAGES = (
     Stage("cases", "test-cases", "test-cases ARGS={}"),
     Stage("timing", "test-timing", "test-timing ARGS={}"),
     Stage("stalls", "test OPTIONS=--stalls", "test OPTIONS=--stalls=1 ARGS={}"),
+    Stage("recovery", "recovery", "recovery ARGS={}"),
     Stage("mutants", "mutants"),
     Stage("simulation", "simulate", in_background=True),
     Stage("history", "history"),

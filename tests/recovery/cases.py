@@ -1,0 +1,135 @@
+"""The table of recovery: which combinations make sense, and a choice in which each pair of values occurs.
+
+A case is a fault (`faults.py`) on a site (`sites.py`), a call (`calls.py`), the moment at which the fault
+strikes (`moments.py`), an engine, and a way to run callers. `trial.py` runs it, and `rules.py` judges it.
+"""
+
+import fnmatch
+import hashlib
+import itertools
+import re
+from typing import NamedTuple
+
+from tests.recovery.calls import CALLS, Once
+from tests.recovery.faults import FAULTS, ROUTED
+from tests.recovery.moments import MOMENTS
+
+ACQUIRES = ("nonblocking", "blocking")
+AFTERWARDS = ("busy", "idle")
+ENGINES = ("native", "pure")
+WAYS = ("threads", "tasks", "gevent", "eventlet")
+
+
+class Case(NamedTuple):
+    """One row of the table.
+
+    Attributes:
+        acquire: how the process asks for free locks, in a burst and after the moment.
+        afterwards: whether its next calls follow the moment at once, or only when all must be normal.
+    """
+
+    fault: str
+    site: str
+    call: str
+    moment: str
+    acquire: str
+    afterwards: str
+    engine: str
+    way: str
+
+    def __str__(self):
+        return "-".join(self)
+
+
+def named(*names):
+    return [Case(*name.split("-")) for name in names]
+
+
+SAMPLE = named(
+    "name_moves-redis-Lock-holds-nonblocking-busy-native-threads",
+    "silence-redis-WithBlock-releases-nonblocking-idle-native-threads",
+    "silence-quorum-RedLock-releases-blocking-idle-pure-tasks",
+    "name_moves_silent-redis-Lock-holds-nonblocking-busy-native-tasks",
+    "full-redis-Lock-burst-blocking-busy-native-threads",
+    "full_hangs_up-redis-Lock-holds-nonblocking-busy-pure-threads",
+    "silence-redis-InstalledWithTimeout-waits_in_vain-blocking-busy-native-threads",
+    "sentinel_failover-sentinel-Lock-waits-nonblocking-busy-pure-gevent",
+    "restart-postgresql-SqlLock-releases-blocking-idle-native-eventlet",
+)
+"""The cases of the gate."""
+
+ALWAYS = named(
+    "name_moves_dead-redis-Lock-forks-nonblocking-idle-pure-threads",
+    "restart-redis-Lock-repeats_release-nonblocking-busy-native-tasks",
+    "silence-redis-InstalledWithToken-quiet-blocking-busy-native-tasks",
+    "full_pooler-postgresql-SqlLock-holds-nonblocking-busy-native-threads",
+    "cluster_failover-cluster-Lock-releases-nonblocking-idle-native-threads",
+)
+"""Further cases in which a fault needs more than two values to show."""
+
+
+def why_not(case):
+    """The reason for which the table lacks this combination; None if it has it."""
+    call, fault = CALLS[case.call], FAULTS[case.fault]
+    if not call.can_wait and (case.moment.startswith("waits") or case.acquire == "blocking"):
+        return "the call does not wait for a holder"
+    if call.window and case.moment not in ("quiet", "forks", "burst", "waits"):
+        return "a limiter is neither held nor released, and refuses at once if a wait would be in vain"
+    if case.moment == "repeats_release" and not call.repeats_release:
+        return "the release cannot be repeated"
+    if case.moment == "awaits_reply" and case.site not in ROUTED:
+        return "the servers announce their own addresses, so no route can withhold a reply"
+    if case.moment == "awaits_reply" and issubclass(call, Once):
+        return "the end of a job takes several requests"
+    if case.moment == "forks" and (case.way != "threads" or fault.spares_connections):
+        return "the child has no event loop, or never had a connection to be spared"
+    if case.site not in ("redis", "quorum", "sentinel", "cluster"):
+        return _why_not_on_database(case, fault)
+    return None
+
+
+def _why_not_on_database(case, fault):
+    if case.moment == "holds" and fault.spares_connections and case.way in ("gevent", "eventlet"):
+        return "greenlets need a second connection to a database for renewals, as docs/sql.md says"
+    return None
+
+
+def _variants(fault, site, call):
+    rests = itertools.product(MOMENTS, ACQUIRES, AFTERWARDS, ENGINES, WAYS)
+    return [case for rest in rests if why_not(case := Case(fault, site, call, *rest)) is None]
+
+
+def _rows():
+    for (fault_name, fault), (call_name, call) in itertools.product(FAULTS.items(), CALLS.items()):
+        yield from ((fault_name, site, call_name) for site in call.sites if site in fault.sites)
+
+
+def matching(patterns):
+    """All cases whose names match one of these patterns of the shell."""
+    wanted = re.compile("|".join(map(fnmatch.translate, patterns)))
+    return [case for row in _rows() for case in _variants(*row) if wanted.match(str(case))]
+
+
+def _pairs(case):
+    return set(itertools.combinations(enumerate(case), 2))
+
+
+def _hash(value):
+    return hashlib.sha256(str(value).encode()).digest()
+
+
+def pairwise():
+    """The fixed cases, and for each fault and call the variants that add most pairs, until all occur."""
+    chosen = SAMPLE + ALWAYS
+    covered = set().union(*map(_pairs, chosen))
+    rows = [sorted(_variants(*row), key=_hash) for row in sorted(_rows(), key=_hash)]
+    while rows:
+        for variants in rows:
+            best = max(variants, key=lambda case: len(_pairs(case) - covered))
+            if _pairs(best) <= covered:
+                variants.clear()
+            else:
+                chosen.append(best)
+                covered |= _pairs(best)
+        rows = list(filter(None, rows))
+    return chosen

@@ -1,0 +1,58 @@
+"""Runs the selected cases side by side. pytest knows the options if this folder is on its command line."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from tests.recovery import cases
+from tests.recovery.trial import Trial
+
+
+def pytest_addoption(parser):
+    parser.addoption("--cases", action="append", metavar="PATTERN", help="run these cases of the whole table")
+    parser.addoption("--python", help="the interpreter of the two processes, which may have another redbolt")
+    parser.addoption("--at-once", type=int, metavar="N", help="how many cases run at the same time")
+
+
+def pytest_generate_tests(metafunc):
+    if metafunc.definition.get_closest_marker("recovery"):
+        patterns = metafunc.config.getoption("cases", None)
+        metafunc.parametrize("case", cases.matching(patterns) if patterns else cases.pairwise(), ids=str)
+
+
+@pytest.fixture(scope="module")
+def trial_of(request, tmp_path_factory):
+    """A function that returns the finished trial of a case. If it is asked again, it runs the case alone.
+
+    The test's module says how much slack its cases get, and how many run at once.
+    """
+    module, config = request.module, request.config
+    python = config.getoption("python", None) or sys.executable
+
+    def start(case):
+        return threads.submit(Trial(case, python, tmp_path_factory.mktemp("trial"), module.SLACK_SECONDS).run)
+
+    def trial_of(case):
+        if case not in started:
+            wait(started.values())
+            started[case] = start(case)
+        return started.pop(case).result()
+
+    selected = [item for item in request.session.items if item.path == request.path]
+    if hasattr(config, "workerinput") and config.option.dist != "loadfile":
+        selected = []  # other workers get some of them
+    threads = ThreadPoolExecutor(config.getoption("at_once", None) or module.AT_ONCE)
+    started = {item.callspec.params["case"]: start(item.callspec.params["case"]) for item in selected}
+    yield trial_of
+    threads.shutdown(cancel_futures=True)
+
+
+@pytest.fixture(scope="session")
+def _agents_running():
+    """In this folder, redbolt runs only in other processes."""
+
+
+@pytest.fixture
+def _leaves_nothing():
+    """The cases run at the same time, so each would count the threads of the others."""

@@ -1,0 +1,156 @@
+"""Starts `program.py`, gives it orders, and records its reports."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.support.time_checks import Late
+
+ROOT = Path(__file__).parents[2]
+PATIENCE = 90  # seconds; longer than any deadline of a call
+
+
+@dataclass(eq=False)
+class Use:
+    """One call, by a thread or task of its own. Its times are by ``time.monotonic()``, which processes share.
+
+    Attributes:
+        wait: the ``blocking_timeout``; 0 for a call that does not wait.
+        stays: whether it holds until it is told to leave.
+        insists: whether it tries again and again until it has entered.
+        repeats_release: whether it repeats a release that has failed.
+        forks: whether it runs in a forked child.
+        entered, leaving: it was the holder between these times.
+        renewed, lost: when it last saw its lease grow, and when it found it lost.
+        unconfirmed: when the last release began that it had to repeat.
+    """
+
+    id: int
+    name: str
+    wait: float = 0
+    stays: bool = False
+    insists: bool = False
+    repeats_release: bool = False
+    forks: bool = False
+    began: float | None = field(default=None, init=False)
+    entered: float | None = field(default=None, init=False)
+    renewed: float | None = field(default=None, init=False)
+    lost: float | None = field(default=None, init=False)
+    leaving: float | None = field(default=None, init=False)
+    unconfirmed: float | None = field(default=None, init=False)
+    ended: float | None = field(default=None, init=False)
+    error: str | None = field(default=None, init=False)
+
+    @property
+    def has_succeeded(self):
+        return self.entered is not None and self.error is None
+
+
+class Process:
+    """A context manager. ``on_end`` is called with each use that ends."""
+
+    def __init__(self, python, arguments, environment, log):
+        self.uses, self.log = [], log
+        self.on_end = lambda use: None
+        self._own_connections = None
+        self._has_died = False
+        self._changed = threading.Condition()
+        self._socket, far = socket.socketpair()
+        command = [python, "-W", "ignore", "-m", "tests.recovery.program", str(far.fileno()), *arguments]
+        # With its own resolver, eventlet would ask a name server about the test's host name.
+        environment = {**os.environ, "EVENTLET_NO_GREENDNS": "yes", "PYTHONFAULTHANDLER": "1", **environment}
+        with far, log.open("wb") as output:
+            self._child = subprocess.Popen(
+                command, cwd=ROOT, env=environment, pass_fds=[far.fileno()], stdout=output, stderr=output
+            )
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self._child.kill()
+        self._child.wait()
+        self._socket.shutdown(socket.SHUT_RDWR)
+        self._reader.join()
+        self._socket.close()
+
+    def start(self, name, **options):
+        with self._changed:
+            use = Use(len(self.uses), name, **options)
+            self.uses.append(use)
+            self._send(do="use", **vars(use))
+        return use
+
+    def run(self, name, **options):
+        return self.finish(self.start(name, **options))
+
+    def hold(self, name, **options):
+        use = self.start(name, stays=True, **options)
+        self.wait_for(lambda: use.entered or use.ended)
+        if not use.entered:
+            raise Late(f"a free lock was not acquired before the fault: {use}")
+        return use
+
+    def leave(self, use):
+        self._send(do="leave", id=use.id)
+
+    def finish(self, use):
+        if not self.wait_for(lambda: use.ended):
+            raise Late(f"rule c: a call has not ended in {PATIENCE} s: {use}")
+        return use
+
+    def own_connections(self):
+        self._own_connections = None
+        self._send(do="count")
+        self.wait_for(lambda: self._own_connections is not None)
+        return self._own_connections
+
+    def wait_for(self, condition, seconds=PATIENCE):
+        """Returns whether the reports have made the condition true in time."""
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or self._has_died, seconds)
+        if self._has_died and not condition():
+            raise AssertionError(
+                f"rule g: a process has died with {self._child.wait()}: {self.log.read_text()}"
+            )
+        return bool(condition())
+
+    def exit(self, seconds):
+        """Let the program end. Returns its exit status, or None if it is still running after this time."""
+        self._socket.shutdown(socket.SHUT_WR)
+        with suppress(subprocess.TimeoutExpired):
+            self._child.wait(seconds)
+        return self._child.returncode
+
+    def _send(self, **order):
+        with self._changed, suppress(OSError):  # `wait_for` reports the death of the process
+            self._socket.sendall(json.dumps(order).encode() + b"\n")
+
+    def _read(self):
+        with suppress(ConnectionError), self._socket.makefile("rb") as reports:
+            for line in reports:
+                with self._changed:
+                    self._note(json.loads(line))
+                    self._changed.notify_all()
+        with self._changed:
+            self._has_died = True
+            self._changed.notify_all()
+
+    def _note(self, report):
+        if report["event"] == "counted":
+            self._own_connections = report["connections"]
+            return
+        use = self.uses[report["id"]]
+        use.error = report.get("error")
+        setattr(use, report["event"], report["at"])
+        if report["event"] == "ended":
+            self.on_end(use)

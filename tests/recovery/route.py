@@ -1,0 +1,246 @@
+"""The network between one process and one server. It forwards any protocol, and records each connection."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+import threading
+import time
+from collections import deque
+from pathlib import Path
+
+from tests.support.ports import ports
+
+SYN_SENT = "02"  # in /proc/net/tcp
+
+
+class End(asyncio.Protocol):
+    """One socket of a `Connection`."""
+
+    def __init__(self, route, connection):
+        self.route, self.connection = route, connection
+        self.transport = None
+        self.other = None
+        self.unsent = deque()  # what this end has read; None stands for the end of the stream
+
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def data_received(self, data):
+        self.unsent.append(data)
+        self.route.loop.call_later(self.route.latency, self.pass_on)
+
+    def connection_lost(self, error):
+        self.unsent.append(None)
+        self.route.loop.call_later(self.route.latency, self.pass_on)
+
+    def pass_on(self):
+        if self.connection.is_lost or self.other.transport is None:
+            return
+        while self.unsent and not self.other.transport.is_closing():
+            if (data := self.unsent.popleft()) is None:
+                self.other.transport.close()
+            else:
+                self.other.transport.write(data)
+
+    def reset(self):
+        if self.transport is not None and not self.transport.is_closing():
+            linger = struct.pack("ii", 1, 0)
+            self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+            self.transport.abort()
+
+
+class ClientEnd(End):
+    def connection_made(self, transport):
+        super().connection_made(transport)
+        self.route.admit(self.connection)
+
+    def data_received(self, data):
+        if self.connection.is_lost and self.connection.unanswered is None:
+            self.connection.unanswered = time.monotonic()
+        super().data_received(data)
+
+    def connection_lost(self, error):
+        self.connection.closed = time.monotonic()
+        super().connection_lost(error)
+
+
+class ServerEnd(End):
+    def pass_on(self):
+        if not self.route.withholds_replies:
+            super().pass_on()
+
+
+class Connection:
+    """Its times are those of ``time.monotonic()``.
+
+    Attributes:
+        is_admitted: whether it was passed on to the server.
+        is_lost: whether it drops all data, although it looks open.
+        unanswered: when the client first sent something after that.
+    """
+
+    def __init__(self, route):
+        self.opened, self.closed, self.unanswered = time.monotonic(), None, None
+        self.is_admitted = self.is_lost = False
+        self.client, self.server = ClientEnd(route, self), ServerEnd(route, self)
+        self.client.other, self.server.other = self.server, self.client
+
+
+class Route:
+    """A context manager that listens on ``host`` and forwards to a port of 127.0.0.1.
+
+    Attributes:
+        target: that port, for new connections.
+        latency: the seconds by which data is delayed in each direction.
+        connections: all that it has accepted.
+        unanswered_connect: when a client first tried to connect after `vanish`.
+    """
+
+    def __init__(self, target, host="127.0.0.1", port=None):
+        self.target, self.host = target, host
+        self.latency = 0.002
+        self.withholds_replies = False
+        self.connections = []
+        self.unanswered_connect = None
+        self._limit = self._refuse = None
+        self._blockers = []
+        self._listener = self._listen([port] if port else ports)
+        self.port = self._listener.getsockname()[1]
+        self.loop = asyncio.new_event_loop()
+        self._tasks = set()
+        self._server = self.loop.run_until_complete(
+            self.loop.create_server(self._accept, sock=self._listener)
+        )
+        self._thread = threading.Thread(target=self.loop.run_forever, name=f"route {self.port}", daemon=True)
+        self._thread.start()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        async def close():
+            self._server.close()
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await asyncio.sleep(0.01)  # for connections that are just being accepted
+            self._reset()
+
+        asyncio.run_coroutine_threadsafe(close(), self.loop).result()
+        self._call(lambda: None)  # the sockets close in the next iteration
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join()
+        self.loop.close()
+        for blocker in self._blockers:
+            blocker.close()
+
+    @property
+    def working(self):
+        """The connections that reach the server."""
+        return [one for one in self.connections if one.is_admitted and not one.is_lost and not one.closed]
+
+    def reset(self):
+        """Reset all connections."""
+        self._call(self._reset)
+
+    def lose(self):
+        """Drop all data of the present connections from now on, and tell neither side."""
+
+        def lose():
+            for connection in self.working:
+                connection.is_lost = True
+
+        self._call(lose)
+
+    def shut(self):
+        """Refuse all connects from now on."""
+        self._call(self._server.close)
+
+    def vanish(self):
+        """Answer nothing from now on, not even a connect: the queue of the port is full."""
+        self.shut()
+        self.lose()
+        self._blockers.append(socket.create_server((self.host, self.port), backlog=0))
+        self._blockers.append(socket.create_connection((self.host, self.port)))
+        self._call(self._look_for_connects)
+
+    def limit(self, room, refuse):
+        """Admit only ``room`` more connections than now, and call ``refuse(transport)`` for the others."""
+        self._limit, self._refuse = len(self.working) + room, refuse
+
+    def lift_limit(self):
+        """Admit all connections, also those that were left waiting."""
+
+        def lift():
+            self._limit = None
+            for connection in self.connections:
+                if not connection.is_admitted and not connection.client.transport.is_closing():
+                    self.admit(connection)
+
+        self._call(lift)
+
+    def withhold_replies(self, is_on):
+        """Keep what the server sends, or pass it on again."""
+
+        def change():
+            self.withholds_replies = is_on
+            for connection in self.connections:
+                connection.server.pass_on()
+
+        self._call(change)
+
+    @property
+    def has_withheld_reply(self):
+        return any(connection.server.unsent for connection in self.working)
+
+    def _listen(self, candidates):
+        for port in candidates:
+            try:
+                return socket.create_server((self.host, port), backlog=128)
+            except OSError:
+                continue
+        raise OSError(f"no port is free on {self.host}")
+
+    def _call(self, function):
+        async def call():
+            function()
+
+        asyncio.run_coroutine_threadsafe(call(), self.loop).result()
+
+    # The methods below run in the route's thread.
+
+    def _accept(self):
+        return Connection(self).client
+
+    def admit(self, connection):
+        if connection not in self.connections:
+            self.connections.append(connection)
+        if self._limit is not None and len(self.working) >= self._limit:
+            self._refuse(connection.client.transport)
+            return
+        connection.is_admitted = True
+        task = self.loop.create_task(self._connect(connection))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _connect(self, connection):
+        try:
+            await self.loop.create_connection(lambda: connection.server, "127.0.0.1", self.target)
+        except OSError:
+            connection.client.reset()
+        else:
+            connection.client.pass_on()
+
+    def _reset(self):
+        for connection in self.connections:
+            connection.client.reset()
+            connection.server.reset()
+
+    def _look_for_connects(self):
+        address = f"{struct.unpack('=I', socket.inet_aton(self.host))[0]:08X}:{self.port:04X}"
+        if f" {address} {SYN_SENT} " in Path("/proc/net/tcp").read_text():
+            self.unanswered_connect = time.monotonic()
+        else:
+            self.loop.call_later(0.2, self._look_for_connects)

@@ -1,0 +1,287 @@
+"""The servers of a case, and how its two processes reach them.
+
+A site has ``urls`` for the process under test, which lead through its ``routes``, and ``watcher_urls``, which
+no fault of the network affects. Every write that was confirmed survives its restarts and failovers, so the
+guarantees allow no second holder.
+"""
+
+import os
+import signal
+import subprocess
+from contextlib import ExitStack, closing, suppress
+
+import redis
+
+from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
+from tests.recovery.host_name import NAME, HostName
+from tests.recovery.route import Route
+from tests.support import databases
+from tests.support.clients import eventually, raw
+
+OLD_ADDRESS, NEW_ADDRESS = "127.0.0.2", "127.0.0.3"
+DOWN_AFTER = 2  # seconds until a silent primary is replaced; less would let a busy machine cause failovers
+POOL_SIZE = 5
+
+
+def client_of(node):
+    return redis.Redis(node.host, node.port, single_connection_client=True, decode_responses=True)
+
+
+def replicate(primary):
+    """Wait until the replica has all that was written."""
+    with client_of(primary) as client:
+        client.set("{shop}:replicated", 1)
+        eventually(lambda: client.wait(1, 1000), 30, "the replica has caught up")
+
+
+class Site(ExitStack):
+    """A context manager that stops what ``start()`` has started.
+
+    Attributes:
+        node_timeout: T, the default time limit for a request.
+        environment: what the process under test needs in its environment.
+    """
+
+    node_timeout = 1.0
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+        self.routes = []
+        self.environment = {}
+
+
+class RoutedSite(Site):
+    """Servers at fixed addresses. A subclass starts them, and knows their URLs."""
+
+    host = OLD_ADDRESS
+
+    def start(self):
+        self.servers = self.start_servers()
+        self.routes = [self.enter_context(Route(one.port, OLD_ADDRESS)) for one in self.servers]
+        self.watcher_routes = [self.enter_context(Route(one.port)) for one in self.servers]
+
+    @property
+    def urls(self):
+        return [self.url.format(f"{self.login}{self.host}:{route.port}") for route in self.routes]
+
+    @property
+    def watcher_urls(self):
+        return [self.url.format(f"{self.watcher_login}{one.host}:{one.port}") for one in self.watcher_routes]
+
+    def add_standbys(self):
+        self.standbys = self.start_standbys()
+
+    def use_host_name(self):
+        self.host, self.host_name = NAME, HostName(self.folder, OLD_ADDRESS)
+        self.environment = self.host_name.environment
+
+    def switch_over(self, routes):
+        """Let these routes lead to the standbys."""
+        for route, standby in zip(routes, self.standbys, strict=True):
+            route.target = standby.port
+            route.reset()
+
+    def move_name(self):
+        """Promote the standbys, and let the name lead to them. Returns the routes to the old servers."""
+        old = self.routes
+        pairs = zip(old, self.standbys, strict=True)
+        self.routes = [self.enter_context(Route(new.port, NEW_ADDRESS, route.port)) for route, new in pairs]
+        self.promote()
+        self.switch_over(self.watcher_routes)
+        self.host_name.point_to(NEW_ADDRESS)
+        return old
+
+
+class Redis(RoutedSite):
+    url, login, watcher_login = "redis://{}", "", ""
+    count = 1
+
+    def start_servers(self):
+        config = ("--repl-diskless-sync-delay", "0")
+        return list(self.enter_context(LocalNodes(self.count, aof=True, config=config)))
+
+    def start_standbys(self):
+        standbys = list(self.enter_context(LocalNodes(self.count)))
+        for standby, server in zip(standbys, self.servers, strict=True):
+            raw(standby, "REPLICAOF", server.host, server.port)
+        for server in self.servers:
+            replicate(server)
+        return standbys
+
+    def promote(self):
+        for standby, server in zip(self.standbys, self.servers, strict=True):
+            replicate(server)
+            raw(standby, "REPLICAOF", "NO", "ONE")
+
+    def kill(self):
+        for server in self.servers:
+            server.kill()
+
+    def start_again(self):
+        for server in self.servers:
+            server.start(empty=False)
+
+    def pause(self):
+        for server in self.servers:
+            server.pause()
+
+    def resume(self):
+        for server in self.servers:
+            server.resume()
+
+    def set_password(self, password):
+        self.login = "shop:secret@"
+        for server in self.servers:
+            raw(server, "ACL", "SETUSER", "shop", "on", "resetpass", f">{password}", "~*", "&*", "+@all")
+
+    def limit_clients(self, room):
+        self._admins = [self.enter_context(client_of(server)) for server in self.servers]
+        for admin in self._admins:
+            admin.config_set("maxclients", admin.info("clients")["connected_clients"] + room)
+
+    def lift_limit(self):
+        for admin in self._admins:
+            admin.config_set("maxclients", 1000)
+
+
+class Quorum(Redis):
+    """Three independent servers. A fault strikes all of them."""
+
+    count = 3
+
+
+class Sentinel(Site):
+    node_timeout = 3.0
+
+    def start(self):
+        self._group = self.enter_context(LocalSentinels(sentinels=3, replicas=1, down_after=DOWN_AFTER))
+        self.primary, self._replica = self._group.servers
+        self.urls = self.watcher_urls = [self._group.url]
+
+    def has_agreed(self):
+        question = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._group.name)
+        return all(int(raw(one, *question)[1]) == self._replica.port for one in self._group.sentinels)
+
+
+class Cluster(Site):
+    """All names have the hash tag ``{shop}``, so one primary has all locks."""
+
+    node_timeout = 3.0
+
+    def start(self):
+        self._nodes = self.enter_context(LocalCluster(node_timeout=DOWN_AFTER))
+        self._slot = raw(self._nodes[0], "CLUSTER", "KEYSLOT", "{shop}")
+        self.primary = next(node for node in self._nodes if node.port == self._owner(self._nodes[0]))
+        self.urls = self.watcher_urls = [self._nodes.url]
+
+    def _owner(self, node):
+        """The port of the locks' primary, as far as this node knows."""
+        slots = raw(node, "CLUSTER", "SLOTS")
+        return next(owner[1] for first, last, owner, *_ in slots if first <= self._slot <= last)
+
+    def has_agreed(self):
+        return all(
+            self._owner(node) != self.primary.port and b"cluster_state:ok" in raw(node, "CLUSTER", "INFO")
+            for node in self._nodes
+            if node is not self.primary
+        )
+
+
+class Database(RoutedSite):
+    login = "shop:secret@"
+    node_timeout = 3.0
+
+    def kill(self):
+        self.server.crash()
+
+    def start_again(self):
+        self.server.start()
+
+    def pause(self):
+        parent = self.server.process.pid
+        os.kill(parent, signal.SIGSTOP)
+        children = subprocess.run(["pgrep", "-P", str(parent)], capture_output=True, check=False).stdout
+        self._paused = [parent, *map(int, children.split())]
+        self.callback(self.resume)
+        self._signal(signal.SIGSTOP)
+
+    def resume(self):
+        self._signal(signal.SIGCONT)
+        self._paused = []
+
+    def _signal(self, number):
+        for pid in self._paused:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
+class PostgreSQL(Database):
+    url, watcher_login = "postgresql://{}/shop", "admin@"
+
+    def start_servers(self):
+        self.server = self.enter_context(databases.PostgreSQL())
+        return [self.server]
+
+    def start_standbys(self):
+        standby = self.enter_context(databases.Standby(self.server))
+        standby.become_synchronous()
+        return [standby]
+
+    def promote(self):
+        assert self.standbys[0].admin("SELECT pg_promote()") == [(True,)]
+        if self.server.process.poll() is None:  # it runs on, and must not wait for its former standby
+            self.server.configure("synchronous_standby_names", "")
+
+    def set_password(self, password):
+        self.server.admin(f"ALTER USER shop PASSWORD '{password}'")
+
+    def limit_clients(self, room):
+        self.server.admin(f"ALTER USER shop CONNECTION LIMIT {len(self.server.sessions()) + room}")
+
+    def lift_limit(self):
+        self.server.admin("ALTER USER shop CONNECTION LIMIT -1")
+
+    def add_pooler(self):
+        """Put PgBouncer in session mode, its default, between the route and the server."""
+        pool = f"[databases]\nshop = host=db pool_mode=session pool_size={POOL_SIZE}\n"
+        self._pooler = self.enter_context(databases.PgBouncer(self.server, pool))
+        self.routes[0].target = self._pooler.port
+
+    def fill_pool(self):
+        self._others = self.enter_context(ExitStack())
+        for _ in range(POOL_SIZE - len(self.routes[0].working)):
+            self._others.enter_context(closing(self._pooler.connect(autocommit=True))).execute("SELECT 1")
+
+    def empty_pool(self):
+        self._others.close()
+
+
+class MariaDB(Database):
+    url, watcher_login = "mysql://{}/shop", "watcher:secret@"
+
+    def start_servers(self):
+        self.server = self.enter_context(databases.MariaDB())
+        self.server.admin("CREATE USER watcher IDENTIFIED BY 'secret'")
+        self.server.admin("GRANT ALL ON shop.* TO watcher")
+        return [self.server]
+
+    def set_password(self, password):
+        self.server.admin(f"ALTER USER shop IDENTIFIED BY '{password}'")
+
+    def limit_clients(self, room):
+        limit = len(self.server.sessions()) + room
+        self.server.admin(f"ALTER USER shop WITH MAX_USER_CONNECTIONS {limit or -1}")  # 0 means no limit
+
+    def lift_limit(self):
+        self.server.admin("ALTER USER shop WITH MAX_USER_CONNECTIONS 1000")
+
+
+SITES = {
+    "redis": Redis,
+    "quorum": Quorum,
+    "sentinel": Sentinel,
+    "cluster": Cluster,
+    "postgresql": PostgreSQL,
+    "mariadb": MariaDB,
+}
