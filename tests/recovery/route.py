@@ -8,11 +8,13 @@ import struct
 import threading
 import time
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 from tests.support.ports import ports
 
 SYN_SENT = "02"  # in /proc/net/tcp
+END, RESET = "end", "reset"
 
 
 class End(asyncio.Protocol):
@@ -22,27 +24,47 @@ class End(asyncio.Protocol):
         self.route, self.connection = route, connection
         self.transport = None
         self.other = None
-        self.unsent = deque()  # what this end has read; None stands for the end of the stream
+        self.unsent = deque()  # what this end has read: bytes, then END or RESET
+        self.has_passed_end = False
 
     def connection_made(self, transport):
         self.transport = transport
 
     def data_received(self, data):
-        self.unsent.append(data)
-        self.route.loop.call_later(self.route.latency, self.pass_on)
+        self.take(data)
+
+    def eof_received(self):
+        self.take(END)
+        return True  # only the other side may answer the end of a stream
 
     def connection_lost(self, error):
-        self.unsent.append(None)
+        if error is not None:
+            self.take(RESET)
+
+    def take(self, item):
+        self.connection.note(self, item)
+        self.unsent.append(item)
         self.route.loop.call_later(self.route.latency, self.pass_on)
 
     def pass_on(self):
         if self.connection.is_lost or self.other.transport is None:
             return
         while self.unsent and not self.other.transport.is_closing():
-            if (data := self.unsent.popleft()) is None:
-                self.other.transport.close()
+            item = self.unsent.popleft()
+            if item is RESET:
+                self.other.reset()
+            elif item is END:
+                self.pass_end()
             else:
-                self.other.transport.write(data)
+                self.other.transport.write(item)
+
+    def pass_end(self):
+        self.has_passed_end = True
+        with suppress(OSError):  # the other side has just reset the connection
+            self.other.transport.write_eof()
+        if self.other.has_passed_end:
+            self.transport.close()
+            self.other.transport.close()
 
     def reset(self):
         if self.transport is not None and not self.transport.is_closing():
@@ -56,13 +78,8 @@ class ClientEnd(End):
         super().connection_made(transport)
         self.route.admit(self.connection)
 
-    def data_received(self, data):
-        if self.connection.is_lost and self.connection.unanswered is None:
-            self.connection.unanswered = time.monotonic()
-        super().data_received(data)
-
     def connection_lost(self, error):
-        self.connection.closed = time.monotonic()
+        self.connection.note(self, RESET)
         super().connection_lost(error)
 
 
@@ -76,6 +93,7 @@ class Connection:
     """Its times are those of ``time.monotonic()``.
 
     Attributes:
+        opened, closed: when it was accepted, and when either side began to close it.
         is_admitted: whether it was passed on to the server.
         is_lost: whether it drops all data, although it looks open.
         unanswered: when the client first sent something after that.
@@ -86,6 +104,14 @@ class Connection:
         self.is_admitted = self.is_lost = False
         self.client, self.server = ClientEnd(route, self), ServerEnd(route, self)
         self.client.other, self.server.other = self.server, self.client
+
+    def note(self, end, item):
+        if self.is_lost and end is self.server:
+            return
+        if item is END or item is RESET:
+            self.closed = self.closed or time.monotonic()
+        elif self.is_lost:
+            self.unanswered = self.unanswered or time.monotonic()
 
 
 class Route:
