@@ -15,6 +15,13 @@ from tests.support.time_checks import Late
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 90  # seconds; longer than any deadline of a call
+ENVIRONMENT = {
+    "EVENTLET_NO_GREENDNS": "yes",  # its own resolver would ask a name server about the test's host name
+    "PYTHONFAULTHANDLER": "1",
+    # Without cached bytecode, compiling would take most of the table's CPU time.
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTHONPYCACHEPREFIX": str(ROOT / "build" / "bytecode"),
+}
 
 
 @dataclass(eq=False)
@@ -64,8 +71,7 @@ class Process:
         self._changed = threading.Condition()
         self._socket, far = socket.socketpair()
         command = [python, "-W", "ignore", "-m", "tests.recovery.program", str(far.fileno()), *arguments]
-        # With its own resolver, eventlet would ask a name server about the test's host name.
-        environment = {**os.environ, "EVENTLET_NO_GREENDNS": "yes", "PYTHONFAULTHANDLER": "1", **environment}
+        environment = {**os.environ, **ENVIRONMENT, **environment}
         with far, log.open("wb") as output:
             self._child = subprocess.Popen(
                 command, cwd=ROOT, env=environment, pass_fds=[far.fileno()], stdout=output, stderr=output

@@ -7,7 +7,6 @@ guarantees allow no second holder.
 
 import os
 import signal
-import subprocess
 from contextlib import ExitStack, closing, suppress
 
 import redis
@@ -199,12 +198,12 @@ class Database(RoutedSite):
         self.server.start()
 
     def pause(self):
-        parent = self.server.process.pid
-        os.kill(parent, signal.SIGSTOP)
-        children = subprocess.run(["pgrep", "-P", str(parent)], capture_output=True, check=False).stdout
-        self._paused = [parent, *map(int, children.split())]
+        self._paused = self.processes()
         self.callback(self.resume)
         self._signal(signal.SIGSTOP)
+
+    def processes(self):
+        return [self.server.process.pid]
 
     def resume(self):
         self._signal(signal.SIGCONT)
@@ -222,6 +221,12 @@ class PostgreSQL(Database):
     def start_servers(self):
         self.server = self.enter_context(databases.PostgreSQL())
         return [self.server]
+
+    def processes(self):
+        return [
+            *super().processes(),
+            *(pid for (pid,) in self.server.admin("SELECT pid FROM pg_stat_activity")),
+        ]
 
     def start_standbys(self):
         standby = self.enter_context(databases.Standby(self.server))

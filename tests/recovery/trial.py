@@ -1,6 +1,7 @@
 """Runs one case, and keeps the record that the rules judge."""
 
 import itertools
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -15,7 +16,10 @@ from tests.support.time_checks import Late
 FREE_WITHIN = 3  # seconds, by rule b
 NORMAL_WITHIN = 1  # by rule c
 SPARE_WITHIN = 3  # by rule e
+EXIT_WITHIN = 60  # rule g is about the status, so only a process that hangs takes too long
 WAIT = 6  # the blocking_timeout for a free lock
+
+_starting = threading.Semaphore(3)  # a start keeps a core busy, and would delay the trials that are running
 
 
 class Trial:
@@ -50,10 +54,11 @@ class Trial:
 
     def run(self):
         with ExitStack() as stack:
-            stack.enter_context(self.site).start()
-            self.fault.prepare()
+            with _starting:
+                stack.enter_context(self.site).start()
+                self.fault.prepare()
+                self._start_processes(stack)
             self._background = stack.enter_context(ThreadPoolExecutor(1))
-            self._start_processes(stack)
             MOMENTS[self.case.moment](self)
             if self.fault.spares_connections and self._ending is None:
                 self._count_connections()
@@ -62,7 +67,7 @@ class Trial:
                 self._idle()
             self._probe()
             self._await_rivals()
-            self.exit_status = self.subject.exit(self.site.node_timeout + 5 + self.slack)
+            self.exit_status = self.subject.exit(EXIT_WITHIN)
         return self
 
     def _start_processes(self, stack):
