@@ -26,7 +26,7 @@ cdef int64_t IDLE_NS = 60_000_000_000       # surplus connection sets idle for l
 cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # the same for the connections of renewals
 cdef int64_t REST_NS = 1_000_000_000        # the agent ends after so long without work, once those are closed
 cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits for the agent to end
-cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 2 node timeouts) is replaced
+cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer, and for its timeout, is replaced
 cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
 cdef int64_t NAP_NS = 1_000_000_000         # its longest sleep: without a timer, the time of a suspend does not count
@@ -213,7 +213,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
 
 
 cdef bint has_more_to_send() noexcept nogil:
-    """Whether a delete will still be sent to a node that replies. agent_mutex is held."""
+    """Whether a delete will still be sent to a node that may reply. agent_mutex is held."""
     cdef Engine_* e = agent_engines
     cdef RetiredConnection* one
     cdef ConnectionSet* cs
@@ -222,22 +222,29 @@ cdef bint has_more_to_send() noexcept nogil:
     take_retired()
     one = agent_retired
     while one != NULL:
-        if (one.out.length or one.pending_undos) and not one.node.unresponsive:
+        if (one.out.length or (one.pending_undos and one.repeat_ns)) and not one.node.unresponsive:
             return True
         one = one.next
     while e != NULL and not found:
         pthread_mutex_lock(&e.mutex)
         pays = e.used_at == e.closings or has_pending_undos(e)
         for i in range(e.nodes):
-            if e.node[i].unresponsive:
-                continue
             found = found or (pays and e.node[i].pending_undos and not e.node[i].unreachable)
             cs = e.idle
             while cs != NULL:
-                found = found or cs.conn[i].out.length
+                found = found or owes(e.node[i], &cs.conn[i])
                 cs = cs.next_idle
         pthread_mutex_unlock(&e.mutex)
         e = e.next
+    return found
+
+
+cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
+    """Whether a connection has something to send, or is silent and about to leave an undo to another."""
+    cdef bint found
+    pthread_mutex_lock(&conn.mutex)
+    found = late_tags(conn) != 0 if node.unresponsive else conn.out.length != 0
+    pthread_mutex_unlock(&conn.mutex)
     return found
 
 
@@ -269,7 +276,9 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
         first = False
         cs = cs.next_idle
     serve_waiters(e, now, due)
-    close_surplus(e, now, IDLE_NS, idle_due)
+    if now - e.refused_ns >= IDLE_NS:
+        rb_store64(&e.refused_ns, 0)
+    close_surplus(e, now, SPARE_NS if e.refused_ns else IDLE_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
 
 
@@ -339,11 +348,12 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
             conn_read(e, NULL, conn)
     elif conn.state != CLOSED:
         conn_advance(e, NULL, conn, stirring(conn))
+    if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
+        if is_doubtful(node, conn) or not node.no_ping:  # all at once, or each one that is lost would cost a timeout
+            conn_probe(e, NULL, conn, now, SILENT_NS)
     if conn.step_ns:
         conn_next_step(e, NULL, conn)
         due[0] = min(due[0], conn.step_ns or now)
-    if first and conn.state == READY and is_doubtful(node, conn) and node.pending_undos:
-        conn_close(e, conn)
     if CLOSED < conn.state < READY:
         replace_ns = conn.opened_ns + max(conn.node_timeout_ns, SILENT_NS)
         if now >= replace_ns:
@@ -375,9 +385,10 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
 
 
 cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
-    """If the oldest reply is overdue, the node is unresponsive. Later the connection is replaced; earlier if another
-    server may take the place of a silent one: its address is asked for when the connection ends. ``cs`` is that of an
-    event loop, or NULL in the agent. The mutex is held.
+    """If the oldest reply is overdue, the node is unresponsive, and the connection is replaced. That of an event loop
+    gets more time, since its later requests may still be answered; but not for a primary that may have been replaced,
+    whose address is asked for when the connection ends. ``cs`` is that of an event loop, or NULL in the agent. The mutex
+    is held.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* oldest = slot_at(conn, 0)
@@ -394,7 +405,9 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
             notify(cs, TRACKING_LOST, conn.node, 0, 0)
         conn.silent = 1
         agent_due(now)
-    replace_ns = oldest.sent_ns + max(SILENT_NS, (2 if node.discovery == NULL else 1) * limit_ns)
+    if cs != NULL and not cs.kind and node.discovery == NULL:
+        limit_ns *= 2
+    replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
     if now >= replace_ns:
         conn_fail(e, cs, conn, cause, False)
     else:
@@ -454,7 +467,7 @@ cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) 
     cdef ConnectionSet* cs
     cdef int i
     for i in range(e.nodes):
-        close_spares(e.node[i], True, idle_ns, due)
+        close_spares(e.node[i], True, SPARE_NS, due)
     while link[0] != NULL:
         cs = link[0]
         if now - cs.used_ns < idle_ns:
@@ -501,7 +514,10 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
                 rb_reset_on_close(one.fd)  # or the system could still deliver its commands much later
         elif not retired_ended(one):
             alive += 1
-            due[0] = min(due[0], one.until_ns)
+            if 0 < one.repeat_ns <= now:
+                repeat_elsewhere(one)
+                due[0] = min(due[0], now)
+            due[0] = min(due[0], one.until_ns, one.repeat_ns or MAX_NS)
             watch(fds, one.fd, POLLIN | POLLOUT if one.out.length else POLLIN)
             link = &one.next
             continue
@@ -511,13 +527,22 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
         free_retired(one)
 
 
+cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
+    """Have other connections send its undos."""
+    cdef int i
+    one.repeat_ns = 0
+    pthread_mutex_lock(&one.node.mutex)
+    for i in range(one.pending_undos):
+        node_add_undo(one.node, packed_keep(one.pending_undo[i]))
+    pthread_mutex_unlock(&one.node.mutex)
+
+
 cdef void free_retired(RetiredConnection* one) noexcept nogil:
     """Close the connection; other connections may then send its undos."""
     cdef int i
-    pthread_mutex_lock(&one.node.mutex)
+    repeat_elsewhere(one)
     for i in range(one.pending_undos):
-        node_add_undo(one.node, one.pending_undo[i])
-    pthread_mutex_unlock(&one.node.mutex)
+        packed_free(one.pending_undo[i])
     rb_close(one.fd)
     node_free(one.node)
     free(one.pending_undo)

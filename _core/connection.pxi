@@ -60,6 +60,15 @@ cdef bint conn_has_tag(Connection* conn, uint64_t tag) noexcept nogil:
     return False
 
 
+cdef bint conn_promises(Connection* conn, uint64_t tag) noexcept nogil:
+    """Whether a write of this token other than a delete is unanswered here. The mutex is held."""
+    cdef uint32_t i
+    for i in range(conn.slots):
+        if slot_at(conn, i).tag == tag and promises(slot_at(conn, i).command):
+            return True
+    return False
+
+
 cdef bint conn_writes(Connection* conn, uint64_t tag) noexcept nogil:
     """Whether a write of this token, or one that replaces it, is unanswered here. The mutex is held."""
     cdef uint32_t i
@@ -211,10 +220,10 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     memset(conn.proven, 0, sizeof(conn.proven))
     memset(conn.loaded, 0, sizeof(conn.loaded))
     conn.shaking = conn.extended = conn.tests_limit = conn.yields = 0
-    conn.has_replied = conn.has_unproven = conn.has_trial = 0
+    conn.has_replied = conn.was_accepted = conn.has_refusal = conn.has_unproven = conn.has_trial = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0
     conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channel = 0
-    conn.again_ns = conn.held_ns = conn.grants_ns = conn.step_ns = 0
+    conn.again_ns = conn.held_ns = conn.grants_ns = conn.step_ns = conn.tests_until_ns = 0
 
 
 cdef void distrust_form(NodeState* node, int command, int variant) noexcept nogil:
@@ -228,8 +237,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     """Give up a connection; its node's vote in the running requests becomes a fault. The mutex is held.
 
     ``gone``: the other side has ended the connection, so no more replies arrive. Otherwise the connection is
-    retired: its deletes are sent on a new connection after the old one was read to its end, since a paused server
-    could execute a delete that is sent earlier before the write that it undoes.
+    retired. Its deletes are sent on another connection when they are overdue, since it may be lost and never end.
+    They are sent once more when it does end, since a paused server may yet execute the writes that they undo.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* reply_slot
@@ -241,14 +250,18 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef int pending_undos = 0
     cdef bint waited, at_once, again = False, drains = conn.drains
     cdef bint wanted = conn.is_probed and conn.wanted and not conn.unneeded
+    cdef bint is_overdue = not conn.unneeded or (conn.slots and slot_at(conn, 0).due_ns <= now)
+    cdef bint finds_again
+    cdef char[CAUSE] refusal
     if state == CLOSED:
         return
     if conn.looked_ns:  # it has only waited for a socket
         conn.unneeded = 1
-        cause = ALL_IN_USE
+        cause = refusal_of(node, ALL_IN_USE, refusal)
         stop_waiting(node, conn)
-    rb_add(&node.sockets, -conn.is_counted)
-    conn.is_counted = 0
+    elif conn.has_refusal and gone:
+        cause = refusal_of(node, b"", refusal)
+    uncount_socket(node, conn)
     if conn.is_probed:  # the node may be reachable, whatever happened to the connection while it was idle
         conn.degraded = 1
     waited = cs != NULL and is_waited_for(cs, conn.node)
@@ -260,7 +273,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     if conn.slots and gone and not (conn.stolen or conn.was_refused) and (conn.tls == NULL or rb_tls_is_open(conn.tls)):
         # Proxies close the connection when they get a command that they do not know.
         reply_slot = slot_at(conn, 0)
-        if reply_slot.command == HANDSHAKE_PING and conn.is_probed:
+        if reply_slot.command == HANDSHAKE_PING and (conn.is_probed or conn.tests_until_ns):
             pass
         elif reply_slot.command == HANDSHAKE_PING:
             node.no_ping = 1
@@ -288,14 +301,16 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         if reply_slot.undo.expires_ns <= now or not prepared[reply_slot.undo.command].deletes:
             packed_free(reply_slot.undo)
         elif retired != NULL and retired.pending_undo != NULL:
-            if not prepared[reply_slot.command].deletes and not conn.unneeded:
-                node_add_undo(node, packed_keep(reply_slot.undo))  # the write may be done, only its reply lost
+            if is_overdue:
+                node_add_undo(node, packed_keep(reply_slot.undo))
             retired.pending_undo[pending_undos] = reply_slot.undo
             pending_undos += 1
             until = max(until, min(reply_slot.undo.expires_ns, now + LONGEST_RETIRE_NS))
         else:
             node_add_undo(node, reply_slot.undo)
-    if conn.unneeded:
+    if note_if_turned_away(e, conn, cause):
+        conn.degraded = state < READY  # the requests have not been sent, and wait for a socket
+    elif conn.unneeded:
         pass
     elif conn.degraded or conn.alone or (state == READY and (conn.has_replied or conn.trusted)):
         copy_cause(node.cause, cause, strlen(cause))
@@ -318,20 +333,21 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     if drains:
         node.unreachable = 1
         node_pass_over(node, conn.place)
-        node.renames_ns = now + probe_ns(conn.node_timeout_ns)
-    elif node.discovery != NULL and not conn.unneeded:
-        node.renames_ns = now + LONGEST_PROBE_NS
+    finds_again = node.discovery != NULL and (drains or not conn.unneeded)
+    if finds_again:
+        node.renames_ns = now + (probe_ns(conn.node_timeout_ns) if drains else LONGEST_PROBE_NS)
     pthread_mutex_unlock(&node.mutex)
     again = (waited or wanted) and conn.degraded and not lacks_tracking(node, conn.kind)
     if cs != NULL and cs.kind and not again and not conn.silent:
         notify(cs, TRACKING_LOST, conn.node, 0, lacks_tracking(node, conn.kind))
-    if drains or (not conn.unneeded and (node.discovery != NULL or (state != READY and not conn.degraded))):
+    if finds_again:
         node_resolve(node)
     if waited and not again:
         fail_votes(cs, conn.node, cause)
     if retired != NULL:
         retired.fd = conn.fd
         retired.until_ns = until
+        retired.repeat_ns = 0 if is_overdue else now + RETIRE_NS
         retired.pending_undos = pending_undos
         retired.node = node
         rb_add(&node.refs, 1)
@@ -408,6 +424,8 @@ cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
         if not (conn.kind or conn.is_counted):
             conn.is_counted = 1
             rb_add(&node.sockets, 1)
+        conn.lookups = rb_load(&node.lookups)
+        node_look_up_name(node, now + probe_ns(conn.node_timeout_ns))
         conn_try_address(e, cs, conn)
         return
     conn.state = CONNECTING
@@ -420,6 +438,13 @@ cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
         conn_fail(e, cs, conn, cause, True)
 
 
+cdef inline bint awaits_lookup(NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
+    """Whether a connect waits for a running lookup. A host name needs only one, however many follow it."""
+    if now >= node.renames_ns or not rb_load(&node.resolving):
+        return False
+    return node.discovery != NULL or conn.lookups == rb_load(&node.lookups)
+
+
 cdef void conn_try_address(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
     cdef NodeState* node = e.node[conn.node]
     cdef sockaddr_storage address
@@ -427,20 +452,22 @@ cdef void conn_try_address(Engine_* e, ConnectionSet* cs, Connection* conn) noex
     cdef socklen_t size
     cdef int addresses, error
     cdef int64_t now = rb_now_ns()
-    conn.again_ns = conn.step_ns = 0
+    conn.again_ns = 0
+    conn.step_ns = conn.tests_until_ns
     memset(&address, 0, sizeof(address))
     if node.is_unix:
         local = <sockaddr_un*>&address
         local.sun_family = AF_UNIX
         memcpy(local.sun_path, node.path, sizeof(node.path))
         size = sizeof(sockaddr_un)
-    elif now < node.renames_ns and rb_load(&node.resolving):
+    elif awaits_lookup(node, conn, now):
         conn.state = RESOLVING
         return
     else:
         pthread_mutex_lock(&node.mutex)
         addresses = node.addresses
         if addresses:
+            conn.age = node.age
             conn.place = (conn.place + 1 if conn.address else node.turn) % addresses
             memcpy(&address, &node.address[conn.place], sizeof(address))
             size = node.address_size[conn.place]
@@ -492,7 +519,7 @@ cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
     cdef char[CAUSE] cause
     cdef char[256] host
     cdef int i, variant = handshake_form(node, conn.kind)
-    conn.step_ns = 0
+    conn.step_ns = conn.tests_until_ns
     if not node.is_unix:
         if rb_is_to_itself(conn.fd):
             conn_next_address(e, cs, conn, ECONNREFUSED)
@@ -572,10 +599,11 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
         conn.tests_limit = 0
         rb_store64(&node.full_ns, 0)
     conn.is_probed = 0
-    conn.step_ns = 0
+    conn.step_ns = conn.tests_until_ns = 0
     pthread_mutex_lock(&node.mutex)
     node.unresponsive = 0
     if conn.has_replied:  # else it counts as reachable after its first reply
+        note_accepted(node, conn)
         node_is_there(node)
     conn.trusted = not node.unconfirmed
     if conn.kind and not node.no_tracking:
@@ -618,7 +646,7 @@ cdef inline bint is_doubtful(const NodeState* node, const Connection* conn) noex
 
 
 cdef inline bint is_fresh(const NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
-    """Whether a ready connection has worked recently, and no other one has timed out or was reset since."""
+    """Whether a ready connection has worked recently, and no other one has failed since."""
     return now - conn.replied_ns <= TRUSTED_NS and conn.faults == node.faults
 
 
@@ -659,11 +687,15 @@ cdef void conn_next_step(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
     """If the current step takes too long, go on to the next one: another address, or a new connection. The mutex
     is held.
     """
+    cdef char[CAUSE] cause
     if not conn.step_ns or rb_now_ns() < conn.step_ns:
         return
-    conn.step_ns = 0
+    conn.step_ns = conn.tests_until_ns
     if conn.is_probed:
         conn_fail(e, cs, conn, b"no answer after a pause", False)
+    elif 0 < conn.tests_until_ns <= rb_now_ns():
+        snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(conn.node_timeout_ns // 2 // MS))
+        conn_fail(e, cs, conn, cause, conn.state < HANDSHAKE)
     elif conn.state == HANDSHAKE and conn.tls != NULL and not rb_tls_is_open(conn.tls):
         if rb_load(&e.node[conn.node].is_plain):
             conn_fail(e, cs, conn, RB_NO_TLS, False)

@@ -222,7 +222,7 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
             continue
         conn = &other.conn[i]
         pthread_mutex_lock(&conn.mutex)
-        if conn_has_tag(conn, r.follows):
+        if conn_promises(conn, r.follows) if prepared[r.command].deletes else conn_has_tag(conn, r.follows):
             memset(&reply_slot, 0, sizeof(reply_slot))
             reply_slot.tag = r.tag
             other.late |= late_bit(r.tag)
@@ -270,6 +270,8 @@ cdef void put_back(Request* r) noexcept nogil:
     cs.late = late | cs.late_since  # another thread may have queued a write since `next_service_ns`
     cs.late_since = 0
     e.used_at = e.closings
+    if e.idle != NULL and e.refused_ns:
+        due = min(due, r.ended_ns + SPARE_NS)
     cs.next_idle = e.idle
     e.idle = cs
     pthread_mutex_unlock(&e.mutex)

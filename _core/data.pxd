@@ -182,6 +182,9 @@ cdef struct Connection:
     int64_t grants_ns           # an acquire sent earlier is not granted: the server has just started
     ServerRun* run              # the server run that it is connected to, if its node has a grace period
     int has_replied             # a reply has arrived
+    int was_accepted            # a reply has shown that its node has accepted it
+    int has_refusal             # an error came before that, which is the `refusal` of its node
+    int lookups                 # `lookups` of its node when it began to connect
     int degraded                # it ends because of something optional, which the next connection leaves out
     int is_probed               # it was idle, and a PING checks whether it still works
     int drains                  # it is connected to the wrong server: it ends when all replies have arrived
@@ -206,6 +209,7 @@ cdef struct Connection:
     int is_counted              # in `sockets` of its node
     int was_refused             # it ends because its node is full
     int tests_limit             # it is opened although its node is full
+    int64_t tests_until_ns      # if not 0: another connection works, so that test is given up then
     int yields                  # an event loop sends no more requests on it, since others wait for its socket
     int64_t looked_ns           # when it last looked for a spare socket; 0: it does not wait for one (NodeState.mutex)
     Connection* next            # among the waiters or the spare sockets of its node (NodeState.mutex)
@@ -239,7 +243,9 @@ cdef struct NodeState:
     void* discovery             # finds the host and the port, see redbolt._clients.discovery; or NULL
     int resolving
     bint is_outdated            # a change of address was reported after the latest lookup began
+    int lookups                 # how many have ended (atomic)
     int64_t renames_ns          # until then, a connect waits for a running name lookup
+    int64_t settled_ns          # until then, other addresses for a host name do not count as a move
     int numeric
     char resolve_error[CAUSE]
     Text[8] handshake           # 0: complete; + 1: without HELLO; + 2: without the name of the connection
@@ -261,7 +267,7 @@ cdef struct NodeState:
     int64_t connect_ns          # how long a request waits for a connect at most; 0: no separate limit
     int unresponsive
     int age                     # how often all of its connections became doubtful
-    int faults                  # how often one of its connections has timed out or was reset
+    int faults                  # how often one of its connections has timed out, was reset or could not be made
     int64_t refuses_ns          # until then, an error that says "wrong server" is its answer, also on new connections
     int no_ping
     int unreachable             # a connect has failed since it was last reachable
@@ -273,8 +279,10 @@ cdef struct NodeState:
     uint8_t variant[MAX_COMMANDS]
     uint8_t answered[MAX_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
     uint8_t stood_in[MAX_COMMANDS]  # it was sent in place of an unproven plain variant
-    int64_t full_ns             # when it last refused a connection; 0 if it has accepted one since (atomic)
+    int64_t full_ns             # when a connection was last refused or tried; 0 if it has accepted one since (atomic)
+    char refusal[CAUSE]         # how it last refused one
     int sockets                 # for requests: open, spare or being opened (atomic)
+    int working_sockets         # those of them that it has accepted (atomic)
     int spares
     Connection* last_spare      # a stack of connections of no set
     Connection* first_waiter    # a list of those that wait for a spare socket
@@ -346,6 +354,7 @@ cdef struct Engine_:
     RenewedLease* voted         # leases with uncounted votes; empty whenever renewal_mutex is free
     uint64_t waiting            # a bit per node whose connection renewals wait for (renewal_mutex)
     size_t[MAX_NODES] queued_bytes  # bytes to send when the connection is ready (renewal_mutex)
+    int64_t refused_ns          # when a node last refused a connection; 0: not of late (atomic)
     int64_t used_ns
     int64_t idle_ns             # when it was created, or the last use of the connection sets that it no longer has
     Engine_* next               # in the agent's list
@@ -353,6 +362,7 @@ cdef struct Engine_:
 cdef struct RetiredConnection:
     int fd
     int64_t until_ns
+    int64_t repeat_ns           # when its undos are also sent on another connection; 0: that was done
     NodeState* node
     Text out
     int shut

@@ -552,11 +552,11 @@ cdef void close_idle(Engine_* e) noexcept nogil:
     pthread_mutex_lock(&e.mutex)
     e.closings += 1
     e.closed_ns = rb_now_ns()
+    close_idle_sets(e)
     e.undos_at_close = 0
     for i in range(e.nodes):
         node_repeat_undos(e.node[i], MAX_NS, &due)
         e.undos_at_close |= (<uint64_t>(e.node[i].pending_undos != 0)) << i
-    close_idle_sets(e)
     keeps = e.renewal_set != NULL or has_pending_undos(e)
     pthread_mutex_unlock(&e.mutex)
     if keeps:  # the agent closes its own connections, and sends the pending undos

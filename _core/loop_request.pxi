@@ -217,8 +217,7 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
             if cs.conn[i].state == READY:
                 loop_advance(e, cs, i, POLLIN)
         r.started_ns = rb_now_ns()
-    if cs.requests == NULL:
-        drop_silent(e, cs)
+    drop_silent(e, cs)
     enlist_request(cs, c)  # only now, or a connection that was found closed would count as its fault
     cs.used_ns = r.started_ns
     fix_timeout(r)
@@ -304,7 +303,7 @@ cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexc
         use_room(cs, conn)
     if conn.yields and not conn.slots:
         conn.yields = 0
-        conn.reopens = conn_lend(e.node[i], conn) and is_waited_for(cs, i)
+        conn.reopens = conn_lend(e, conn) and is_waited_for(cs, i)
         send_waiting(cs, conn)
     if conn.gathers > 1:
         conn_flush(conn)

@@ -230,8 +230,9 @@ cdef int resolve_into(NodeState* node, int flags) noexcept nogil:
             at = at.ai_next
         node.addresses = count
         node.resolve_error[0] = 0
-        if node.discovery != NULL and is_other:  # the old connections lead to another server
-            node.age += 1
+        if is_other and (node.discovery != NULL or rb_now_ns() >= node.settled_ns):
+            node.age += 1  # the old connections lead to another server
+            node.settled_ns = rb_now_ns() + TRUSTED_NS
     pthread_mutex_unlock(&node.mutex)
     if found != NULL:
         freeaddrinfo(found)
@@ -248,6 +249,7 @@ cdef void* resolver(void* argument) noexcept nogil:
     resolve_into(node, 0)
 
     pthread_mutex_lock(&node.mutex)
+    rb_add(&node.lookups, 1)
     rb_store(&node.resolving, 0)
     is_outdated = node.is_outdated
     pthread_mutex_unlock(&node.mutex)
@@ -273,6 +275,15 @@ cdef void node_resolve(NodeState* node) noexcept nogil:
             resolve_into(node, 0)
         rb_store(&node.resolving, 0)
         rb_add(&node.refs, -1)
+
+
+cdef void node_look_up_name(NodeState* node, int64_t until_ns) noexcept nogil:
+    """Look up the host name for a new connection. The last addresses serve if that has not ended by then. The address
+    of a primary, for which the sentinels or the cluster have to be asked, is kept until there is a reason to doubt it.
+    """
+    if node.discovery == NULL and not rb_load(&node.resolving):
+        node.renames_ns = until_ns
+        node_resolve(node)
 
 
 cdef void node_follow_change(NodeState* node) noexcept nogil:
@@ -465,6 +476,7 @@ cdef void node_failed(NodeState* node, const char* cause, int64_t now) noexcept 
     """Record the cause of a failed connect, and wait longer before the next. The node's mutex is held."""
     copy_cause(node.cause, cause, strlen(cause))
     node.unconfirmed = 1
+    rb_add(&node.faults, 1)
     node.back_off_ns = min(LAST_BACK_OFF_NS, max(FIRST_BACK_OFF_NS, 2 * node.back_off_ns))
     node.next_ns = after_pause(now, node.back_off_ns)
     rb_swap64(node.next_connect_ns, 0, after_pause(now, FIRST_BACK_OFF_NS))

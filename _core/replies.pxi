@@ -291,6 +291,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     conn.slots -= 1
     conn.backlog -= reply_slot.size
     conn.has_replied = 1
+    if not conn.was_accepted and conn.state == READY:
+        note_first_reply(e, conn, text)
     conn.silent = 0
     conn.replied_ns = max(conn.replied_ns, reply_slot.sent_ns)
     conn.faults = node.faults
@@ -329,6 +331,9 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             if not passes(error_meaning(reply)):
                 node.no_name = 1
                 note_lack(node)
+        elif conn.tests_until_ns and reply_slot.command == HANDSHAKE_PING and turns_away(reply):
+            conn_fail(e, cs, conn, text, False)
+            return
         elif is_error(reply) and reply_slot.command != HANDSHAKE_PING:
             on_refused_step(e, cs, conn, reply_slot.command, text)
             return

@@ -241,6 +241,8 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
         set_fault_of(r, i, node, b"left out until it answers again: ")
         return
     pthread_mutex_lock(&conn.mutex)
+    if node.unresponsive and conn.state == READY and conn.slots and not cs.of_loop:
+        replace_if_silent(e, conn, r.started_ns)
     conn.gathers = cs.of_loop and r.waits
     if conn.state == READY and r.waits and (is_doubtful(node, conn) or not is_fresh(node, conn, r.started_ns)):
         conn_probe(e, cs, conn, r.started_ns, r.node_timeout_ns)
@@ -259,6 +261,16 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
     send_if_ready(r, conn)
     note_gathered(cs, conn)
     pthread_mutex_unlock(&conn.mutex)
+
+
+cdef void replace_if_silent(Engine_* e, Connection* conn, int64_t now) noexcept nogil:
+    """Do what the agent is about to do, so that a delete does not follow a request that has just timed out on a
+    connection that may be lost. The mutex is held.
+    """
+    cdef int64_t due = MAX_NS
+    conn_read(e, NULL, conn)
+    if conn.state == READY and conn.slots:
+        check_silence(e, NULL, conn, now, &due)
 
 
 cdef void resend_unproven(Connection* conn) noexcept nogil:
@@ -430,7 +442,7 @@ cdef void finish_request(Request* r) noexcept nogil:
     if r.waits and not r.interrupted and r.verdict == WAITING:
         for i in range(e.nodes):
             if r.vote[i] == OPEN and r.asked >> i & 1 and cs.conn[i].looked_ns:
-                set_fault(r, i, ALL_IN_USE)
+                set_fault(r, i, refusal_of(e.node[i], ALL_IN_USE, cause))
             elif r.vote[i] == OPEN and r.asked >> i & 1:
                 snprintf(
                     cause, sizeof(cause), b"no %s within %lld ms",

@@ -4,6 +4,7 @@
 from libc.string cimport strstr
 
 cdef int64_t RETRY_LIMIT_NS = contract.RETRY_LIMIT_NS
+cdef int64_t SPARE_NS = contract.SPARE_NS
 cdef int64_t ATTENTIVE_NS = contract.ATTENTIVE_NS
 cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
 cdef const char* CLIENT_LIMIT = _client_limit
@@ -22,6 +23,74 @@ cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
     return node.full_ns and node.sockets and now - node.full_ns < RETRY_LIMIT_NS
 
 
+cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil:
+    """The node has given a good reply on the connection."""
+    if not conn.was_accepted:
+        conn.was_accepted = 1
+        conn.has_refusal = 0
+        rb_add(&node.working_sockets, conn.is_counted)
+
+
+cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogil:
+    rb_add(&node.sockets, -conn.is_counted)
+    if conn.was_accepted:
+        rb_add(&node.working_sockets, -conn.is_counted)
+    conn.is_counted = 0
+
+
+cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexcept nogil:
+    """Write ``head`` and the node's last refusal into ``text``, which has CAUSE bytes, and return that."""
+    cdef char[2 * CAUSE] whole
+    pthread_mutex_lock(&node.mutex)
+    snprintf(whole, sizeof(whole), b"%s%s", head, node.refusal)
+    pthread_mutex_unlock(&node.mutex)
+    copy_cause(text, whole, strlen(whole))
+    return text
+
+
+cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept nogil:
+    """The node has turned a connection away. The agent lends the idle sockets, and closes spare ones. The node's mutex
+    is held.
+    """
+    cdef int64_t now = rb_now_ns()
+    copy_cause(node.refusal, cause, strlen(cause))
+    rb_store64(&node.full_ns, now)
+    rb_store64(&e.refused_ns, now)
+    agent_due(now)
+
+
+cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) noexcept nogil:
+    """Count the node as full if this connection has given no good reply while another one works. Its commands may have
+    been executed. Returns whether that is so. The node's mutex is held.
+    """
+    cdef NodeState* node = e.node[conn.node]
+    if conn.was_accepted or conn.degraded or conn.unneeded or conn.kind or not rb_load(&node.working_sockets):
+        return False
+    note_refusal(e, node, cause)
+    rb_add(&node.faults, 1)
+    return True
+
+
+cdef void note_first_reply(Engine_* e, Connection* conn, const char* text) noexcept nogil:
+    """Note whether a reply on a ready connection shows that the node has accepted it."""
+    cdef NodeState* node = e.node[conn.node]
+    if not turns_away(&conn.reply):
+        note_accepted(node, conn)
+    elif not conn.has_refusal:
+        conn.has_refusal = 1
+        pthread_mutex_lock(&node.mutex)
+        copy_cause(node.refusal, text, strlen(text))
+        note_if_turned_away(e, conn, text)
+        pthread_mutex_unlock(&node.mutex)
+
+
+cdef inline bint turns_away(const rb_reply* reply) noexcept nogil:
+    """See `redbolt._redis.server_errors.turns_away`."""
+    if not is_error(reply):
+        return False
+    return error_meaning(reply) == UNKNOWN or (reply.length >= 6 and memcmp(reply.text, b"NOAUTH", 6) == 0)
+
+
 cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
     """The node has turned a new connection away, and executed none of its commands."""
     cdef NodeState* node = e.node[conn.node]
@@ -36,7 +105,9 @@ cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const ch
             packed_free(reply_slot.undo)
             reply_slot.undo = NULL
 
-    rb_store64(&node.full_ns, rb_now_ns())
+    pthread_mutex_lock(&node.mutex)
+    note_refusal(e, node, cause)
+    pthread_mutex_unlock(&node.mutex)
     conn.was_refused = 1
     conn.trusted = 0
     conn.unneeded = has_other_sockets(node, conn)
@@ -60,6 +131,8 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
     if not full_ns or not has_other_sockets(node, conn) or (retries and rb_swap64(&node.full_ns, full_ns, now)):
         stop_waiting(node, conn)
         conn.tests_limit = full_ns != 0
+        if conn.tests_limit and rb_load(&node.working_sockets):
+            conn.tests_until_ns = now + conn.node_timeout_ns // 2  # the rest is for waiting for such a socket
         return False
 
     note_waiting(node, conn, now)
@@ -145,6 +218,7 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
     target.fd = source.fd
     target.tls = source.tls
     target.is_counted = source.is_counted
+    target.was_accepted = source.was_accepted
     target.place = source.place
     target.born_ns = source.born_ns
     target.replied_ns = source.replied_ns
@@ -158,10 +232,16 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
     source.is_counted = 0
 
 
-cdef bint conn_lend(NodeState* node, Connection* conn) noexcept nogil:
-    """Make its socket a spare one, unless it is in use. The connection's mutex is held."""
+cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
+    """Make its socket a spare one, unless it is in use. One that the node has not accepted is given up instead. Returns
+    whether the connection is closed now. Its mutex is held.
+    """
+    cdef NodeState* node = e.node[conn.node]
     if conn.state != READY or not conn.has_replied or conn.slots or conn.out.length or conn.fed or conn.drains:
         return False
+    if not conn.was_accepted:
+        conn_close(e, conn)
+        return True
     cdef Connection* spare = <Connection*>calloc(1, sizeof(Connection))
     if spare == NULL:
         return False
@@ -180,6 +260,8 @@ cdef bint conn_lend(NodeState* node, Connection* conn) noexcept nogil:
     node.last_spare = spare
     node.spares += 1
     pthread_mutex_unlock(&node.mutex)
+    if node.spares > 1:
+        agent_due(rb_now_ns() + SPARE_NS)
     return True
 
 
@@ -189,7 +271,7 @@ cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noe
     for i in range(e.nodes):
         if e.node[i].full_ns and nodes >> i & 1:
             pthread_mutex_lock(&cs.conn[i].mutex)
-            conn_lend(e.node[i], &cs.conn[i])
+            conn_lend(e, &cs.conn[i])
             pthread_mutex_unlock(&cs.conn[i].mutex)
 
 
@@ -230,7 +312,7 @@ cdef Connection* pop_spare(NodeState* node, int keep) noexcept nogil:
 cdef void close_spare(NodeState* node, Connection* spare) noexcept nogil:
     rb_tls_close(spare.tls)
     rb_close(spare.fd)
-    rb_add(&node.sockets, -spare.is_counted)
+    uncount_socket(node, spare)
     free(spare)
 
 

@@ -1,4 +1,4 @@
-"""A host name with several addresses: they are tried in turn, and looked up again after a failure."""
+"""A host name with several addresses: they are tried in turn, and looked up for each connection."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ RESOLVER = r"""
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 typedef int (*lookup)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
 
@@ -39,6 +40,7 @@ int getaddrinfo(const char *host, const char *port, const struct addrinfo *wante
     *found = NULL;
     while (list && fgets(line, sizeof line, list)) {
         line[strcspn(line, "\n")] = 0;
+        if (!strcmp(line, "hang")) sleep(60);
         struct addrinfo *one;
         if (real("127.0.0.1", line, wanted, &one)) continue;
         struct addrinfo **last = found;
@@ -49,7 +51,9 @@ int getaddrinfo(const char *host, const char *port, const struct addrinfo *wante
     return *found ? 0 : EAI_NONAME;
 }
 """
-"""Preloaded into a process, it resolves ``several.test`` to the ports in the file ``$SEVERAL_PORTS``."""
+"""Preloaded into a process, it resolves ``several.test`` to the ports in the file ``$SEVERAL_PORTS``.
+The line "hang" stands for a name server that does not answer.
+"""
 
 Run = Callable[..., Any]
 
@@ -135,3 +139,29 @@ def test_the_name_leads_to_another_server_after_a_failover(run: Run, pair: list[
 @pytest.mark.parametrize("api", WAYS)
 def test_the_first_address_is_that_of_a_replica(run: Run, pair: list[str], api: str) -> None:
     run("replica_first", api=api, old=pair[0], new=pair[1])
+
+
+@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("cause", ["the server hangs up", "close", "fork", "a new event loop"])
+def test_a_new_connection_goes_where_the_name_leads_now(
+    run: Run, pair: list[str], api: str, cause: str
+) -> None:
+    run("replaced", api=api, old=pair[0], new=pair[1], cause=cause)
+
+
+def test_open_connections_follow_a_name_that_was_found_to_have_moved(run: Run, pair: list[str]) -> None:
+    run("followed", old=pair[0], new=pair[1])
+
+
+def test_a_name_that_alternates_between_addresses_causes_no_further_connections(
+    run: Run, pair: list[str]
+) -> None:
+    assert run("alternating", url=pair[0]) <= 2
+
+
+@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("answer", ["hang", "no such name"])
+def test_the_last_address_serves_while_the_name_server_fails(
+    run: Run, pair: list[str], api: str, answer: str
+) -> None:
+    run("unresolved", api=api, url=pair[0], answer=answer)

@@ -138,7 +138,7 @@ def test_a_caller_that_waits_in_vain_is_told_of_the_limit(url, engine_of):
         held = InBackground(lambda: attempt(engine, limit=30))
         eventually(lambda: admin.info("clients")["blocked_clients"])
 
-        eventually(lambda: causes(ask(engine, EXISTS, limit=0.2)) == [ALL_IN_USE])
+        eventually(lambda: causes(ask(engine, EXISTS, limit=0.2))[0].startswith(ALL_IN_USE))
         admin.client_unpause()
         assert said(held.result()) != [FAULT]
 

@@ -19,7 +19,8 @@ Rounds and connections
     `test_a_late_reply_is_no_vote`
 4.  Commands for one token are executed in their order. If a connection still has an unanswered command for
     the token, the next command for it goes on that connection, also if another thread uses it; then nobody
-    waits for the reply. A command with ``after`` follows the token named there.
+    waits for the reply. A command with ``after`` follows the token named there. A delete need not follow
+    another delete.
     `test_a_later_write_finds_the_connection_of_an_unanswered_one`,
     `test_order_holds_for_many_threads_and_tokens`
 
@@ -38,16 +39,21 @@ Undo
     `test_a_failed_delete_is_repeated_until_it_is_executed`
 7.  A node that does not reply, or does not accept a connection, within ``node_timeout_ns`` is unresponsive.
     It gets only deletes until it has replied to anything, or has answered the handshake of a new connection.
+    The agent asks it at once. The silent connection is given up when it has been silent for a second; that of
+    an event loop, on which later requests may still be answered in time, when the node answers on another or
+    after twice the timeout.
     `test_an_unresponsive_node_receives_only_deletes`,
     `test_any_late_reply_makes_an_unresponsive_node_available_again`
 8.  A delete whose reply nobody reads is sent as a plain command only if that was answered on this connection
     before; else as a whole EVAL. `test_a_background_undo_connects_to_nodes_that_have_no_connection`
 9.  A connection that is given up while replies may be unread is retired: its sending side is shut down, and
     it is read to its end, or reset after a limited time. Its unanswered writes are undone, even if they are
-    answered meanwhile. The other nodes may have granted the lock, so until such a late undo is done, its node
-    has no vote on extending or renewing that token on that key. Until a failed delete is done, its node has
-    no vote on any write of that token on that key. If a reply makes the engine send a delete, the writes of
-    its token that are unanswered on that connection are faults: the delete follows them.
+    answered meanwhile. It may never end, so these undos and its unanswered deletes are also sent on another
+    connection as soon as they are overdue. The other nodes may have granted the lock, so until such a late
+    undo is done, its node has no vote on extending or renewing that token on that key. Until a failed delete
+    is done, its node has no vote on any write of that token on that key. If a reply makes the engine send a
+    delete, the writes of its token that are unanswered on that connection are faults: the delete follows
+    them.
     `test_a_replaced_connection_is_read_to_its_end`, `test_a_retired_connection_that_never_ends_is_reset`,
     `test_a_write_that_is_answered_on_a_retired_connection_is_undone`,
     `test_a_node_cannot_extend_a_token_until_its_undo_is_done`,
@@ -91,8 +97,9 @@ Errors and idle connections
     sends its command once more on a new connection. `test_every_command_that_has_variants`,
     `test_one_of_five_does_no_harm`
 16. A connection answers a PING before a round relies on it if it was idle for over `TRUSTED_NS`, or while
-    another one to its node timed out or was reset. If it does not, or the server has closed it meanwhile,
-    the same round connects again. A descriptor that the program has closed is left alone.
+    another one to its node timed out, was reset or could not be made. If it does not, or the server has
+    closed it meanwhile, the same round connects again. A descriptor that the program has closed is left
+    alone.
     `test_an_idle_connection_is_asked_first`, `test_one_dropped_connection_has_the_others_checked`,
     `test_a_connection_that_the_server_has_closed_fails_no_call`
 17. The thread of the agent runs only while there is work, or a spare connection to close. If it is needed and
@@ -116,11 +123,22 @@ Variants
 
 A server's limit of connections
 
-20. A node is full from when it turns a connection away until it accepts one. What was sent on that
-    connection counts as not sent. While the node is full, threads and renewals give their sockets up after
-    each request, and event loops when another user waits. Users get them in the order of their arrival,
-    within their time limits; only one in `RETRY_LIMIT_NS` tries to connect. Key trackers take no part.
-    `test_threads_share_what_the_server_leaves_them`, `test_a_lease_is_renewed_on_the_only_connection`
+20. A node is full from when it turns a connection away until it accepts one. It does so by `CLIENT_LIMIT`,
+    and then what was sent on that connection counts as not sent. It also does so if a new connection gives no
+    good reply while another one works. While the node is full, threads and renewals give their sockets up
+    after each request, and event loops when another user waits. Users get them in the order of their arrival,
+    within their time limits; only one in `RETRY_LIMIT_NS` tries to connect, for half of its time. Unused
+    sockets but one are closed after `SPARE_NS`. Key trackers take no part.
+    `test_threads_share_what_the_server_leaves_them`, `test_a_lease_is_renewed_on_the_only_connection`,
+    `test_a_lease_is_renewed_and_released_however_new_connections_fail`
+
+Host names
+
+21. A host name is looked up for each new connection. If that fails, or takes longer than the check of an idle
+    connection may, the last addresses serve. If the name has left an address, the open connections are
+    replaced before their next use; at most once in `TRUSTED_NS`, since some names alternate between the
+    addresses of one server. `test_a_new_connection_goes_where_the_name_leads_now`,
+    `test_the_last_address_serves_while_the_name_server_fails`
 """
 
 from __future__ import annotations
@@ -153,6 +171,7 @@ __all__ = [
     "RAN_OUT",
     "READABLE",
     "RETRY_LIMIT_NS",
+    "SPARE_NS",
     "TOO_LONG",
     "TRACKING_LOST",
     "TRIAL_TOKEN",
@@ -178,8 +197,10 @@ TOO_LONG: Final = "the value is too long"
 """The error that a further command gets in place of such a string."""
 CLIENT_LIMIT: Final = "max number of clients"
 """Part of the error with which a server turns a connection away. With TLS, it only hangs up."""
-ALL_IN_USE: Final = "no connection became free in time, and the server accepts no more (see its maxclients)"
-"""The cause for a request that has waited in vain at a full node."""
+ALL_IN_USE: Final = "no connection became free in time, and the server accepts no more: "
+"""The cause for a request that has waited in vain at a full node. The node's last refusal follows it."""
+SPARE_NS: Final = 1_000_000_000
+"""How long a process that was refused a connection keeps those that it does not use."""
 RETRY_LIMIT_NS: Final = 1_000_000_000
 """The time between two tries to connect to a full node."""
 ATTENTIVE_NS: Final = 100_000_000

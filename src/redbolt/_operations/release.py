@@ -33,7 +33,7 @@ __all__ = [
 
 _BEHIND: Final = "queued behind"  # the engine's cause for a node whose reply another thread will read
 _CLOSED: Final = "the server closed the connection"
-_PAUSE_NS: Final = 1_000_000
+_SHORTEST_PAUSE_NS: Final = 1_000_000
 
 
 def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
@@ -148,7 +148,8 @@ def repeat_delete(
                 reasons,
             )
 
-        yield Sleep(now_ns() + min(_PAUSE_NS, left_ns))
+        pause_ns = max(_SHORTEST_PAUSE_NS, spent_ns // 8)  # each repeat queues another copy
+        yield Sleep(now_ns() + min(pause_ns, left_ns))
         votes = engine.votes()
         command, args = call
         timeout_ns = shortened_ns(spec.node_timeout_ns, spent_ns)

@@ -18,7 +18,7 @@ from itertools import takewhile
 from operator import is_not
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._engine import contract
 from redbolt._engine.contract import TRUSTED_NS
@@ -72,6 +72,7 @@ from redbolt._redis.server_errors import (
     meaning_of,
     passes,
     rejects,
+    turns_away,
     wants_next_variant,
     wants_repeat,
 )
@@ -125,9 +126,11 @@ class Connection(Opening):
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Opening.__init__(self, conn_set, node, now, node_timeout_ns)
         self.until_ns = 0  # end of its retirement
+        self.repeat_ns = NEVER  # when its undos are also sent on another connection, if it is retired
         self.busy = False  # a step is under way: after an interrupt, the state may be inconsistent
         self.trusted = False  # its node was known to answer when it became ready
-        self.has_replied = False
+        self.has_replied = False  # with something that shows that the node has accepted it
+        self.refusal = ""  # an error before that, with which the node may have turned it away
         self.has_shaken_hands = False  # the node has answered its handshake
         self.unanswered: deque[PendingReply] = deque()
         self.carried: dict[PendingUndo, int] = {}  # further deletes that become pending undos when it ends
@@ -141,8 +144,7 @@ class Connection(Opening):
         self.has_trial = False  # one is unanswered
         self.reader = Reader()
         self.fresh_until_ns = 0  # after this time, it must answer a PING before it is used
-        self.is_doubted = False  # it may lead to the wrong server: see `doubt`
-        self.answer_by_ns = 0  # if not 0: it was sent a PING, and is given up if it does not answer by then
+        self.is_doubted = False  # see `doubt`
         self.wrong = False  # it leads to a server that is not, or no longer, the intended one
         self.degraded = False  # the next connection will work better: the same request connects again
         self.useless = False  # it ended because the node lacks something that a key tracker needs
@@ -176,7 +178,8 @@ class Connection(Opening):
     def keep_opening(self, now: int) -> None:
         """Continue opening it without an event, or end it if its connect timeout has passed."""
         if self.connect_by_ns and now >= self.connect_by_ns:
-            self.end(f"no connection within {self.node.connect_ns // 1_000_000} ms")
+            limit_ns = self.node_timeout_ns // 2 if self.is_tentative() else self.node.connect_ns
+            self.end(f"no connection within {limit_ns // 1_000_000} ms")
         else:
             self.proceed(now, 0)
 
@@ -228,7 +231,17 @@ class Connection(Opening):
 
     def is_used(self) -> bool:
         """Whether it was ready before, even if it must answer a PING now."""
-        return self.state == READY or (self.state == HANDSHAKE and self.answer_by_ns > 0)
+        is_checked = self.state == HANDSHAKE and self.answer_by_ns > 0 and not self.tests_limit
+        return self.state == READY or is_checked
+
+    def was_accepted(self) -> bool:
+        """Whether the node has given a good reply on it."""
+        return self.has_replied or self.has_shaken_hands
+
+    def works(self) -> bool:
+        """Whether requests can use its socket, as far as is known."""
+        is_usable = self.state <= READY and not self.wrong and self.conn_set.tracking is None
+        return is_usable and self.was_accepted()
 
     # ---- a full node; see `redbolt._pure.sharing` ----
 
@@ -243,16 +256,41 @@ class Connection(Opening):
                     self.node.add_undo(request.pending_undo(), request.expires_ns)
                     self.node.run_agent_by(0)
             self.unanswered.clear()
-        self.node.sharing.full_ns = now_ns()
+        self.node.note_refusal(cause)
         self.trusted = False
         self.is_blameless = self.node.sharing.has_sockets()
         self.degraded = self.is_blameless and self.conn_set.tracking is None
+
+    def note_if_turned_away(self, cause: str) -> bool:
+        """Count the node as full if this connection has given no good reply while another one works. Its
+        commands may have been executed. Return whether that is so.
+        """
+        if self.was_accepted() or self.degraded or self.is_blameless or self.conn_set.tracking is not None:
+            return False
+        if not self.node.has_working_socket():
+            return False
+
+        self.node.note_refusal(cause)
+        self.node.distrust_idle_connections()
+        self.node.resolver.renew()
+        return True
+
+    def _note_first_reply(self, reply: Reply) -> None:
+        """Note whether a reply shows that the node has accepted the connection."""
+        kind, value = reply
+        if kind == ERROR and isinstance(value, bytes) and not self.has_shaken_hands and turns_away(value):
+            self.refusal = self.refusal or self.node.config.scrubbed(text_of(value))
+            self.note_if_turned_away(self.refusal)
+        else:
+            self.has_replied = True
+            self.refusal = ""
 
     def take_spare(self, now: int, ahead: int) -> bool:
         """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
         spare = self.node.sharing.take(self, ahead)
         if spare is None:
             return False
+        self.node.connections.add(self)
         self._take_socket_of(spare)
         self.may_borrow = self.is_blameless = False
         if self.is_stale(now):
@@ -262,15 +300,15 @@ class Connection(Opening):
                 self._be_ready()
         return True
 
-    def can_lend(self) -> bool:
-        """Whether its socket is idle, and known to be accepted."""
-        is_used = self.unanswered or self.out or self.busy or self.is_doubted
-        return self.state == READY and not is_used and (self.has_replied or self.has_shaken_hands)
+    def is_idle(self) -> bool:
+        """Whether it is ready, and nothing is under way on it."""
+        return self.state == READY and not (self.unanswered or self.out or self.busy)
 
     def lend(self, now: int) -> None:
         """Make its socket a spare one. No poll waits for it any more."""
         spare = Connection(self.conn_set, self.node, now, self.node_timeout_ns)
         self.node.connections.add(spare)
+        spare.has_replied = True
         spare._take_socket_of(self)
         self.node.sharing.spares.append((spare, now))
         self.close()
@@ -311,7 +349,9 @@ class Connection(Opening):
         return self.fresh_until_ns < now and not self.unanswered
 
     def doubt(self) -> None:
-        """It may lead to the wrong server: have `make_sure` check it before its next use. Needs no lock."""
+        """It is silent, or may lead to the wrong server: have `make_sure` check it before its next use. Needs
+        no lock.
+        """
         self.is_doubted = True
         self.fresh_until_ns = 0
 
@@ -339,7 +379,8 @@ class Connection(Opening):
     def _end_if_wrong(self) -> bool:
         """End it before it becomes ready, if it was rejected or its server has moved while it was opening."""
         self.is_doubted = False  # cleared first: a move that the next line misses raises a new doubt
-        if not self.wrong and self.node.resolver.has_moved_since(self._look_up):
+        look_up = self._look_up
+        if not self.wrong and look_up is not None and self.node.resolver.has_moved_since(look_up):
             self.wrong = self.degraded = True
             self.cause = "the server has another address by now"
         if self.wrong:
@@ -541,7 +582,7 @@ class Connection(Opening):
             pass
         except OSError as error:
             self._note_reset()
-            self.end(reason(error))
+            self.end(self.refusal or reason(error))
         else:
             self._process(data, current)
         self.busy = False
@@ -551,7 +592,7 @@ class Connection(Opening):
         if not data:
             if self.unanswered:  # a server that closes an idle connection says nothing about the others
                 self._note_reset()
-            self.end("the server closed the connection")
+            self.end(self.refusal or "the server closed the connection")
             return
         if not self.has_replied and data.startswith(_REFUSAL):
             self.refused(text_of(data[1:]).rstrip(), current)
@@ -600,9 +641,8 @@ class Connection(Opening):
             unanswered.popleft()
             self.backlog -= size
             if self.state == READY:
-                self.has_replied = True
-                if node.unresponsive or node.unconfirmed:
-                    self._note_node_is_back()
+                if not self.has_replied or node.unresponsive or node.unconfirmed:
+                    self._note_sign_of_life(reply)
             elif not unanswered and self.state == HANDSHAKE and not self._finish_handshake():
                 return False
         return True
@@ -616,9 +656,11 @@ class Connection(Opening):
         elif answer[1] and not is_awaited and len(self.conn_set.conns) == 1:
             note_late_delete(request.key, request.arguments[1])
 
-    def _note_node_is_back(self) -> None:
-        """A node that was in doubt has replied."""
+    def _note_sign_of_life(self, reply: Reply) -> None:
+        """A new connection, or a node that was in doubt, has replied."""
         node = self.node
+        if not self.has_replied:
+            self._note_first_reply(reply)
         if node.unresponsive:
             node.unresponsive = False
         if node.unconfirmed:
@@ -876,15 +918,17 @@ class Connection(Opening):
             return self.answer_by_ns
         if self.state == RESOLVING and self.node.dialing is not None:
             return self.opened_ns + _DIAL_NS
-        # Another server may take the place of a silent one. Its address is asked for when this ends.
-        times = 2 if self.node.config.discovery is None else 1
+        # The later requests of an event loop may still be answered in time. They do not wait for a primary
+        # that may have been replaced: its address is asked for when this ends.
+        is_shared = self.conn_set.loop_connections is not None and self.conn_set.tracking is None
+        times = 2 if is_shared and self.state == READY and self.node.config.discovery is None else 1
         return self.oldest_ns() + max(_MIN_SILENCE_NS, times * (self.due_ns() - self.oldest_ns()))
 
     def overdue_text(self) -> str:
         """Return why this connection makes its node unresponsive."""
         if self.is_blameless:
-            return contract.ALL_IN_USE
-        if self.answer_by_ns:
+            return contract.ALL_IN_USE + self.node.sharing.refusal
+        if self.answer_by_ns and not self.tests_limit:
             return "no answer on a connection that was idle"
         what = "answer" if self.state == READY else "connection"
         return f"no {what} within {(self.due_ns() - self.oldest_ns()) // 1_000_000} ms"
@@ -896,7 +940,7 @@ class Connection(Opening):
         variant of the command, or can do without it.
         """
         node = self.node
-        if not self.unanswered or self.answer_by_ns:
+        if not self.unanswered or (self.answer_by_ns and not self.tests_limit):
             return False
         request, variant, _ = self.unanswered[0]
         if isinstance(request, Trial):
@@ -946,13 +990,13 @@ class Connection(Opening):
         """Return whether it ended with that request unanswered, so that its delete follows."""
         return request.pending_undo() in self.carried
 
-    def holds(self, token: bytes) -> bool:
-        """Return whether a write of this token is unanswered here."""
+    def holds(self, token: bytes, deletes: bool = True) -> bool:
+        """Return whether a write of this token is unanswered here. Deletes count only with ``deletes``."""
         if not self.unanswered and not self.carried:
             return False
-        return any(
-            request.token == token and request.command.writes for request, _, _ in self.unanswered.copy()
-        ) or any(arguments[1] == token for _, arguments in list(self.carried))
+        if any(request.is_write_of(token, deletes) for request, _, _ in self.unanswered.copy()):
+            return True
+        return any(arguments[1] == token for _, arguments in list(self.carried))
 
     def close(self) -> None:
         """Close the descriptor."""

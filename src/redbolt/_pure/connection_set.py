@@ -152,12 +152,11 @@ class ConnectionSet:
                     return True
         return False
 
-    def writes(self, index: int, token: bytes) -> bool:
+    def writes(self, index: int, token: bytes, deletes: bool = True) -> bool:
         """Say whether a request that uses the set has still to write the token on a node."""
         for request in self.requests():
             if (
-                request.token == token
-                and request.command.writes
+                request.is_write_of(token, deletes)
                 and request.answers[index] is None
                 and request.written[index] is None
             ):
@@ -181,11 +180,13 @@ class ConnectionSet:
             or (owner is not None and owner.token == token)
         )
 
-    def holds(self, index: int, token: bytes) -> bool:
-        """Say whether a write of the token on a node is unanswered here, or still to be sent."""
+    def holds(self, index: int, token: bytes, deletes: bool = True) -> bool:
+        """Say whether a write of the token on a node is unanswered here, or still to be sent. Deletes count
+        only with ``deletes``.
+        """
         conn = self.conns[index]
         return (
-            (conn is not None and conn.holds(token))
-            or self.writes(index, token)
-            or any(where == index and request.token == token for where, request in self.outbox.copy())
+            (conn is not None and conn.holds(token, deletes))
+            or self.writes(index, token, deletes)
+            or any(at == index and request.is_write_of(token, deletes) for at, request in self.outbox.copy())
         )

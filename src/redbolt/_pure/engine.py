@@ -693,13 +693,17 @@ class Engine:
         if conn.open() and not conn.reader.skips and _is_readable(conn.fd):
             return now  # read first what has arrived
         # In other cases, the node may have answered on another connection.
-        if not (conn.lost or conn.answer_by_ns or conn.is_blameless):
+        is_reported = conn.is_doubted if conn_set.tracking is None else conn.lost
+        if not (is_reported or conn.answer_by_ns or conn.is_blameless):
             node = conn.node
             node.mark_unresponsive(
                 f"no {'answer' if conn.state == READY else 'connection'} within {_limit_ms(conn)} ms"
             )
             conn_set.notify(TRACKING_LOST, node.index)
-            conn.lost = conn_set.tracking is not None
+            if conn_set.tracking is None:
+                conn.doubt()  # if the node answers on another connection, the next request replaces this one
+            else:
+                conn.lost = True
             self._pool.wake()
         due_ns = conn.replace_ns()
         if due_ns <= now:

@@ -12,15 +12,14 @@ from redbolt._pure.opening import BROKEN, HANDSHAKE
 from redbolt._pure.request import Request
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
 from redbolt._redis.commands import TYPE
-from redbolt._redis.server_errors import lacks_hello, meaning_of, passes
+from redbolt._redis.server_errors import lacks_hello, meaning_of, passes, turns_away
+from redbolt._redis.timeouts import probe_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
 
 __all__ = ["ask", "conclude", "greet", "take_reply"]
 
-_MIN_QUESTION_NS: Final = 10_000_000
-_MAX_QUESTION_NS: Final = 250_000_000
 _PING_DATA: Final = pack_command((b"PING",))
 
 
@@ -34,7 +33,7 @@ class _Greeting(Request):
 _LOGIN = _Greeting()  # an error ends the connection
 _HELLO = _Greeting()  # an error ends it, and the next connection does not send HELLO
 _NAME = _Greeting()  # an error is recorded for the node
-_PING = _Greeting()  # any reply will do
+_PING = _Greeting()  # any reply will do, unless a full node turns the connection away with it
 _PUSHES = _Greeting()  # HELLO of a key tracker: after an error, the node has no key trackers
 _TRACKING = _Greeting()  # after an error, the node has no key trackers with CLIENT TRACKING
 _UPTIME = _Greeting()  # the reply gives the server's age; any other reply ends the connection
@@ -64,7 +63,7 @@ def ask(conn: Connection, now: int, node_timeout_ns: int) -> None:
     """
     conn.state = HANDSHAKE
     conn.degraded = True
-    conn.answer_by_ns = now + min(max(node_timeout_ns // 4, _MIN_QUESTION_NS), _MAX_QUESTION_NS)
+    conn.answer_by_ns = now + probe_ns(node_timeout_ns)
     with conn.lock:
         conn.put(_PING, 0, _PING_DATA)
         conn.flush()
@@ -80,6 +79,9 @@ def take_reply(conn: Connection, request: Request, reply: Reply) -> bool:
     node = conn.node
     if request is _UPTIME:
         _learn_age(conn, reply)
+    elif kind == ERROR and conn.is_tentative() and isinstance(value, bytes) and request is _PING:
+        if turns_away(value):
+            conn.end(node.config.scrubbed(text_of(value)), BROKEN)
     elif kind == ERROR and request is _NAME:
         node.no_name = True
         node.lacks_something()
@@ -111,7 +113,7 @@ def conclude(conn: Connection, request: Request) -> bool | None:
         node.no_name |= request is _NAME
         conn.degraded = True
     else:
-        node.no_ping |= request is _PING
+        node.no_ping |= request is _PING and not conn.is_tentative()
     node.lacks_something()
     return request not in (_PING, _LOGIN, _UPTIME)
 

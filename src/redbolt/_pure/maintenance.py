@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
+from redbolt._engine.contract import SPARE_NS
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -25,6 +26,7 @@ from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.request import DELETE_LIFE_NS, PendingUndo, Placeholder, Request, delete_request
 from redbolt._pure.resp import PREPARED
+from redbolt._pure.sharing import Sharing
 from redbolt._redis.commands import EXISTS
 
 if TYPE_CHECKING:
@@ -52,6 +54,7 @@ class Maintenance:
         """Reset the state, as in a forked child."""
         self.due_ns = NEVER
         self.surplus_ns = NEVER
+        self._idle_ns = _SURPLUS_NS  # how long surplus connections are kept
         self.descriptors: dict[int, int] = {}
         self.interrupted: deque[Request] = deque()
         self.to_undo: deque[tuple[Connection, Request]] = deque()  # to be undone on the same connection
@@ -68,23 +71,19 @@ class Maintenance:
         )
 
     def owes(self) -> bool:
-        """Say whether an undo has still to be sent to a node that answers."""
+        """Say whether an undo has still to be sent to a node that may answer."""
         pool = self._pool
         return (
             bool(self.interrupted or self.to_undo or self.undos)
-            or any(
-                node.pending_undos and not node.unresponsive and not node.unreachable for node in pool.nodes
-            )
+            or any(_owes(conn) for conn in pool.connections.copy())
+            or any(node.pending_undos and not node.unreachable for node in pool.nodes)
             or any(conn_set.outbox for conn_set in pool.conn_sets.copy())
-            or any(
-                (conn.out or conn.carried) and not conn.node.unresponsive for conn in pool.connections.copy()
-            )
         )
 
     def expect_surplus(self, used_ns: int) -> None:
         """Schedule a check for surplus connection sets. One has been idle since ``used_ns``."""
-        if used_ns + _SURPLUS_NS < self.surplus_ns:
-            AGENT.tidy_by(self, used_ns + _SURPLUS_NS)
+        if used_ns + self._idle_ns < self.surplus_ns:
+            AGENT.tidy_by(self, used_ns + self._idle_ns)
 
     def is_idle(self) -> bool:
         """Whether nothing is left to do except closing unused connections."""
@@ -134,7 +133,7 @@ class Maintenance:
             for node in pool.nodes:
                 self._run_by(node.repeat_undos(now))
                 self._lend_idle(node, now)
-                if node.unresponsive and not node.no_ping:
+                if (node.unresponsive or node.pending_undos) and not node.no_ping:
                     self._check_stale(node, now)
                 if node.unresponsive or node.pending_undos:
                     self._service_node(node, now)
@@ -218,6 +217,8 @@ class Maintenance:
         elif conn.state == RETIRED:
             conn.carried[request.pending_undo()] = delete.expires_ns
             self._pool.extend_retirement(conn, conn.carried, now)
+            if conn.repeat_ns == NEVER:  # it is overdue already
+                conn.node.add_undo(request.pending_undo(), delete.expires_ns)
         else:
             conn.node.add_undo(request.pending_undo(), delete.expires_ns)
 
@@ -350,7 +351,9 @@ class Maintenance:
         if conn.state == DEAD or now >= conn.until_ns:
             pool.close_for_good(conn)
             return
-        self._run_by(conn.until_ns)
+        if now >= conn.repeat_ns:
+            pool.repeat_elsewhere(conn)
+        self._run_by(min(conn.until_ns, conn.repeat_ns))
         self.descriptors[conn.fd] = (
             select.POLLIN | select.POLLOUT if conn.out and conn.sane else select.POLLIN
         )
@@ -469,15 +472,18 @@ class Maintenance:
         """
         pool = self._pool
         closed = pool.closed_ns
+        is_scarce = any(_is_scarce(node.sharing, now) for node in pool.nodes)
+        self._idle_ns = SPARE_NS if is_scarce else _SURPLUS_NS
+
         for node in pool.nodes:
             since_ns = node.sharing.close_spares(
-                0 if closed else 1, NEVER if closed or at_once else now - _SURPLUS_NS
+                0 if closed else 1, NEVER if closed or at_once else now - self._idle_ns
             )
-            self.surplus_ns = min(self.surplus_ns, since_ns + _SURPLUS_NS)
+            self.surplus_ns = min(self.surplus_ns, since_ns + self._idle_ns)
         for conn_set in list(pool.idle) if closed else pool.idle[:-1]:
             if conn_set.owner is not None:
                 continue
-            end = closed + _AFTERMATH_NS if closed else conn_set.used_ns + _SURPLUS_NS
+            end = closed + _AFTERMATH_NS if closed else conn_set.used_ns + self._idle_ns
             if now >= end or at_once or (closed and not conn_set.is_unfinished()):
                 pool.dismiss(conn_set)
                 continue
@@ -487,6 +493,18 @@ class Maintenance:
                 self.surplus_ns = min(self.surplus_ns, end)
 
 
+def _is_scarce(sharing: Sharing, now: int) -> bool:
+    """Whether a node is full, or has refused a connection of late."""
+    return sharing.full_ns != 0 or (sharing.refused_ns != 0 and now - sharing.refused_ns < _SURPLUS_NS)
+
+
+def _owes(conn: Connection) -> bool:
+    """Whether a connection has an undo to send, or is silent and about to leave one to another."""
+    if conn.node.unresponsive:
+        return conn.state == READY and bool(conn.unanswered_undos())
+    return bool(conn.out or (conn.carried and conn.repeat_ns != NEVER))
+
+
 def _is_read(conn: Connection, now: int) -> bool:
     """Whether the agent, a request, or an event loop that is not blocked will read the connection's reply."""
     if conn.conn_set.tracking is not None:
@@ -494,6 +512,6 @@ def _is_read(conn: Connection, now: int) -> bool:
     if conn.conn_set.loop_connections is None:
         return True
     try:
-        return now < conn.replace_ns()
+        return now < conn.due_ns()
     except IndexError:  # the last reply was just read
         return True

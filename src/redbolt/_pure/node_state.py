@@ -160,10 +160,21 @@ class NodeState:
             self.distrust_idle_connections()
 
     def distrust_idle_connections(self) -> None:
-        """Have idle connections checked before their next use, since another has timed out or was reset."""
+        """Have idle connections checked before their next use, since another has failed."""
         for conn in self.connections.copy():
             if not conn.unanswered:
                 conn.fresh_until_ns = 0
+
+    def has_working_socket(self) -> bool:
+        """Whether a connection for requests has given a good reply, and has not ended since."""
+        return any(conn.works() for conn in self.connections.copy())
+
+    def note_refusal(self, cause: str) -> None:
+        """The node has turned a connection away. The agent lends the idle sockets, and closes spare ones."""
+        sharing = self.sharing
+        sharing.refusal = cause
+        sharing.full_ns = sharing.refused_ns = now_ns()
+        self.run_agent_by(0)
 
     def failed(self, cause: str, now: int) -> None:
         """A connect has failed: wait longer before the next one."""
@@ -173,16 +184,13 @@ class NodeState:
         self.unconfirmed = True
         self._next_ns = _after_pause(now, self.back_off_ns)
         self._apart[0] = self._apart[0] or _after_pause(now, _FIRST_BACK_OFF_NS)
-        if self.config.discovery is None:
-            self.resolver.refresh()
-        else:
-            self.resolver.renew()
+        self.resolver.renew()
+        self.distrust_idle_connections()
 
     def ended(self, cause: str, now: int, at_once: bool) -> None:
         """A working connection has ended. ``at_once`` permits the next connect immediately."""
         self.cause = cause
-        if self.config.discovery is not None:
-            self.resolver.renew()
+        self.resolver.renew()
         if at_once or not self.unconfirmed:
             self._next_ns = now
         if at_once or not self._apart[0]:

@@ -13,7 +13,8 @@ from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, selec
 from redbolt._engine.contract import CLIENT_LIMIT
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
-from redbolt._pure.resolve import Address
+from redbolt._pure.resolve import Address, LookUp
+from redbolt._redis.timeouts import probe_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -77,7 +78,9 @@ class Opening:
         self._next = 0  # how many addresses were tried
         self._switch_ns = 0  # if not 0: the next address is tried then
         self._dial: Dial | None = None  # creates the socket, if the node has a dialer
-        self._look_up = node.resolver.addresses()
+        self._look_up: LookUp | None = None  # None as long as it needs no address
+        self._look_up_by_ns = 0  # if not 0: the last addresses of the name serve from then on
+        self.answer_by_ns = 0  # if not 0: it is on trial, and is given up if it does not answer by then
         self.may_borrow = conn_set.tracking is None  # it has not begun to open a socket of its own
         self.tests_limit = False  # it is opened although its node is full
         self.is_blameless = False  # its end says nothing against its node
@@ -87,13 +90,15 @@ class Opening:
         if self.may_borrow and self._borrow(now):
             return
         if self.state == RESOLVING:
-            if not self._look_up.done:
+            look_up = self._resolve(now)
+            if not look_up.done:
                 return
-            if not self._look_up.addresses:
-                self.end(f"cannot resolve its name: {self._look_up.error}")
+            if not look_up.addresses:
+                self.end(f"cannot resolve its name: {look_up.error}")
             elif self.node.dialing is not None:
-                self._take_over(self.node.dialing)
+                self._take_over(self.node.dialing, look_up.addresses[0])
             else:
+                self._addresses = look_up.addresses
                 self._begin(now)
         elif self.again_ns:
             if now >= self.again_ns:
@@ -102,6 +107,22 @@ class Opening:
             self._finish_connect(now)
         elif self._switch_ns and now >= self._switch_ns:
             self._next_address(now, "no connection in its time")
+
+    def _resolve(self, now: int) -> LookUp:
+        """Return the lookup that has its addresses, or that it waits for."""
+        resolver = self.node.resolver
+        look_up = self._look_up or resolver.addresses()
+        self._look_up_by_ns = 0
+
+        last = resolver.last_of_name()
+        if last is not None and not look_up.addresses:
+            due_ns = look_up.begun_ns + probe_ns(self.node_timeout_ns)
+            if look_up.done or now >= due_ns:
+                look_up = last
+            else:
+                self._look_up_by_ns = due_ns
+        self._look_up = look_up
+        return look_up
 
     def _borrow(self, now: int) -> bool:
         """Take a spare socket, or wait for one. False if it has to open its own."""
@@ -121,8 +142,15 @@ class Opening:
         sharing.users.add(self)
         self.may_borrow = False
         self.tests_limit = sharing.full_ns != 0
+        if self.tests_limit and self.node.has_working_socket():
+            self.answer_by_ns = now + self.node_timeout_ns // 2  # the rest is for waiting for that socket
+            self.connect_by_ns = min(self.connect_by_ns or NEVER, self.answer_by_ns)
         self.state = RESOLVING
         return False
+
+    def is_tentative(self) -> bool:
+        """Whether it only tries whether a full node has room again, while another connection works."""
+        return self.tests_limit and self.answer_by_ns > 0
 
     def take_spare(self, now: int, ahead: int) -> bool:
         """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
@@ -141,7 +169,8 @@ class Opening:
     def can_proceed(self) -> bool:
         """Whether what it waits for is there: an address, a dialed socket, or an event of its own socket."""
         if self.state == RESOLVING:
-            return self._look_up.done if self._dial is None else self._dial.done
+            step = self._dial or self._look_up
+            return step is None or step.done
         if self.fd == -1:
             return False
 
@@ -153,14 +182,14 @@ class Opening:
         """When to continue even without an event; NEVER if there is nothing to do then."""
         if self.state >= HANDSHAKE:
             return NEVER
-        return min(self.connect_by_ns or NEVER, self.again_ns or NEVER, self._switch_ns or NEVER)
+        times_ns = self.connect_by_ns, self.again_ns, self._switch_ns, self._look_up_by_ns
+        return min(filter(None, times_ns), default=NEVER)
 
     def _begin(self, now: int) -> None:
         """Connect, or wait for another connection that tests whether the node answers."""
         node = self.node
         if self._probes or node.lets_connect(now):
             self._probes = True
-            self._addresses = self._look_up.addresses
             self._next = 0
             self._next_address(now, "it has no address")
         elif node.is_backing_off(now):  # the other connection has failed: this is not a second failure
@@ -224,11 +253,11 @@ class Opening:
             self.place = self.node.first_address = (self.place + self._next - 1) % len(self._addresses)
             self.greet()
 
-    def _take_over(self, dialing: Dialing) -> None:
+    def _take_over(self, dialing: Dialing, address: Address) -> None:
         """Have the dialer connect, and use its socket. The dialer does the whole handshake."""
         dial = self._dial
         if dial is None:
-            dial = self._dial = dialing.begin(self._look_up.addresses[0][1])
+            dial = self._dial = dialing.begin(address[1])
         if dial.done and self._is_refusal(dial.cause):
             self.refused(dial.cause)
         elif dial.done and dial.socket is None:

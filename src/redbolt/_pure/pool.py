@@ -25,6 +25,7 @@ from redbolt._pure.connection import (
     CLOSED_BY_PROGRAM,
     DEAD,
     HANDSHAKE,
+    READY,
     RETIRED,
     Connection,
 )
@@ -177,7 +178,7 @@ class Pool:
                 for index in range(len(self.nodes)):
                     if request.command.tries and request.answers[index] is not None:
                         continue  # this node is not asked
-                    if conn_set.holds(index, token):
+                    if conn_set.holds(index, token, deletes=not request.command.deletes):
                         self.queue_elsewhere(conn_set, index, request)
                         request.maybe_written |= 1 << index
                         request.queued_elsewhere += ((index, conn_set),)
@@ -252,10 +253,16 @@ class Pool:
         return conn
 
     def lend(self, conn_set: ConnectionSet, node: NodeState, now: int) -> bool:
-        """Make the set's socket to a full node a spare one, if it is idle. Return whether it was."""
+        """Make the set's socket to a full node a spare one, if it is idle. Return whether it was. One that
+        the node has not accepted is given up instead, unless an event loop listens to it.
+        """
         with self.lock, conn_set.lock:
             conn = conn_set.conns[node.index]
-            if conn is None or not conn.can_lend() or conn_set.outbox:
+            if conn is None or not conn.is_idle() or conn_set.outbox:
+                return False
+            if not conn.was_accepted():
+                if conn.refusal and conn_set.loop_connections is None:
+                    self.retire(conn, now)
                 return False
             conn_set.conns[node.index] = None
             conn_set.hand_over(conn)
@@ -274,6 +281,8 @@ class Pool:
             if conn_set.conns[node.index] is conn:
                 conn_set.conns[node.index] = None
             other_form = conn.state == DEAD and conn.draw_conclusions()
+            if conn.note_if_turned_away(conn.cause):
+                conn.is_blameless = conn.degraded = True  # requests that it has not sent wait for a socket
             if not conn.is_blameless and (conn.has_replied or other_form or conn.degraded or conn.trusted):
                 was_checked = conn.answer_by_ns and not conn.wrong  # many may fail their checks together
                 node.ended(conn.cause, now, other_form or (conn.degraded and not was_checked))
@@ -289,9 +298,6 @@ class Pool:
                     contract.TRACKING_LOST, node.index, 0, node.loss_value() if conn.useless else 0
                 )
             if conn.state == BROKEN:
-                for request, _, _ in conn.unanswered:  # if only the reply was lost, it was executed by now
-                    if request.command.undone and not request.command.deletes:
-                        node.add_undo(request.pending_undo(), request.expires_ns)
                 self.retire(conn, now)
             elif conn.state == DEAD:
                 self.close_for_good(conn)
@@ -450,8 +456,11 @@ class Pool:
             return
         conn.node.sharing.forget(conn)
         conn.carry_writes()
+        is_overdue = conn.state == BROKEN or (conn.state == READY and conn.awaits() and conn.due_ns() <= now)
         conn.state = RETIRED
-        conn.until_ns = now + _RETIRE_NS
+        conn.until_ns = conn.repeat_ns = now + _RETIRE_NS
+        if is_overdue:
+            self.repeat_elsewhere(conn)
         self.extend_retirement(conn, conn.unanswered_undos(), now)
         if conn not in self.retired:
             self.retired.append(conn)
@@ -460,6 +469,14 @@ class Pool:
         while len(self.retired) > _MAX_RETIRED:
             self.close_for_good(self.retired[0])
         self.wake()
+
+    def repeat_elsewhere(self, conn: Connection) -> None:
+        """Have the undos of a retired connection sent on another one, since it may be lost and never end.
+        They are sent once more when it does end, since a stopped server may yet execute its writes.
+        """
+        conn.repeat_ns = NEVER
+        for pending_undo, expires_ns in conn.unanswered_undos().items():
+            conn.node.add_undo(pending_undo, expires_ns)
 
     def extend_retirement(self, conn: Connection, unanswered: dict[PendingUndo, int], now: int) -> None:
         """Read a retired connection for as long as its undos are needed, at most `_LONGEST_RETIRE_NS`."""

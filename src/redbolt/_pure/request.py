@@ -104,6 +104,10 @@ class Request:
         """The token whose earlier writes must be sent first."""
         return self.arguments[self.command.after] if self.command.after else self.token
 
+    def is_write_of(self, token: bytes, deletes: bool) -> bool:
+        """Whether it writes this token. A delete counts only with ``deletes``."""
+        return self.token == token and self.command.writes and (deletes or not self.command.deletes)
+
     def hurry(self, now: int) -> None:
         """A quorum has answered without deciding the request: the other nodes have only the short limit."""
         if self.grace_ns and now + self.grace_ns < self.due_ns:

@@ -9,7 +9,9 @@ from typing import Any, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.background import start_helper
+from redbolt._base.clock import now_ns
 from redbolt._base.system import AF_UNIX
+from redbolt._engine.contract import TRUSTED_NS
 from redbolt.node import Node
 
 __all__ = ["Address", "LookUp", "Resolver"]
@@ -25,10 +27,16 @@ class LookUp:
         self.done = False
         self.addresses: list[Address] = []
         self.error = ""
+        self.begun_ns = now_ns()
+        self.moves = 0  # how often the server had moved when it was done
 
 
 class Resolver:
-    """The addresses of one node: known at once, or else looked up by a daemon thread that is never joined."""
+    """The addresses of one node: known at once, or else looked up by a daemon thread that is never joined.
+
+    A host name is looked up for each connection. The address of a primary, for which the sentinels or the
+    cluster have to be asked, is kept until there is a reason to doubt it.
+    """
 
     def __init__(self, node: Node, on_done: Callable[[], None], on_moved: Callable[[], None]) -> None:
         self._discovery = node.discovery
@@ -41,25 +49,28 @@ class Resolver:
         self._last: LookUp | None = None
         self._former: LookUp | None = None  # used if the next lookup finds nothing
         self._is_outdated = False  # a change was reported after the latest lookup began
+        self._moves = 0
+        self._settled_ns = 0  # until then, other addresses for a host name do not count as a move
         self._fixed = self._known_at_once(node)
 
     def addresses(self) -> LookUp:
-        """Return the known addresses, or a lookup that is under way."""
+        """Return the addresses for a new connection, or a lookup that is under way."""
         if self._fixed is not None:
             return self._fixed
-        if self._last is not None and self._last.addresses:
+        if self._discovery is not None and self._last is not None:
             return self._last
         return self._ask()
 
+    def last_of_name(self) -> LookUp | None:
+        """The last addresses of a host name, which serve while the name server is slow or down."""
+        return self._last if self._discovery is None else None
+
     def has_moved_since(self, look_up: LookUp) -> bool:
-        """Whether a server whose address is asked for was found elsewhere after this lookup."""
-        latest = self._last or self._former
-        if self._discovery is None or latest is None:
-            return False
-        return set(latest.addresses).isdisjoint(look_up.addresses)
+        """Whether the server was found elsewhere after this lookup."""
+        return look_up.moves != self._moves
 
     def refresh(self) -> None:
-        """Look the name up again in the background: none of the addresses led to a server."""
+        """Ask for the address again in the background."""
         if self._fixed is None:
             self._ask()
 
@@ -69,13 +80,13 @@ class Resolver:
         self.refresh()
 
     def renew(self) -> None:
-        """Look the name up again: it may lead to another server by now. New connections wait for that."""
-        if self._fixed is None:
+        """Ask for the address of a primary again: it may have changed. New connections wait for that."""
+        if self._discovery is not None:
             self.forget()
             self._ask()
 
     def forget(self) -> None:
-        """Look the name up before the next connection. The last result counts if that finds nothing."""
+        """Ask for the address before the next connection. The last result counts if that finds nothing."""
         self._former, self._last = self._last or self._former, None
 
     def after_fork(self) -> None:
@@ -134,14 +145,26 @@ class Resolver:
         if not asking.addresses and self._last is None and self._former is not None:
             asking.addresses = self._former.addresses
         before = self._last or self._former
-        if self._discovery is not None and before is not None and before.addresses != asking.addresses:
+        if before is not None and set(before.addresses) == set(asking.addresses):
+            asking.addresses = before.addresses  # in the same order, so that the same one is tried first
+        elif before is not None and asking.addresses and self._is_move(before, asking):
+            self._moves += 1
+            self._settled_ns = now_ns() + TRUSTED_NS
             self._on_moved()
+        asking.moves = self._moves
         if asking.addresses:
             self._last = asking
         asking.done = True
         self._on_done()
         if self._is_outdated:
             self._ask()
+
+    def _is_move(self, before: LookUp, asking: LookUp) -> bool:
+        """Whether a change of the addresses calls for replacing the open connections."""
+        if self._discovery is not None:
+            return True
+        has_left_one = not set(before.addresses) <= set(asking.addresses)
+        return has_left_one and now_ns() >= self._settled_ns
 
 
 def _ask_for(host: str, port: int, flags: int) -> list[Address]:

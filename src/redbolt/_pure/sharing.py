@@ -23,7 +23,9 @@ class Sharing:
     """The sockets for requests to one node, and the connections that wait for one.
 
     Attributes:
-        full_ns: when the node last refused a connection; 0 if it has accepted one since.
+        full_ns: when a connection to the node was last refused or tried; 0 if it has accepted one since.
+        refused_ns: when it last refused one; 0 if it never has.
+        refusal: how it did so.
         users: the connections that have a socket, or are opening one.
         spares: connections of no set, each with a socket and the time since when that is unused.
         waiters: when each has last looked for a spare socket, in the order of their arrival.
@@ -31,6 +33,8 @@ class Sharing:
 
     def __init__(self) -> None:
         self.full_ns = 0
+        self.refused_ns = 0
+        self.refusal = ""
         self.users: set[Opening] = set()
         self.spares: deque[tuple[Connection, int]] = deque()
         self.waiters: dict[Opening, int] = {}

@@ -23,6 +23,7 @@ __all__ = [
     "passes",
     "rejects",
     "text_of",
+    "turns_away",
     "wants_next_variant",
     "wants_repeat",
 ]
@@ -141,6 +142,13 @@ def rejects(error: bytes) -> bool:
         if begins and text.startswith(words):
             return meaning in (Meaning.PASSING, Meaning.OTHER_SERVER)
     return False
+
+
+def turns_away(error: bytes) -> bool:
+    """Return whether an error, as the first reply on a connection, may concern the connection itself. Proxies
+    and managed services have their own words for a limit of connections.
+    """
+    return meaning_of(error) == Meaning.UNKNOWN or error.startswith(b"NOAUTH")
 
 
 def wants_repeat(error: bytes) -> bool:

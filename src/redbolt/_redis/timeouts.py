@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "patient_ns", "shortened_ns", "smoothed_ns"]
+__all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "patient_ns", "probe_ns", "shortened_ns", "smoothed_ns"]
 
 _MS: Final = 1_000_000
 _MAX_HEADROOM_MS: Final = 3000
@@ -57,6 +57,13 @@ def fixed_ns(timeout_ns: int, round_ns: int, connected: bool) -> int:
 def patient_ns(timeout_ns: int, limit_ns: int) -> int:
     """The timeout for a round while no quorum has answered. ``limit_ns`` is the result of `fixed_ns`."""
     return max(limit_ns, min(longest_ns(timeout_ns), _PATIENCE_NS))
+
+
+def probe_ns(timeout_ns: int) -> int:
+    """How long a request waits for a step that it can do without: the check of an idle connection, or the
+    lookup of a name whose last address is known.
+    """
+    return min(max(timeout_ns // 4, 10 * _MS), 250 * _MS)
 
 
 def smoothed_ns(round_ns: int, took_ns: int) -> int:

@@ -182,7 +182,7 @@ def test_all_addresses_of_a_name_are_tried_in_one_round(valkey: Any, monkeypatch
     assert said(attempt(engine)) == [YES]
     engine.close()
     assert said(ask(engine, EXISTS)) == [YES]
-    assert len(asked) == 1, "the addresses are kept"
+    assert len(asked) == 2, "one lookup for each connection"
 
 
 @pytest.mark.parametrize("count", [1, 3])

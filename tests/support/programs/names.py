@@ -4,16 +4,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import os
 import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import redbolt
+import redbolt.asyncio
 from tests.support.actors import Actors
 from tests.support.clients import SLACK, raw
 from tests.support.programs import main
+from tests.support.proxy import FaultProxy
 
 URL = "redis://several.test"
 
@@ -51,12 +55,12 @@ def refusing(path: str, engine_kind: str, api: str, dead: int, good: int) -> Non
 
 def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
     """The name resolves to another server after the first one has become a replica."""
-    has(path, int(old.rpartition(":")[2]))
+    has(path, port_of(old))
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL)
         assert lock.acquire(blocking=False)
         lock.release()
-        has(path, int(new.rpartition(":")[2]))
+        has(path, port_of(new))
         raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
         assert lock.acquire(blocking=False)
         assert raw(new, "EXISTS", "name") == 1
@@ -66,7 +70,7 @@ def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
 def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> dict[str, Any]:
     """The name resolves to two servers, and the first one is a replica."""
     raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
-    has(path, *[int(url.rpartition(":")[2]) for url in (old, new)])
+    has(path, port_of(old), port_of(new))
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL, blocking_timeout=10 * SLACK, sleep=0.05)
         assert lock.acquire()
@@ -74,6 +78,90 @@ def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> 
     return {}
 
 
+def port_of(url: str) -> int:
+    return int(url.rpartition(":")[2])
+
+
+def locks_on(actors: Actors, url: str) -> bool:
+    """Whether a lock on the name is on that server."""
+    with actors.lock_on(URL, blocking=False):
+        return bool(raw(url, "EXISTS", "name"))
+
+
+def in_new_loop(engine_kind: str, url: str) -> bool:
+    """The same in an event loop of its own, which needs a new connection."""
+
+    async def use() -> bool:
+        async with redbolt.asyncio.Lock(URL, "name", engine=engine_kind, blocking=False):
+            return bool(raw(url, "EXISTS", "name"))
+
+    return asyncio.run(use())
+
+
+def replaced(path: str, engine_kind: str, api: str, old: str, new: str, cause: str) -> None:
+    """The name moves while the old server runs on as a primary."""
+    has(path, port_of(old))
+    with closing(Actors(api, engine_kind)) as actors:
+        assert (
+            in_new_loop(engine_kind, old) if cause in ("fork", "a new event loop") else locks_on(actors, old)
+        )
+        has(path, port_of(new))
+
+        if cause == "a new event loop":
+            assert in_new_loop(engine_kind, new)
+        elif cause == "fork":
+            if (child := os.fork()) == 0:
+                try:
+                    os._exit(not locks_on(actors, new))
+                finally:
+                    os._exit(2)
+            assert os.waitpid(child, 0)[1] == 0
+        else:
+            if cause == "close":
+                actors.do(redbolt.close if api == "threads" else redbolt.asyncio.close)
+            else:
+                raw(old, "CLIENT", "KILL", "TYPE", "normal")
+            with actors.lock_on(URL):
+                assert raw(new, "EXISTS", "name")
+
+
+def followed(path: str, engine_kind: str, old: str, new: str) -> None:
+    """An event loop finds that the name has moved, while a thread has a connection to the old server."""
+    has(path, port_of(old))
+    with closing(Actors("threads", engine_kind)) as actors:
+        assert locks_on(actors, old)
+        has(path, port_of(new))
+        assert in_new_loop(engine_kind, new)
+        assert locks_on(actors, new)
+
+
+def alternating(path: str, engine_kind: str, url: str) -> int:
+    """Each lookup has another of two addresses of one server. Returns how many connections a thread makes."""
+    server = ("127.0.0.1", port_of(url))
+    with (
+        FaultProxy(server) as one,
+        FaultProxy(server) as two,
+        closing(Actors("threads", engine_kind)) as actors,
+    ):
+        for number in range(10):
+            has(path, (one, two)[number % 2].port)
+            assert in_new_loop(engine_kind, url)
+            assert locks_on(actors, url)
+        return one.connections + two.connections - 10
+
+
+def unresolved(path: str, engine_kind: str, api: str, url: str, answer: str) -> None:
+    """The name server fails when a connection has to be replaced."""
+    has(path, port_of(url))
+    with closing(Actors(api, engine_kind)) as actors:
+        assert locks_on(actors, url)
+        Path(path).write_text(f"{answer}\n")
+        raw(url, "CLIENT", "KILL", "TYPE", "normal")
+        with actors.lock_on(URL, blocking_timeout=5 * SLACK):
+            assert raw(url, "EXISTS", "name")
+
+
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
-    main({"silent": silent, "refusing": refusing, "moving": moving, "replica_first": replica_first})
+    scenarios = silent, refusing, moving, replica_first, replaced, followed, alternating, unresolved
+    main({scenario.__name__: scenario for scenario in scenarios})

@@ -1,0 +1,119 @@
+"""Connections that are lost in silence, while new ones work: a process pays for that once."""
+
+import asyncio
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._redis.commands import RELEASE
+from redbolt._redis.quorum import YES
+from tests.support.actors import each_way
+from tests.support.clients import eventually, raw
+from tests.support.middlebox import Middlebox
+from tests.support.proxy import FaultProxy
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
+
+
+@pytest.fixture
+def middlebox(valkey):
+    with Middlebox(valkey) as made:
+        yield made
+
+
+def await_release(valkey):
+    eventually(lambda: not raw(valkey, "EXISTS", "name"), what="the lock is free")
+
+
+@each_way
+def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middlebox, valkey):
+    lock = actors.lock_on(middlebox.url, timeout=60, node_timeout=0.2, confirm_release=False)
+    with lock:
+        middlebox.forget()
+    await_release(valkey)
+
+
+@each_way
+def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connection(
+    actors, middlebox, valkey
+):
+    lock = actors.lock_on(middlebox.url, timeout=60, node_timeout=1, confirm_release=False)
+    with lock:
+        middlebox.forget()
+        with pytest.raises(redbolt.NodesUnavailable):
+            lock.extend(1)
+        eventually(lambda: len(middlebox.accepted) > 1)
+    await_release(valkey)
+
+
+def test_a_release_on_a_lost_connection_outlives_its_event_loop(engine_kind, middlebox, valkey):
+    async def main():
+        lock = redbolt.asyncio.Lock(middlebox.url, "name", 60, engine=engine_kind, confirm_release=False)
+        async with lock:
+            middlebox.forget()
+
+    asyncio.run(main())
+    await_release(valkey)
+
+
+@pytest.mark.slow
+def test_the_outer_block_of_a_reentrant_lock_does_not_pay_for_the_same_connection(
+    engine_kind, middlebox, valkey
+):
+    lock = redbolt.ReentrantLock(middlebox.url, "name", engine=engine_kind)
+    with lock, lock:
+        middlebox.forget()
+    assert not raw(valkey, "EXISTS", "name")
+
+
+EXITING = """
+import contextlib, sys, redbolt
+with contextlib.suppress(redbolt.ReleaseUnconfirmed), redbolt.Lock(sys.argv[1], "name", engine=sys.argv[2]):
+    print(flush=True)
+    input()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_a_process_that_exits_after_an_unanswered_release_frees_its_lock(engine_kind, middlebox, valkey):
+    command = [sys.executable, "-c", EXITING, middlebox.url, engine_kind]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        middlebox.forget()
+        process.communicate(b"\n", timeout=30)
+    assert process.returncode == 0
+    await_release(valkey)
+
+
+def test_a_delete_does_not_wait_behind_another_delete(engine_of, valkey):
+    with FaultProxy(valkey) as proxy:
+        engine = engine_of(proxy.url)
+        attempt(engine)
+        proxy.drop_reply()
+        unanswered = InBackground(lambda: ask(engine, RELEASE, TOKEN, limit=30))
+        eventually(lambda: not raw(valkey, "EXISTS", KEY))
+
+        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        proxy.reset_connections()
+        unanswered.result()
+
+
+@each_way
+@pytest.mark.slow
+def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middlebox):
+    """The timeout is so long that no call could succeed in time if that connection still counted."""
+    lock = actors.lock_on(middlebox.url, node_timeout=3)
+    assert not lock.locked()
+    middlebox.forget()
+    with pytest.raises(redbolt.NodesUnavailable):
+        lock.locked()
+
+    def is_answered():
+        with suppress(redbolt.NodesUnavailable):
+            return not lock.locked()
+
+    eventually(is_answered, timeout=2)
