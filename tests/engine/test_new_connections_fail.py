@@ -119,9 +119,7 @@ def test_connections_are_opened_again_when_they_work(occupied, door, clock, way)
 
 
 @pytest.mark.slow
-def test_a_call_that_tries_a_silent_server_again_has_time_left_for_a_shared_connection(
-    engine_kind, door, clock
-):
+def test_a_call_that_tries_a_silent_server_again_has_time_left_to_share(engine_kind, door, clock):
     with closing(Actors("tasks", engine_kind)) as tasks:
         of_task = tasks.lock_on(door.url)
         of_thread = redbolt.Lock(door.url, "name", engine=engine_kind, node_timeout=2)
