@@ -6,13 +6,19 @@ If a server is removed, the others are asked where its slots are now.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_address
+from queue import Empty, Queue
 from typing import Any, Final, NamedTuple
 
 import redis
 from redis.exceptions import RedisError
 
+from redbolt._base import process
+from redbolt._base.background import start_helper
 from redbolt._clients.discovery import PLAIN_HANDSHAKE, Login
 from redbolt._clients.host_lists import Address, listed, read_host_list
 from redbolt._redis.server_errors import is_setup_fault, text_of
@@ -23,6 +29,7 @@ __all__ = [
     "ClusterSeeds",
     "Group",
     "cluster_of_client",
+    "is_name",
     "open_connection",
     "read_cluster_url",
     "read_slots",
@@ -34,6 +41,7 @@ UNKNOWN_HOST: Final = ("", "?", None)
 _PORT: Final = 6379
 _FORM: Final = "cluster://host1:port,host2:port"
 _LIMIT: Final = 0.5  # seconds for one server to answer
+_HEAD_START: Final = 0.25  # seconds until the next server is asked, too
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,39 +110,112 @@ def cluster_of_client(client: Any) -> tuple[Any, ClusterSeeds] | None:
 
 
 class Group(NamedTuple):
-    """Servers that share some slots: the address of the primary, those of all, and the slots as ranges."""
+    """Servers that share some slots.
+
+    Attributes:
+        primary: the address of the primary.
+        servers: the addresses of all.
+        slots: the first and the last slot of each range.
+        ids: the ids of the servers in their cluster, which do not depend on the server that was asked.
+    """
 
     primary: Address
     servers: frozenset[Address]
     slots: tuple[tuple[int, int], ...]
+    ids: frozenset[bytes | str] = frozenset()
 
 
-def read_slots(node: Login, addresses: Iterable[Address]) -> list[Group]:
-    """Ask the servers of a cluster, one after the other, which of them has which slots.
+def is_name(address: Address) -> bool:
+    """Whether its host is a name, which may lead to another server at any time."""
+    try:
+        ip_address(address[0])
+    except ValueError:
+        return True
+    return False
+
+
+def read_slots(
+    node: Login,
+    addresses: Iterable[Address],
+    doubtful: Address | None = None,
+    on_answer: Callable[[Address, list[Group]], object] | None = None,
+) -> list[Group]:
+    """Ask the servers of a cluster which of them has which slots. The first answer with slots counts.
+
+    They are asked one after the other. If a server or a name server is slow, the next is asked meanwhile.
 
     Args:
         node: the login and settings for all of them.
-        addresses: the servers to ask. The first answer with slots counts.
+        addresses: the servers to ask.
+        doubtful: a server that may be down, or cut off from the others. It is asked last.
+        on_answer: gets each answer with slots, in another thread, also after this call has returned.
 
     Raises:
         LookupError: none answers.
     """
-    problem = "no server of the cluster is known"
-    for address in addresses:
-        connection = open_connection(node, address)
+    unasked = deque(sorted(addresses, key=lambda address: address == doubtful))
+    arrivals: Queue[list[Group] | Exception] = Queue()
+
+    def ask(address: Address) -> None:
         try:
-            connection.connect()
-            connection.send_command("CLUSTER", "SLOTS")
-            if groups := _groups(connection.read_response(), address, node):
-                return groups
-            if not is_setup_fault(problem):  # a server that was removed from the cluster knows no slots
-                problem = "no server of the cluster has slots"
-        except (RedisError, OSError) as error:
-            if not is_setup_fault(problem):  # else another server that is down would hide it
-                problem = f"no server of the cluster reports its slots: {node.scrubbed(text_of(error))}"
-        finally:
-            connection.disconnect()
+            groups = _ask_one(node, address, doubtful)
+        except Exception as error:
+            arrivals.put(error)
+            return
+        arrivals.put(groups)
+        if groups and on_answer is not None:
+            on_answer(address, groups)
+
+    problem, awaited = "no server of the cluster is known", 0
+    while unasked or awaited:
+        if unasked:
+            awaited += 1
+            _run_in_background(partial(ask, unasked.popleft()))
+        try:
+            result = arrivals.get(timeout=_HEAD_START if unasked else None)
+        except Empty:
+            continue
+        awaited -= 1
+        if isinstance(result, (RedisError, OSError)):
+            cause = f"no server of the cluster reports its slots: {node.scrubbed(text_of(result))}"
+        elif isinstance(result, Exception):
+            raise result
+        elif result:
+            return result
+        else:
+            cause = "no server of the cluster has slots"  # a server that was removed from it knows none
+        if not is_setup_fault(problem):  # else another server that is down would hide it
+            problem = cause
     raise LookupError(problem)
+
+
+def _run_in_background(call: Callable[[], None]) -> None:
+    if process.is_subinterpreter():  # it must not leave a thread running
+        call()
+        return
+    try:
+        start_helper(call, "redbolt-discovery")
+    except RuntimeError:  # the process can start no more threads
+        call()
+
+
+def _ask_one(node: Login, address: Address, doubtful: Address | None) -> list[Group]:
+    """The slots according to one server. Empty if the address is only a name for the doubtful server."""
+    connection = open_connection(node, address)
+    try:
+        connection.connect()
+        if address != doubtful and doubtful is not None and _peer_of(connection) == doubtful:
+            return []
+        connection.send_command("CLUSTER", "SLOTS")
+        return _groups(connection.read_response(), address, node)
+    finally:
+        connection.disconnect()
+
+
+def _peer_of(connection: Any) -> Address | None:
+    """The IP address and the port that a connection has reached; None if its class does not show them."""
+    sock = getattr(connection, "_sock", None)
+    return None if sock is None else sock.getpeername()[:2]
 
 
 def open_connection(node: Login, address: Address) -> Any:
@@ -162,8 +243,13 @@ def _groups(reply: Any, asked: Address, node: Login) -> list[Group]:
 
     slots: dict[Address, list[tuple[int, int]]] = {}
     servers: dict[Address, set[Address]] = {}
+    ids: dict[Address, set[bytes | str]] = {}
     for first, last, primary, *replicas in reply:
         place = address(primary)
         slots.setdefault(place, []).append((int(first), int(last)))
         servers.setdefault(place, {place}).update(map(address, replicas))
-    return [Group(place, frozenset(servers[place]), tuple(ranges)) for place, ranges in slots.items()]
+        ids.setdefault(place, set()).update(server[2] for server in (primary, *replicas) if len(server) > 2)
+    return [
+        Group(place, frozenset(servers[place]), tuple(ranges), frozenset(ids[place]))
+        for place, ranges in slots.items()
+    ]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import weakref
+from collections import Counter
+from itertools import count
 from typing import Final
 
 from redis.crc import key_slot
@@ -12,8 +14,8 @@ from redbolt._base.background import Background, shared_rlock
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.log import Survivor
 from redbolt._base.weak import copy_members, copy_values
-from redbolt._clients.cluster import SLOTS, Group, read_slots
-from redbolt._engine.registry import on_close
+from redbolt._clients.cluster import SLOTS, Group, is_name, read_slots
+from redbolt._engine.registry import engines, on_close
 from redbolt._engine.slot_engine import SlotEngine
 from redbolt._engine.slot_renewal import SlotRenewal
 from redbolt._engine.topology import Address, MakeEngine, Shard
@@ -37,7 +39,13 @@ class Cluster:
         self._read_ns = 0  # when the slots were last asked for
         self.refreshed_ns = 0  # when that last ended, with or without an answer
         self._seeds: list[Address] = [*getattr(node.discovery, "addresses", ())]
-        self._shards = [Shard(self, 0, self._seeds[0])]
+        self._names = [seed for seed in self._seeds if is_name(seed)]
+        self._newcomer: Address | None = (
+            None  # an unknown primary that a server has named since the last read
+        )
+        self._ids: frozenset[bytes | str] = frozenset()  # those of the servers in the last answer
+        self._numbers = count()
+        self._shards = [Shard(self, next(self._numbers), self._seeds[0])]
         self._by_slot = self._shards * SLOTS  # until they are known, the first server will name the right one
         self._engines: weakref.WeakValueDictionary[tuple[int, str], SlotEngine] = (
             weakref.WeakValueDictionary()
@@ -81,9 +89,20 @@ class Cluster:
             for shard in self._shards:
                 if shard.address == address:
                     return shard
-            shard = Shard(self, len(self._shards), address)
+            shard = Shard(self, next(self._numbers), address)
             self._shards.append(shard)
             return shard
+
+    def redirect(self, slot: int, address: Address) -> bool:
+        """A server has answered MOVED. Return False if the address is not that of a known primary.
+
+        Such a server may have a new shard, or have taken over an old one. Only `refresh` can tell.
+        """
+        if all(shard.address != address for shard in self._shards):
+            self._newcomer = address
+            return False
+        self.learn(slot, address)
+        return True
 
     def learn(self, slot: int, address: Address) -> None:
         """A server has said that a slot belongs to the primary at this address."""
@@ -111,27 +130,69 @@ class Cluster:
         asked_ns = now_ns()
         with self._asking:
             if self._read_ns <= asked_ns:
-                started_ns, shards = now_ns(), [*self._shards]
-                known = [shard.address for shard in shards]
-                others = [address for shard in shards for address in shard.servers]
-                addresses = dict.fromkeys([*known, *others, *self._seeds])
-                groups = read_slots(self.node, sorted(addresses, key=lambda address: address == doubtful))
-                with self._lock:
-                    self._take(groups)
+                started_ns = now_ns()
+                self._take(read_slots(self.node, self._addresses_to_ask(), doubtful, self._follow_name))
                 self._read_ns = started_ns
 
+    def _addresses_to_ask(self) -> list[Address]:
+        """Seeds that are names come before the known servers, since they may lead to another cluster now."""
+        newcomer, self._newcomer = self._newcomer, None
+        first = [] if newcomer is None else [newcomer]
+        shards = [*self._shards]
+        primaries = [shard.address for shard in shards]
+        others = [address for shard in shards for address in shard.servers]
+        return [*dict.fromkeys([*first, *self._names, *primaries, *others, *self._seeds])]
+
+    def _follow_name(self, asked: Address, groups: list[Group]) -> None:
+        """Take the answer of a name that leads to another cluster, even if a known server was faster."""
+        if asked not in self._names:
+            return
+        with self._asking:
+            if not self._ids or any(group.ids & self._ids for group in groups):
+                return
+            self._take(groups)
+        self._follow()
+
     def _take(self, groups: list[Group]) -> None:
-        left = list(self._shards)
-        for group in sorted(groups, key=lambda group: all(shard.address != group.primary for shard in left)):
-            # After a failover the primary is a server that was a replica before.
-            same = [shard for shard in left if shard.address == group.primary]
-            same = same or [shard for shard in left if shard.servers & group.servers]
-            shard = same[0] if same else self.shard_at(group.primary)
-            if same:
-                left.remove(shard)
-            shard.update(group.primary, group.servers)
-            for first, last in group.slots:
-                self._by_slot[first : last + 1] = [shard] * (last - first + 1)
+        """Update the map. The engines of each shard with another primary then replace their connections."""
+        switched = set()
+        with self._lock:
+            self._ids = frozenset().union(*[group.ids for group in groups])
+            successors = self._successors(groups)
+            for group in groups:
+                shard = successors.get(group) or self.shard_at(group.primary)
+                if shard.address != group.primary:
+                    switched.add(shard)
+                shard.update(group.primary, group.servers)
+                for first, last in group.slots:
+                    self._by_slot[first : last + 1] = [shard] * (last - first + 1)
+            # A server that has given up its slots may return as a replica, and take over another shard.
+            serving = set(self._by_slot)
+            self._shards = [shard for shard in self._shards if shard in serving or not shard.was_reported]
+        for engine in engines():
+            if engine.nodes[0].discovery in switched and engine.in_use:
+                engine.look_up()
+
+    def _successors(self, groups: list[Group]) -> dict[Group, Shard]:
+        """The shard that each group continues: the one with its primary, or else one that had its slots.
+
+        The engine of a shard keeps the deletes that it could not deliver, and sends them ahead of later
+        requests. So a shard must outlast a failover, even to a server that was not known as its replica.
+        """
+        by_address = {shard.address: shard for shard in self._shards}
+        found = {group: by_address[group.primary] for group in groups if group.primary in by_address}
+        in_use = {engine.slot for engine in copy_values(self._engines)}
+        overlaps: dict[tuple[Group, Shard], tuple[int, int]] = {}
+        for group in groups:
+            if group not in found:
+                slots = [slot for first, last in group.slots for slot in range(first, last + 1)]
+                used = Counter(self._by_slot[slot] for slot in in_use.intersection(slots))
+                for shard, common in Counter(self._by_slot[slot] for slot in slots).items():
+                    overlaps[group, shard] = used[shard], common
+        for group, shard in sorted(overlaps, key=overlaps.__getitem__, reverse=True):
+            if group not in found and shard not in found.values():
+                found[group] = shard
+        return found
 
     def _follow(self) -> None:
         """Switch the engines of moved slots to their new servers, and keep their leases renewed."""

@@ -108,7 +108,7 @@ class SlotEngine:
             may_be_gone = is_unsent and (self._request_refresh() or has_moved)
             return (self.inner, _PAUSE_NS) if may_be_gone and now_ns() < until_ns else None
         what, slot, address = found.groups()
-        target = None
+        target, pause_ns = None, _PAUSE_NS
         if what == "CLUSTERDOWN":  # also what a server says that was removed from the cluster
             self._request_refresh()
         elif what == "TRYAGAIN":
@@ -118,16 +118,18 @@ class SlotEngine:
             host, _, port = address.rpartition(":")
             host = host.strip("[]")
             place = self._place(self._shard.address[0] if host in UNKNOWN_HOST else host, int(port))
-            if what == "MOVED":
-                self._cluster.learn(int(slot), place)
-            else:
+            if what != "MOVED":
                 target = self._target = self._make(self._cluster.shard_at(place).node)
+            elif self._cluster.redirect(int(slot), place):
+                pause_ns = 0
+            else:
+                self._request_refresh()
         if now_ns() >= until_ns + (0 if what == "CLUSTERDOWN" else move_ns):
             return None
         votes.asking = what == "ASK"  # type: ignore[attr-defined]
         if target is not None:
             return target, 0
-        return self.inner, 0 if what == "MOVED" else _PAUSE_NS
+        return self.inner, pause_ns
 
     def _request_refresh(self) -> bool:
         """Ask for the slots in the background. False if that was done just now."""

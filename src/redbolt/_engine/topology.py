@@ -32,7 +32,7 @@ class Topology(Protocol):
     def engine(self, key: bytes, kind: str, make: MakeEngine) -> Any: ...
     def shard_of(self, slot: int) -> Shard: ...
     def shard_at(self, address: Address) -> Shard: ...
-    def learn(self, slot: int, address: Address) -> None: ...
+    def redirect(self, slot: int, address: Address) -> bool: ...
     def refresh(self, doubtful: Address | None = None) -> None: ...
 
 
@@ -53,6 +53,7 @@ class Shard:
         address: that of the primary.
         servers: the addresses of all.
         node: the primary, for an engine.
+        was_reported: whether the cluster has ever listed it with slots.
     """
 
     is_cluster = False
@@ -63,6 +64,7 @@ class Shard:
         self.address = address
         self.servers = frozenset((address,))
         self.node = replace(cluster.node, host=address[0], port=address[1], discovery=self)
+        self.was_reported = False
         self._fresh_until_ns = 0
         self._was_looked_up = False
 
@@ -76,12 +78,15 @@ class Shard:
 
     def update(self, primary: Address, servers: frozenset[Address]) -> None:
         """Record the addresses that the cluster has just reported."""
+        if primary != self.address:
+            self._was_looked_up = False
         self.address, self.servers = primary, servers
+        self.was_reported = True
         self._fresh_until_ns = now_ns() + _FRESH_NS
 
     def find(self) -> Address:
-        """Ask the cluster for the address of the primary. The first lookup can use an answer that another
-        shard has just got. A later one may be due to a fault, so it always asks.
+        """Ask the cluster for the address of the primary. The first lookup of a primary can use an answer
+        that has just arrived. A later one may be due to a fault, so it always asks.
         """
         is_known = not self._was_looked_up and now_ns() < self._fresh_until_ns
         self._was_looked_up = True
