@@ -16,7 +16,7 @@ rules keep it independent of the program's greenlets:
 
 Code that uses patched sockets, such as a client's connection class, gives a side thread a hub of its own. A
 hub cannot be freed while its sockets live. So a side thread never ends, and is used for the next
-`Background`.
+`Background`. `redbolt._base.halt` stops it when the interpreter exits.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from typing import Any, Final, TypeAlias
 
 from redbolt._base import greenlets, process
 from redbolt._base.greenlets import original
+from redbolt._base.halt import run_haltable
 from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
@@ -104,15 +105,17 @@ class Signal:
         self._unset.acquire(timeout=usable_wait(max(0.0, seconds)))
 
 
+def _daemon(target: _Call, name: str) -> threading.Thread:
+    return threading.Thread(target=run_haltable, args=(target,), name=name, daemon=True)
+
+
 class Background:
     """A daemon thread that runs one function. Starting it switches no greenlets."""
 
     def __init__(self, target: _Call, name: str) -> None:
         self._target = target
         self._is_done = False
-        self.thread = (
-            None if process.patched_by() else threading.Thread(target=target, name=name, daemon=True)
-        )
+        self.thread = None if process.patched_by() else _daemon(target, name)
         """None if it runs in a side thread."""
 
     def start(self) -> None:
@@ -151,7 +154,7 @@ class Foreground:
 
     def __init__(self, target: _Call, name: str) -> None:
         self.name = name
-        self._thread = threading.Thread(target=target, name=name, daemon=True)
+        self._thread = _daemon(target, name)
         self._due_in: int | None = None  # the generation of the process in which a greenlet has yet to begin
 
     def start(self) -> None:
@@ -277,7 +280,7 @@ class _SideThread:
         self.helpers: set[object] = set()  # one entry for each greenlet in it that has not ended
         self._calls: deque[_Call] = deque()
         self._has_call = Signal()
-        original("_thread", "start_new_thread")(self._serve, ())
+        original("_thread", "start_new_thread")(run_haltable, (self._serve,))
 
     def run(self, call: _Call) -> None:
         self._calls.append(call)
@@ -316,7 +319,7 @@ def start_helper(target: _Call, name: str) -> None:
         RuntimeError: no thread can be started.
     """
     if not process.patched_by():
-        threading.Thread(target=target, name=name, daemon=True).start()
+        _daemon(target, name).start()
         return
 
     side, mark = _this_side_thread(), object()

@@ -1,0 +1,139 @@
+"""Halts the library's threads that are in a greenlet when the interpreter exits.
+
+Before 3.14, CPython ends a daemon thread that wakes during finalization with ``pthread_exit``, which unwinds
+its C stack. In a greenlet, that runs the C++ destructors of the switch that has started it. Other greenlets
+may have overwritten those frames since, and then the process crashes. A thread gets into a greenlet whenever
+it waits for a socket that gevent or eventlet has patched.
+
+So after the last ``atexit`` handler, which may still use locks, each such thread is woken, and then blocks
+for ever. A thread that is not in a greenlet may end like any daemon thread, and nobody waits for it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import operator
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.greenlets import original
+from redbolt._base.pipe import Pipe
+
+__all__ = ["run_haltable"]
+
+_LIMIT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
+_TURN_S: Final = 0.0005
+
+_threads: set[_Thread] = set()  # those that have neither ended nor halted
+_is_exiting = False
+_alarm = Pipe()  # wakes all hubs of eventlet, which have no method for that
+
+
+def run_haltable(target: Callable[[], object]) -> None:
+    """Call the function of a new thread. If that thread is real, it is halted at the exit."""
+    greenlet: Any = sys.modules.get("greenlet")
+    has_hubs = "gevent" in sys.modules or "eventlet" in sys.modules
+    if not has_hubs or not hasattr(greenlet, "settrace") or greenlet.getcurrent().parent is not None:
+        target()
+        return
+
+    thread = _Thread(greenlet.getcurrent())
+    _threads.add(thread)
+    greenlet.settrace(thread.on_switch)  # for this thread only
+    try:
+        target()
+    finally:
+        greenlet.settrace(None)
+        _threads.discard(thread)
+
+
+class _Thread:
+    """A real thread of the library.
+
+    Attributes:
+        wake: makes its hub switch greenlets. None while it has no hub.
+    """
+
+    def __init__(self, main: Any) -> None:
+        self._main = main
+        self.wake: Callable[[], object] | None = None
+
+    def is_in_greenlet(self) -> bool:
+        """Whether it runs another greenlet than its main one. Only a suspended greenlet has a frame."""
+        return self._main.gr_frame is not None
+
+    def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        """Called in the thread, after each of its switches."""
+        if _is_exiting:
+            self._halt()
+        if self.wake is None:
+            with suppress(OSError):  # no descriptor is left: the next switch tries again
+                self.wake = _waker(greenlets[1])
+
+    def _halt(self) -> None:
+        never = _taken_lock()
+        # One call: a thread that lost the GIL between the two steps would ask for it again.
+        list(map(operator.call, (partial(_threads.discard, self), never.acquire)))
+
+
+def _waker(entered: Any) -> Callable[[], object] | None:
+    """What wakes the hub of the calling thread, if that is the greenlet that it has entered."""
+    gevent: Any = sys.modules.get("gevent")
+    if gevent is not None and isinstance(entered, gevent.hub.Hub):
+        return partial(entered.loop.run_callback_threadsafe, gevent.spawn_raw, lambda: None)
+
+    hubs: Any = sys.modules.get("eventlet.hubs")
+    if hubs is not None and entered is hubs.get_hub().greenlet:
+        import_module("eventlet").spawn_n(_wait_for_alarm, hubs, _alarm.open())
+        return _alarm.wake
+    return None
+
+
+def _wait_for_alarm(hubs: Any, reader: int) -> None:
+    with suppress(OSError):  # the program has closed the descriptor
+        hubs.trampoline(reader, read=True)
+
+
+def _taken_lock() -> Any:
+    """A wait for it blocks the whole thread."""
+    lock = original("_thread", "allocate_lock")()
+    lock.acquire()
+    return lock
+
+
+def _halt_all() -> None:
+    global _is_exiting
+    _is_exiting = True
+    end = time.monotonic() + _LIMIT_S
+    while (unsafe := [each for each in list(_threads) if each.is_in_greenlet()]) and time.monotonic() < end:
+        for thread in unsafe:
+            if thread.wake is not None:
+                thread.wake()
+        _taken_lock().acquire(timeout=_TURN_S)
+
+
+class _LastHandler:
+    """Does its work when `atexit` drops it, which is after all handlers, whatever their order."""
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        is_exit = sys._getframe().f_back is None  # else a program that goes on has cleared the handlers
+        if is_exit and not process.fork_is_pending():
+            _halt_all()
+
+
+def _after_fork() -> None:
+    _threads.clear()
+    _alarm.close()
+
+
+atexit.register(_LastHandler())
+process.on_fork(_after_fork)

@@ -1,0 +1,159 @@
+"""Under gevent and eventlet, a program exits with 0, whatever the library's threads are waiting for."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from redbolt.local import LocalCluster, LocalSentinels
+from tests.clients.test_cluster import Move
+from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
+from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
+from tests.support.clients import SLACK, client_list, eventually, raw
+from tests.support.databases import mariadb, postgresql  # noqa: F401
+from tests.support.programs import expect, finish, program, tell
+from tests.support.programs.greenlets import before_all
+from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="it reads the CPU clocks of threads"),
+]
+
+
+@pytest.fixture(params=["without close", "after close"])
+def leaving(library, request):
+    """``with leaving(url, wake)`` runs a process that holds a lock during the block, and then exits.
+    ``wake()`` is called while its interpreter is being finalized.
+    """
+    require(library)
+
+    @contextmanager
+    def run(
+        url: str, wake: Callable[[], object], hubs: int = 1, has_real_threads: bool = False, **options: Any
+    ) -> Iterator[None]:
+        flags = before_all(library)
+        if has_real_threads:
+            flags = [flag.replace("patch_all()", "patch_all(thread=False)") for flag in flags]
+        closes = request.param == "after close"
+        with program(
+            "greenlet_exits", "leaves", flags, url=url, hubs=hubs, closes=closes, **options
+        ) as child:
+            expect(child, "holding")
+            yield
+            tell(child)
+            expect(child, "finalizing")
+            wake()
+            tell(child)
+            assert finish(child, may_lose=NAME) == "halted"
+
+    return run
+
+
+@pytest.fixture
+def sentinel() -> Iterator[tuple[LocalSentinels, FaultProxy, str]]:
+    """A group of servers, a proxy in front of its sentinel, and the URL that leads through it."""
+    with LocalSentinels(1, 1, down_after=20) as group, FaultProxy(group.sentinels[0]) as proxy:
+        yield group, proxy, group.url.replace(f":{group.sentinels[0].port}", f":{proxy.port}")
+
+
+def stall_new_connections(proxy: FaultProxy) -> None:
+    """Cut all connections, and wait until a new one gets no reply."""
+    before = proxy.connections
+    proxy.hold()
+    proxy.reset_connections()
+    eventually(lambda: proxy.connections > before)
+
+
+@pytest.mark.gate
+@libraries
+def test_the_exit_is_clean_while_a_thread_listens_to_a_sentinel(leaving, sentinel):
+    group, proxy, url = sentinel
+    with leaving(url, proxy.reset_connections):
+        eventually(lambda: any(client["sub"] != "0" for client in client_list(group.sentinels[0])))
+
+
+@libraries
+def test_the_exit_is_clean_while_a_thread_connects_to_a_sentinel(leaving, sentinel):
+    _, proxy, url = sentinel
+    with leaving(url, proxy.reset_connections):
+        stall_new_connections(proxy)
+
+
+@libraries
+def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(leaving, sentinel):
+    group, proxy, url = sentinel
+    with leaving(url, proxy.reset_connections, hubs=2):
+        wait_for_renewal(group.primary)
+        proxy.hold()
+        raw(group.primary, "CLIENT", "KILL", "TYPE", "normal")
+
+
+@pytest.mark.parametrize(
+    ("library", "threads"), [("gevent", "patched"), ("gevent", "real"), ("eventlet", "patched")]
+)
+def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(leaving, valkey, threads):
+    with FaultProxy(valkey) as proxy:
+        with leaving(proxy.url, proxy.reset_connections, has_real_threads=threads == "real", dials=True):
+            stall_new_connections(proxy)
+
+
+@libraries
+def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(leaving):
+    with LocalCluster() as cluster:
+        move = Move(cluster, NAME)
+        with leaving(cluster.url, move.target.resume):
+            move.begin()
+            move.keys()
+            wait_for_renewal(move.target, is_importing=True)
+            move.target.pause()
+
+
+@pytest.mark.optional
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
+@libraries
+def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(leaving, kind, request):
+    database = request.getfixturevalue(kind)
+    database.admin("DROP TABLE IF EXISTS redbolt_locks")  # it may have the lease of an earlier case
+    with FaultProxy(("127.0.0.1", database.port)) as proxy:
+        # Under eventlet, psycopg waits in C code instead of the hub.
+        with leaving(database.url_of(port=proxy.port), proxy.reset_connections, hubs=0):
+            stall_new_connections(proxy)
+
+
+@libraries
+def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
+    require(library)
+    with program(
+        "greenlet_exits", "short_programs", before_all(library), url=sentinel[0].url, runs=80
+    ) as child:
+        assert json.loads(finish(child, 120)) == [0] * 80
+
+
+@libraries
+def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
+    require(library)
+    group, _, url = sentinel
+    with program("greenlet_exits", "locks_in_last_handler", before_all(library), url=url) as child:
+        expect(child, "holding")
+        for _ in range(2):
+            raw(group.primary, "CLIENT", "KILL", "TYPE", "normal")
+            wait_for_renewal(group.primary)
+        tell(child)
+        assert finish(child) == "True\n"
+
+
+@pytest.mark.timing
+@libraries
+def test_a_thread_that_is_stuck_delays_the_exit_by_less_than_half_a_second(library):
+    require(library)
+    with program("greenlet_exits", "leaves_beside_stuck_thread", before_all(library)) as child:
+        delay = float(finish(child))
+    with check_of_time():
+        assert delay < 0.5 * SLACK

@@ -1,0 +1,136 @@
+"""Programs under gevent or eventlet that exit while a real thread of the library waits in its hub."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import posix
+import select
+import sys
+import threading
+import time
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from tests.support.clients import SLACK, eventually
+from tests.support.programs import main
+from tests.support.programs.greenlets import own_client
+
+
+class SlowToFinalize:
+    """Stands for the objects of a large application. The test wakes the threads while it is finalized.
+
+    It writes what has become of the threads with these CPU clocks: not every end of one is a crash.
+    """
+
+    def __init__(self, sleep: Any, clocks: list[int]) -> None:
+        self._calls = posix.write, posix.read, time.clock_gettime, sleep  # the globals may be gone by then
+        self._clocks = clocks
+
+    def __del__(self) -> None:
+        write, read, cpu_time, sleep = self._calls
+        try:
+            before = sum(map(cpu_time, self._clocks))
+            write(1, b"finalizing\n")
+            read(0, 1)
+            sleep(0.2)
+            write(1, b"halted" if sum(map(cpu_time, self._clocks)) < before + 0.005 else b"running")
+        except OSError:  # a clock ends with its thread
+            write(1, b"ended")
+
+
+def threads_in_hubs() -> list[int]:
+    """The CPU clocks of the other real threads that wait in a hub."""
+
+    def is_hub(frame: FrameType) -> bool:
+        return any(part in frame.f_code.co_filename for part in ("gevent/hub.py", "eventlet/hubs/"))
+
+    frames = sys._current_frames()
+    return [time.pthread_getcpuclockid(thread) for thread, frame in frames.items() if is_hub(frame)]
+
+
+def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
+    """Hold a lock until a line comes, and exit as soon as so many threads wait in their hubs."""
+    import redbolt
+    from redbolt._base.background import real_lock
+
+    taken = real_lock()
+    taken.acquire()
+    block = partial(taken.acquire, True)  # `time.sleep` is patched
+    options = {} if url.startswith(("postgresql", "mysql")) else {"renew": True}
+    lock = redbolt.connect(own_client(url) if dials else url).lock("invoice", 3 * SLACK, **options)
+    assert lock.acquire()
+    print("holding", flush=True)
+    select.select([sys.stdin], [], [])
+    posix.read(0, 1)
+
+    eventually(lambda: len(threads_in_hubs()) >= hubs)
+    if closes:
+        redbolt.close()
+    sys.modules["application"] = SlowToFinalize(block, threads_in_hubs())  # type: ignore[assignment]
+    sys.modules["application's lock"] = lock
+
+
+def short_programs(url: str, runs: int) -> list[int] | None:
+    """The exit codes of forked children that use one lock, and then finalize the interpreter."""
+    import redbolt
+
+    codes: list[int] = []
+    for run in range(runs):
+        if not (child := os.fork()):
+            with redbolt.Lock(url, f"job:{run}"):
+                pass
+            if run % 2:
+                redbolt.close()
+            return None
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    return codes
+
+
+def locks_in_last_handler(url: str) -> None:
+    """The handler that runs last needs the background threads, since its lease outlasts its first length."""
+
+    def handler() -> None:
+        with redbolt.Lock(url, "invoice", 2 * SLACK, renew=True) as lock:
+            print("holding", flush=True)
+            posix.read(0, 1)
+            print(lock.owned())
+
+    assert "redbolt" not in sys.modules
+    atexit.register(handler)
+    import redbolt
+
+    with redbolt.Lock(url, "first"):
+        eventually(threads_in_hubs)
+
+
+def leaves_beside_stuck_thread() -> None:
+    """Exit while a greenlet of a background thread is blocked in C. Write the delay, in seconds."""
+    from redbolt._base.background import Background, real_lock, start_helper
+
+    stuck = real_lock()
+
+    def work() -> None:
+        start_helper(lambda: stuck.acquire() and stuck.acquire(), "stuck")
+        threading.Event().wait(3600)
+
+    class Stopwatch:
+        def __del__(self, now: Any = time.monotonic, write: Any = posix.write) -> None:
+            write(1, b"%f" % (now() - self.began))
+
+        began = 0.0
+
+    Background(work, "background").start()
+    eventually(stuck.locked)
+    Stopwatch.began = time.monotonic()
+    sys.modules["application"] = Stopwatch()  # type: ignore[assignment]
+
+
+if __name__ == "__main__":
+    main(
+        {
+            each.__name__: each
+            for each in (leaves, short_programs, locks_in_last_handler, leaves_beside_stuck_thread)
+        }
+    )
