@@ -421,6 +421,7 @@ def test_a_forked_child_leaves_the_streams_of_its_parent_open(
 ) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
-    with program("forks", scenario, urls=[front.url], engine_kind=engine_kind, **arguments) as process:
+    url = f"{front.url}&client_name=parent"  # without a handshake, `raw` takes session tickets for a reply
+    with program("forks", scenario, urls=[url], engine_kind=engine_kind, **arguments) as process:
         finish(process)
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -81,7 +81,6 @@ class Certificate:
         """An SSL context for a server that uses this certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.path, self.key)
-        context.num_tickets = 0  # redis-py, which `raw` uses, would take tickets for unread replies
         return context
 
 

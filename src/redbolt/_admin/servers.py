@@ -13,6 +13,7 @@ from redis.crc import key_slot
 from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address
+from redbolt._clients.tickets import ignoring_tickets
 from redbolt.node import Node, NodeLike, as_node
 
 __all__ = ["Server", "address", "literal_pattern", "location", "reason", "server_for", "servers"]
@@ -119,4 +120,4 @@ def _client(node: Node, place: Address | None) -> redis.Redis:
     settings["decode_responses"] = False
     # Servers before Redis 6, and some proxies, lack HELLO. twemproxy closes the connection on CLIENT SETINFO.
     settings |= PLAIN_HANDSHAKE
-    return redis.Redis(connection_pool=redis.ConnectionPool(kind, **settings))
+    return ignoring_tickets(redis.Redis(connection_pool=redis.ConnectionPool(kind, **settings)))

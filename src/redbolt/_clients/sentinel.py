@@ -27,6 +27,7 @@ from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
 from redbolt._clients.key_names import is_for_asyncio
 from redbolt._clients.providers import with_borrowed_provider
+from redbolt._clients.tickets import ignoring_tickets
 from redbolt._clients.tls_settings import with_name_check
 from redbolt._clients.urls import option_names, read_url
 from redbolt._redis.server_errors import is_setup_fault, text_of
@@ -174,7 +175,7 @@ class SentinelPrimary:
     def _ask_one(self, sentinel: Address) -> _Answer:
         options = {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, **PLAIN_HANDSHAKE}
         options |= self.settings()
-        with redis.Redis(host=sentinel[0], port=sentinel[1], **options) as client:
+        with ignoring_tickets(redis.Redis(host=sentinel[0], port=sentinel[1], **options)) as client:
             questions: Any = client.pipeline(transaction=False)
             questions.sentinel_masters()
             questions.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name)

@@ -18,6 +18,7 @@ from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
 from redbolt._base.log import Survivor
 from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._clients.tickets import ignoring_tickets
 
 __all__ = ["end_watches", "watch"]
 
@@ -62,7 +63,8 @@ class _Watch:
     def _subscribe(self, address: tuple[str, int], *channels: str) -> None:
         host, port = address
         options = {"socket_timeout": _SILENCE, **self._primary.settings(), "decode_responses": True}
-        with redis.Redis(host=host, port=port, **options) as client, client.pubsub() as pubsub:
+        client = ignoring_tickets(redis.Redis(host=host, port=port, **options))
+        with client, client.pubsub() as pubsub:
             self._listening = pubsub
             pubsub.subscribe(*channels)
             silences = 0

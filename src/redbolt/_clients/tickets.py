@@ -1,0 +1,44 @@
+"""Keeps the pools of our own redis-py clients from taking TLS session tickets for an unread reply.
+
+A TLS 1.3 server sends its tickets after the handshake. Without a login, HELLO or CLIENT SETINFO, nothing has
+read them when the pool checks a new connection. With hiredis, redis-py 8 then sees a readable socket, and
+raises "Connection not ready".
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any
+
+import redis
+
+__all__ = ["ignoring_tickets"]
+
+
+class _IgnoresTickets:
+    """A mixin for a connection class: there is no reply to read before a command was sent."""
+
+    _has_sent = False
+
+    def send_packed_command(self, *args: Any, **options: Any) -> None:
+        super().send_packed_command(*args, **options)  # type: ignore[misc]
+        self._has_sent = True
+
+    def can_read(self, *args: Any, **options: Any) -> bool:
+        return self._has_sent and super().can_read(*args, **options)  # type: ignore[misc]
+
+    def disconnect(self, *args: Any, **options: Any) -> None:
+        self._has_sent = False
+        super().disconnect(*args, **options)  # type: ignore[misc]
+
+
+@lru_cache(32)
+def _with_mixin(base: type) -> type:
+    return base if issubclass(base, _IgnoresTickets) else type(base.__name__, (_IgnoresTickets, base), {})
+
+
+def ignoring_tickets(client: redis.Redis) -> redis.Redis:
+    """Adapt a client that has not connected yet, and return it."""
+    pool: Any = client.connection_pool
+    pool.connection_class = _with_mixin(pool.connection_class)
+    return client

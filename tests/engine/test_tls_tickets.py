@@ -1,0 +1,91 @@
+"""The library's own redis-py clients work when TLS 1.3 session tickets arrive before their first command."""
+
+from __future__ import annotations
+
+import select
+import ssl
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import redis.sentinel
+
+import redbolt
+from redbolt import admin
+from redbolt._admin.servers import servers
+from redbolt._cli.doctor import examine_nodes
+from redbolt._clients.discovery import PLAIN_HANDSHAKE
+from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._clients.switches import watch
+from redbolt.local import LocalNode, LocalSentinels
+from tests.engine.test_tls import certificate, front  # noqa: F401
+from tests.support.clients import SLACK, client_list, eventually, raw
+from tests.support.tls import Certificate, TlsFront
+
+pytestmark = pytest.mark.optional  # openssl
+
+
+@pytest.fixture(autouse=True)
+def _tickets_come_first(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A client goes on only when the tickets have arrived, as it does beside a busy thread."""
+    wrap = ssl.SSLContext.wrap_socket
+    arrivals: list[bool] = []
+
+    def wrap_and_wait(*args: Any, **options: Any) -> ssl.SSLSocket:
+        sock = wrap(*args, **options)
+        if not sock.server_side:
+            arrivals.append(bool(select.select([sock], [], [], 5 * SLACK)[0]))
+        return sock
+
+    monkeypatch.setattr(ssl.SSLContext, "wrap_socket", wrap_and_wait)
+    yield
+    assert any(arrivals), "the server has sent no tickets"
+
+
+@pytest.fixture
+def sentinel(certificate: Certificate) -> Iterator[tuple[LocalSentinels, TlsFront]]:  # noqa: F811
+    with LocalSentinels(1, 1, down_after=20) as group, TlsFront(group.sentinels[0], certificate) as tls:
+        yield group, tls
+        redbolt.close()
+
+
+@pytest.mark.gate
+def test_who_names_the_holder(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
+    raw(valkey, "SET", "order", "token", "EX", 60)
+    [held] = admin.who(front.url, "order")
+    assert not held.error
+    assert held.token == "token"
+
+
+def test_the_doctor_finds_no_problem(front: TlsFront) -> None:  # noqa: F811
+    [found] = examine_nodes(front.url)
+    assert found["problems"] == []
+
+
+def test_a_connection_that_the_server_has_closed_is_replaced(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
+    with servers(front.url) as [server]:
+        first = server.client.client_id()
+        [connection] = server.client.connection_pool._available_connections
+        raw(valkey, "CLIENT", "KILL", "ID", first)
+        eventually(lambda: select.select([connection._sock], [], [], 0)[0])
+        assert server.client.client_id() != first
+
+
+@pytest.mark.slow
+def test_a_first_lock_finds_the_primary(engine_kind: str, sentinel: tuple[LocalSentinels, TlsFront]) -> None:
+    group, tls = sentinel
+    options = {"ssl": True, "ssl_ca_certs": tls.ca}
+    client = redis.sentinel.Sentinel([(tls.host, tls.port)], sentinel_kwargs=options).master_for("main")
+    with redbolt.Lock(client, "order", blocking=False, engine=engine_kind):
+        assert raw(group.primary, "EXISTS", "order")
+
+
+@pytest.mark.slow
+def test_a_listener_without_a_handshake_subscribes(sentinel: tuple[LocalSentinels, TlsFront]) -> None:
+    group, tls = sentinel
+    options = {"ssl": True, "ssl_ca_certs": tls.ca, **PLAIN_HANDSHAKE}
+    has_subscribed = threading.Event()
+    watch(SentinelPrimary("main", ((tls.host, tls.port),), tuple(options.items())), has_subscribed.set)
+    assert has_subscribed.wait(5 * SLACK)
+    assert any(client["sub"] == "2" for client in client_list(group.sentinels[0]))
