@@ -21,7 +21,8 @@ def report() -> str:
     return "sent"
 
 
-@app.task(ignore_result=True)
+# redbolt.NodesUnavailable is a redis.ConnectionError too.
+@app.task(ignore_result=True, autoretry_for=(redis.ConnectionError, redis.TimeoutError), retry_backoff=True)
 def send_report() -> None:
     redis.Redis.from_url(URL).rpush("outcomes", report())
 

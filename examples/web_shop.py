@@ -160,6 +160,17 @@ def copy_log(client: redis.Redis, database: sqlite3.Connection) -> bool:
     return True
 
 
+def follow_log(client: redis.Redis, database: sqlite3.Connection, is_over: Callable[[], bool]) -> None:
+    """Copy the log until the sale is over and no entry is left."""
+    while True:
+        was_over = is_over()
+        try:
+            if not copy_log(client, database) and was_over:
+                return
+        except (redis.ConnectionError, redis.TimeoutError):  # neither is an OSError
+            time.sleep(0.1)
+
+
 # ---- the buyers, the payment provider and the warehouse ----
 
 WEBHOOKS = [
@@ -252,10 +263,7 @@ def sale(url: str, database: sqlite3.Connection) -> Buyers:
     try:
         with redis.Redis.from_url(url, decode_responses=True) as client, ThreadPoolExecutor(1) as pool:
             buying = pool.submit(buyers.run, stock)
-            while not buying.done():
-                copy_log(client, database)
-            while copy_log(client, database):
-                pass
+            follow_log(client, database, buying.done)
         buying.result()
         return buyers
     finally:

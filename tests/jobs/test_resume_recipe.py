@@ -33,13 +33,26 @@ from concurrent.futures import ThreadPoolExecutor
 with ThreadPoolExecutor(10) as threads:
     assert sum(threads.map(queue_export, [17] * 10)) == 1
 """
+FAILS_ONCE = """
+def fail_once(reply, **options):
+    if client.incr("replies") == 1:
+        client.delete(*client.keys("exported:*"), "none")  # as if the command had not arrived
+        raise redis.{error}
+    return reply
+
+client.set_response_callback("{command}", fail_once)
+"""
+
+
+def recipe_worker(valkey, folder, addition=""):
+    recipe = block_with("docs/recipes.md", "queue_export").replace("redis://localhost:6379", valkey.url)
+    recipe = recipe.partition("[queue_export")[0].replace('print("exporting", account)', "work()")
+    return CeleryWorker(folder, recipe.replace("retry_delay=10", "retry_delay=0.2") + WORK + addition)
 
 
 @pytest.fixture
 def worker(valkey, tmp_path):
-    recipe = block_with("docs/recipes.md", "queue_export").replace("redis://localhost:6379", valkey.url)
-    recipe = recipe.partition("[queue_export")[0].replace('print("exporting", account)', "work()")
-    return CeleryWorker(tmp_path, recipe.replace("retry_delay=10", "retry_delay=0.2") + WORK)
+    return recipe_worker(valkey, tmp_path)
 
 
 def finish(valkey, *orders, deliveries=1):
@@ -73,3 +86,14 @@ def test_the_task_of_a_killed_process_runs_when_its_lease_has_ended(valkey, work
 
         raw(valkey, "PEXPIRE", "export:17", 1)
         assert finish(valkey, "end") == 2
+
+
+@pytest.mark.parametrize("command", ["EXISTS", "SET"])
+@pytest.mark.parametrize("error", ["ConnectionError", "TimeoutError", "ReadOnlyError"])
+def test_an_error_of_the_recipes_own_client_is_retried(valkey, tmp_path, command, error):
+    worker = recipe_worker(valkey, tmp_path, FAILS_ONCE.format(command=command, error=error))
+    worker.run(RIVALS)
+    runs = 1 if command == "EXISTS" else 2  # work that was not recorded is repeated
+    with worker:
+        assert finish(valkey, *["end"] * runs) == runs
+    assert raw(valkey, "GET", "retried") == b"1"

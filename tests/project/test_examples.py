@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import redis
 
 from tests.support.clients import SLACK
 
@@ -71,3 +74,13 @@ def test_an_example_shows_what_it_says(name: str) -> None:
     for wanted in SHOWS[name]:
         pattern = wanted if ".." in wanted or ".*" in wanted else re.escape(wanted)
         assert re.search(pattern, done.stdout), done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [redis.ConnectionError, redis.TimeoutError])
+def test_the_celery_task_retries_the_errors_of_its_client(valkey, monkeypatch, error):
+    monkeypatch.setenv("SHOP_REDIS", valkey.url)
+    send_report = runpy.run_path(str(FOLDER / "celery_report.py"))["send_report"]
+    with mock.patch.object(redis.Redis, "rpush", side_effect=[error, 1]) as rpush:
+        assert send_report.apply().successful()
+    assert [call.args for call in rpush.call_args_list] == [("outcomes", "sent"), ("outcomes", "skipped")]

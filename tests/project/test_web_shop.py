@@ -16,10 +16,13 @@ from unittest import mock
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK
+from tests.support.proxy import FaultProxy
 
 pytestmark = pytest.mark.slow
 
@@ -201,3 +204,20 @@ def test_a_worker_that_crashes_copies_each_entry_once(shop, url, client, databas
         pass
     assert database.execute("SELECT quantity FROM changes").fetchall() == [(1,), (2,), (3,), (4,)]
     assert client.xlen(shop.LOG) == 1
+
+
+@pytest.mark.parametrize("command", ["XREAD", "XTRIM"])
+@pytest.mark.parametrize("then", ["reset", "silence"])
+def test_the_worker_goes_on_after_a_lost_connection(shop, url, database, command, then):
+    stock = redbolt.Stock(url, log=shop.LOG, node_timeout=60)
+    database.executescript(shop.SCHEMA)
+    for quantity in (1, 2, 3):
+        stock.add({"chair": quantity})
+
+    node = redbolt.Node.from_url(url)
+    options = {"decode_responses": True, "socket_timeout": 1, "protocol": 2, "retry": Retry(NoBackoff(), 0)}
+    with FaultProxy((node.host, node.port)) as proxy, redis.Redis.from_url(proxy.url, **options) as client:
+        proxy.drop_reply(command, then)
+        shop.follow_log(client, database, lambda: True)
+        assert proxy.connections > 1
+    assert database.execute("SELECT quantity FROM changes").fetchall() == [(1,), (2,), (3,)]
