@@ -106,7 +106,8 @@ class Lock(SyncLock):
             token: from `Locker.acquire` or `RedLock.lock`, or ``local.token`` of a lock of redis-py.
 
         Raises:
-            LockNotOwned: the token has expired, was used already, or is wrong. The lock stays as it is.
+            LockNotOwned: the token has expired, was used already, or is wrong. The lock stays as it is,
+                unless rivals have split the servers of a `RedLock`: if all are refused, it may be left free.
             NodesUnavailable, SetupError: no quorum has answered. If the exchange was executed, the lock is
                 released; otherwise the token stays valid.
             ValueError, TypeError: the token is empty, or None; nothing was sent.
