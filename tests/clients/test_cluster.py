@@ -369,29 +369,6 @@ def test_another_primary(engine_kind: str, cluster: LocalCluster) -> None:
         assert raw(replica, "EXISTS", name) == 1
 
 
-@pytest.mark.slow
-def test_a_primary_that_falls_silent(engine_kind: str, cluster: LocalCluster) -> None:
-    """Its connections stay open. Locks and leases go on soon after a replica has taken over."""
-    name = f"silent {engine_kind}"
-    silent = Move(cluster, name).source
-    replicas = [node for node in cluster if raw(node, "ROLE")[0] == b"slave"]
-    [replica] = [node for node in replicas if int(raw(node, "ROLE")[2]) == silent.port]
-    eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 10)
-    held = Lock(cluster.url, name, 5, renew=True, replicas=1, engine=engine_kind)
-    held.acquire()
-    silent.pause()
-    try:
-        eventually(lambda: raw(replica, "ROLE")[0] == b"master", 10)
-        begun = time.monotonic()
-        with Lock(cluster.url, f"{{{name}}} other", 5, engine=engine_kind):
-            assert time.monotonic() - begun < 2.5 * SLACK
-        assert held.owned()
-        held.release()
-    finally:
-        silent.resume()
-    eventually(lambda: raw(silent, "INFO", "replication").get("master_link_status") == "up", 20)
-
-
 @pytest.mark.timing
 @pytest.mark.slow
 @on_loop

@@ -225,7 +225,8 @@ class Once(WithBlock):
         def job():
             finish(block(None))
 
-        await result(redbolt.once(self.url, name, "1h")(task if self.has_tasks else job)())
+        template = name.replace("{", "{{").replace("}", "}}")
+        await result(redbolt.once(self.url, template, "1h")(task if self.has_tasks else job)())
 
 
 class Stock(Call):

@@ -11,13 +11,14 @@ import re
 from typing import NamedTuple
 
 from tests.recovery.calls import CALLS, Once
-from tests.recovery.faults import FAULTS, ROUTED
+from tests.recovery.faults import DATABASES, FAULTS, ROUTED
 from tests.recovery.moments import MOMENTS
 
 ACQUIRES = ("nonblocking", "blocking")
 AFTERWARDS = ("busy", "idle")
 ENGINES = ("native", "pure")
-WAYS = ("threads", "tasks", "gevent", "eventlet")
+GREENLETS = ("gevent", "eventlet")
+WAYS = ("threads", "tasks", *GREENLETS)
 
 
 class Case(NamedTuple):
@@ -54,7 +55,7 @@ SAMPLE = named(
     "full_hangs_up-redis-Lock-holds-nonblocking-busy-pure-threads",
     "silence-redis-InstalledWithTimeout-waits_in_vain-blocking-busy-native-threads",
     "sentinel_failover-sentinel-Lock-waits-nonblocking-busy-pure-gevent",
-    "restart-postgresql-SqlLock-releases-blocking-idle-native-eventlet",
+    "restart-postgresql-SqlLock-releases-blocking-idle-pure-eventlet",
 )
 """The cases of the gate."""
 
@@ -63,6 +64,8 @@ ALWAYS = named(
     "restart-redis-Lock-repeats_release-nonblocking-busy-native-tasks",
     "silence-redis-InstalledWithToken-quiet-blocking-busy-native-tasks",
     "full_pooler-postgresql-SqlLock-holds-nonblocking-busy-native-threads",
+    "cluster_failover_silent-cluster-Lock-holds-blocking-busy-native-threads",
+    "cluster_failover_silent-cluster-Lock-holds-blocking-busy-pure-threads",
     "cluster_failover-cluster-Lock-releases-nonblocking-idle-native-threads",
 )
 """Further cases in which a fault needs more than two values to show."""
@@ -71,6 +74,8 @@ ALWAYS = named(
 def why_not(case):
     """The reason for which the table lacks this combination; None if it has it."""
     call, fault = CALLS[case.call], FAULTS[case.fault]
+    if case.engine == "native" and case.way in GREENLETS:
+        return "greenlets always use the pure engine"
     if not call.can_wait and (case.moment.startswith("waits") or case.acquire == "blocking"):
         return "the call does not wait for a holder"
     if call.window and case.moment not in ("quiet", "forks", "burst", "waits"):
@@ -83,13 +88,8 @@ def why_not(case):
         return "the end of a job takes several requests"
     if case.moment == "forks" and (case.way != "threads" or fault.spares_connections):
         return "the child has no event loop, or never had a connection to be spared"
-    if case.site not in ("redis", "quorum", "sentinel", "cluster"):
-        return _why_not_on_database(case, fault)
-    return None
-
-
-def _why_not_on_database(case, fault):
-    if case.moment == "holds" and fault.spares_connections and case.way in ("gevent", "eventlet"):
+    is_renewed_on_database = case.site in DATABASES and case.moment == "holds"
+    if is_renewed_on_database and fault.spares_connections and case.way in GREENLETS:
         return "greenlets need a second connection to a database for renewals, as docs/sql.md says"
     return None
 

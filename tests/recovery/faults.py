@@ -4,7 +4,8 @@ from tests.recovery.sites import replicate
 from tests.support.clients import eventually
 
 REDIS = ("redis", "quorum")
-ROUTED = (*REDIS, "postgresql", "mariadb")
+DATABASES = ("postgresql", "mariadb")
+ROUTED = (*REDIS, *DATABASES)
 WITH_STANDBY = (*REDIS, "postgresql")
 
 
