@@ -51,7 +51,7 @@ def test_a_release_that_is_cancelled_twice_is_left_to_its_worker(database, monke
         grants.append(grant)
         began.set()
         may_go_on.wait(30)
-        release(grant, *arguments)
+        yield from release(grant, *arguments)
 
     async def block():
         async with redbolt.asyncio.sql.Lock(database.url, "job"):

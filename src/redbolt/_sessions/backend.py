@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from typing import ClassVar, NamedTuple, Protocol
+from typing import ClassVar, NamedTuple, Protocol, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.background import in_foreground
@@ -16,7 +16,10 @@ from redbolt._holders.unanswered_release import IN_DOUBT, Outcome, ReleaseEviden
 from redbolt._sessions.workers import Pauses, Wake, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
-__all__ = ["Entry", "NoEffect", "PendingAcquire", "SessionBackend", "SessionGrant", "Unavailable"]
+__all__ = ["Entry", "NoEffect", "PendingAcquire", "Removal", "SessionBackend", "SessionGrant", "Unavailable"]
+
+Removal: TypeAlias = Generator[float, None, ReleaseEvidence]
+"""`Pauses` that end with what a release has found on the servers."""
 
 
 class Unavailable(Exception):
@@ -130,8 +133,11 @@ class SessionGrant:
         """The record of the job with this name, and the servers' time of this run in milliseconds."""
         raise NotImplementedError
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
-        """Store the record of a job, and end it. Raises `Unavailable` if the servers do not answer."""
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Removal:
+        """Store the record of a job, and end it. Raises `Unavailable` if the servers do not answer.
+
+        A record is waited for much longer than other answers, so that wait must yield its pauses.
+        """
         raise NotImplementedError
 
     def withdraw(self) -> None:
@@ -182,12 +188,12 @@ class SessionGrant:
             if self.on_over is not None:
                 in_foreground(self.on_over)
 
-    def release(self, record: bytes | None = None) -> None:
+    def release(self, record: bytes | None = None) -> Pauses:
         """Release it. Without an answer, it is removed as soon as the servers are back."""
         reason = self.reason
         name = self.name
         try:
-            outcome = judge_release(self.remove_now(record, bool(reason)))
+            outcome = judge_release((yield from self.remove_now(record, bool(reason))))
         except BaseException as error:
             self.abandon()
             if not isinstance(error, Unavailable):

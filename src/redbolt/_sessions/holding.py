@@ -29,7 +29,7 @@ from redbolt._holders.statements import watch_block
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
-from redbolt._sessions.workers import Pauses
+from redbolt._sessions.workers import Pauses, sleep_through
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 
 __all__ = ["SessionLock", "hold_count"]
@@ -45,9 +45,13 @@ class SessionLock(SessionBase):
     release: Callable[..., Any]
     holder: Callable[..., Any]
 
-    def _call_blocking(self, call: Callable[[], Any], releasing: SessionGrant | None = None) -> Any:
-        """Make a call that blocks: a question, or the release of a grant."""
+    def _call_blocking(self, call: Callable[[], Any]) -> Any:
+        """Ask a question that blocks."""
         return call()
+
+    def _run_release(self, grant: SessionGrant) -> Any:
+        """Run the release of a grant to its end."""
+        sleep_through(self._release_grant(grant))
 
     def _wait_through(self, pauses: Pauses, pending: PendingAcquire) -> Any:
         """Run an acquire of the backend to its end."""
@@ -74,8 +78,8 @@ class SessionLock(SessionBase):
     def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
         return self._session_backend.acquire(label, deadline_ns, pending)
 
-    def _release_grant(self, grant: SessionGrant) -> None:
-        grant.release()
+    def _release_grant(self, grant: SessionGrant) -> Pauses:
+        return grant.release()
 
     # ---- acquiring ----
 
@@ -197,7 +201,7 @@ class SessionLock(SessionBase):
         try:
             _drop(self, claim)
             if not grant.claims and not grant.ended:
-                yield partial(self._call_blocking, partial(self._release_grant, grant), grant)
+                yield partial(self._run_release, grant)
             elif grant.reason:
                 raise self._lost_error(claim, grant.reason)
         except LockError as error:

@@ -63,7 +63,7 @@ class OnceLock(SessionLock):
     def _note_success(self) -> None:
         self._succeeded = True
 
-    def _release_grant(self, grant: SessionGrant) -> None:
+    def _release_grant(self, grant: SessionGrant) -> Pauses:
         """Release the lock, and store the record of this run."""
         period = self._period
         began_ms = self._began_ms
@@ -83,4 +83,4 @@ class OnceLock(SessionLock):
         if self._succeeded:
             grant.record_until_ns = grant.valid_until_ns()
         last_ms = began_ms if self._succeeded else self._last_ms
-        grant.release(b"%d %d %d" % (free_ms, due_ms, last_ms))
+        yield from grant.release(b"%d %d %d" % (free_ms, due_ms, last_ms))

@@ -176,14 +176,17 @@ class TaskLock(SessionLock, _WithBlocks):
     def _is_caller_destroyed(self) -> bool:
         return running_task() is None
 
-    async def _call_blocking(self, call: Callable[[], T], releasing: SessionGrant | None = None) -> T:
-        lane = self._session_backend.workers.questions if releasing is None else releasing.workers.releases
+    async def _call_blocking(self, call: Callable[[], T]) -> T:
         future, report = _future_for_worker()
-        lane.submit(call, report)
-        if releasing is not None:
-            releasing.is_with_worker = True
+        self._session_backend.workers.questions.submit(call, report)
         result: T = await _outcome_of(future)
         return result
+
+    async def _run_release(self, grant: SessionGrant) -> None:
+        future, report = _future_for_worker()
+        grant.workers.releases.submit_steps(self._release_grant(grant), report)
+        grant.is_with_worker = True
+        await _outcome_of(future)
 
     async def _wait_through(self, pauses: Pauses, pending: PendingAcquire) -> None:
         future, report = _future_for_worker()

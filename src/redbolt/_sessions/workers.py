@@ -1,7 +1,7 @@
 """The threads that make the blocking calls of tasks. Their number does not depend on that of the tasks.
 
-An acquire is a generator that yields its pauses. It takes a thread only from one pause to the next, and goes
-on without the event loop of its task, so that a blocked loop holds up no other waiter.
+An acquire or a release is a generator that yields its pauses. It takes a thread only from one pause to the
+next, and goes on without the event loop of its task, so that a blocked loop holds up no other waiter.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
@@ -19,10 +20,10 @@ from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._base.system import CLOCK_ID, clock_gettime_ns
 
-__all__ = ["Lane", "PausedAcquire", "Pauses", "Report", "Wake", "Workers", "patient_from", "time_in_line"]
+__all__ = ["Lane", "PausedAcquire", "Pauses", "Report", "Wake", "Workers", "patient_from", "sleep_through", "time_in_line"]
 
 Pauses: TypeAlias = Generator[float, None, None]
-"""An algorithm that blocks while it asks the servers, and yields the seconds to wait for its `Wake`."""
+"""An algorithm that blocks while it asks the servers, and yields the seconds to pause in between."""
 Report: TypeAlias = Callable[[object, BaseException | None], None]
 """Receives the result of a call, or its error."""
 
@@ -54,6 +55,15 @@ def time_in_line(replied_ns: int) -> int:
     """For how many nanoseconds the current call has waited for a thread while the servers were answering."""
     due_ns = _current.due_ns
     return 0 if due_ns is None else max(0, replied_ns - due_ns)
+
+
+def sleep_through(pauses: Pauses) -> None:
+    """Run an algorithm to its end in this thread."""
+    try:
+        for seconds in pauses:
+            time.sleep(seconds)
+    finally:
+        pauses.close()
 
 
 class Wake(threading.Event):
@@ -99,6 +109,19 @@ class Lane:
                 report(None, error)
             else:
                 report(result, None)
+
+        self.book(work)
+
+    def submit_steps(self, pauses: Pauses, report: Report) -> None:
+        """As `submit`, for an algorithm that needs no thread during its pauses."""
+
+        def work() -> None:
+            try:
+                self.book(work, next(pauses))
+            except StopIteration:
+                report(None, None)
+            except BaseException as error:
+                report(None, error)
 
         self.book(work)
 

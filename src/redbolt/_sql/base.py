@@ -85,10 +85,10 @@ class SqlBase(SessionLock):
         row.may_block_pool = occupies_pooled_connection(self._address)
         return row.acquire(label, deadline_ns, pending)
 
-    def _release_grant(self, grant: SessionGrant) -> None:
+    def _release_grant(self, grant: SessionGrant) -> Pauses:
         if isinstance(grant, RowGrant) and grant.pin is None:
             warn_if_in_transaction()
-        grant.release()
+        yield from grant.release()
 
     def _way_back_in(
         self, caller: Caller, deadline_ns: int | None

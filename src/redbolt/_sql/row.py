@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import ReleaseEvidence
-from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, SessionGrant, Unavailable
-from redbolt._sessions.workers import Pauses, Workers, patient_from
+from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, Removal, SessionGrant, Unavailable
+from redbolt._sessions.workers import Pauses, Workers, patient_from, sleep_through
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.pinned_wait import check_wait
@@ -270,9 +270,9 @@ class RowGrant(SessionGrant):
 
     def withdraw(self) -> None:
         with suppress(LockLost, ReleaseUnconfirmed):
-            self.release()
+            sleep_through(self.release())
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Removal:
         row = self.row
         began_ns = now_ns()
         is_in_doubt = False
@@ -301,11 +301,11 @@ class RowGrant(SessionGrant):
         self.end()
         while now_ns() + row.patience_ns < self.record_until_ns:
             try:
-                return remove(now_ns() + row.patience_ns)
+                return remove(patient_from(row.database.served_ns) + row.patience_ns)
             except Unavailable as error:
                 if not isinstance(error, Conflict):
                     began_ns = now_ns()
-            time.sleep(_RETRY_NS / 1e9)
+            yield _RETRY_NS / 1e9
         return row.persist(remove, self.record_until_ns)
 
 

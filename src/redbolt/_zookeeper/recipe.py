@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -43,7 +44,7 @@ from kazoo.protocol.serialization import (
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
-from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
+from redbolt._sessions.backend import Entry, PendingAcquire, Removal, SessionGrant, Unavailable
 from redbolt._sessions.workers import Pauses, Workers, patient_from, time_in_line
 from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import NodesUnavailable
@@ -178,7 +179,21 @@ class Contender(SessionGrant):
         [place] = _places([self.path.rpartition("/")[2]])
         return bool(created == place.number + 1)
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseEvidence:
+    def _write_record(self, record: bytes) -> Generator[float, None, object]:
+        """Try for as long as a session lasts, and return the outcome of the write."""
+        session = self.session
+        write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
+        until_ns = patient_from(session.replied_ns) + session.timeout_ns
+        while True:
+            try:
+                session.wait_until_ready(0)  # a pause takes no thread
+                return session.ask(write, until_ns)[-1]
+            except Unavailable:
+                if not session.may_repeat(until_ns):
+                    raise
+            yield PAUSE
+
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Removal:
         session, outcome, tries = self.session, None, 0
 
         def delete(until_ns: int) -> ReleaseEvidence:
@@ -195,8 +210,7 @@ class Contender(SessionGrant):
             return ReleaseEvidence(True)
 
         if record is not None:
-            write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
-            outcome = session.persist(partial(session.ask, write))[-1]
+            outcome = yield from self._write_record(record)
         self.end()
         finding = session.persist(delete, _MIN_NS if is_lost else max(_MIN_NS, session.timeout_ns // 3))
         if judge_release(finding) is Outcome.RELEASED and isinstance(outcome, Exception):

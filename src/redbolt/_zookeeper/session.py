@@ -98,9 +98,13 @@ class Session(Connection):
             try:
                 return question(until_ns)
             except Unavailable:
-                if self._closed or now_ns() + PAUSE * 1e9 >= until_ns:
+                if not self.may_repeat(until_ns):
                     raise
             time.sleep(PAUSE)
+
+    def may_repeat(self, until_ns: int) -> bool:
+        """Whether a request without an answer can be sent again after a `PAUSE`."""
+        return not self._closed and now_ns() + PAUSE * 1e9 < until_ns
 
     def answer(self, folder: str, question: Callable[[int], T]) -> T:
         """As `persist`, for a question about a folder that a user has asked."""
