@@ -16,7 +16,7 @@ from kazoo import exceptions
 from kazoo.client import KazooClient, KazooState
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.protocol.connection import PURESASL_AVAILABLE
-from kazoo.protocol.serialization import Create, Create2, Delete, Transaction
+from kazoo.protocol.serialization import Create, Create2, Delete, Sync, Transaction
 from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from redbolt._base.clock import now_ns
@@ -36,6 +36,7 @@ _AWAY: Final = (
 _RETRY: Final = {"max_tries": -1, "delay": 0.05, "max_delay": 0.5}
 _CONNECT: Final = 2.0  # seconds for a TCP connection
 _HANDSHAKE: Final = 4.0  # seconds for each step after it
+_SILENCE_NS: Final = 1_000_000_000  # at least, until a server without replies is left
 _MAX_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests are unsent
 
 
@@ -78,17 +79,28 @@ class Connection:
         self._connected = threading.Event()
         self._login_refused = False
         self._server: tuple[Any, ...] = ()
+        self._addresses: list[tuple[Any, ...]] = []
+        self._oldest: tuple[Any, int] | None = None  # the result of an early request, and when it was sent
         link = self._client._connection
-        invoke, expand = link._invoke, link._expand_client_hosts
+        invoke = link._invoke
         link._invoke = lambda limit, *rest, **more: invoke(min(limit, _HANDSHAKE), *rest, **more)
-        link._expand_client_hosts = lambda: sorted(expand(), key=lambda server: server == self._server)
+        self._look_up, link._expand_client_hosts = link._expand_client_hosts, self._servers_to_try
         self._handshake, link._connect = link._connect, self._connect
         self._client.add_listener(self._on_state)
         self._client.start_async()
 
+    def _servers_to_try(self) -> list[tuple[Any, ...]]:
+        """Where the names lead now, or led before the name server failed. The latest server comes last."""
+        self._addresses = self._look_up() or self._addresses
+        return sorted(self._addresses, key=lambda server: server == self._server)
+
+    def _has_holders(self) -> bool:
+        """Whether a lock is held. A server that is behind the others must not serve its holder."""
+        return False
+
     def _connect(self, *server: Any) -> Any:
         began_ns = now_ns()
-        if began_ns - self.replied_ns > self.timeout_ns:
+        if not self._has_holders() or began_ns - self.replied_ns > self.timeout_ns:
             self._client.last_zxid = 0  # servers that have lost their data refuse a client that is ahead
         try:
             read_ms, connect_ms = self._handshake(*server)  # two thirds of the timeout that was granted
@@ -99,6 +111,9 @@ class Connection:
         self.timeout_ns = int(min(self.timeout * 1000, read_ms * 1.5) * 1e6)
         self._validity = Validity(began_ns, int(read_ms * 1.5e6), self.timeout_ns)
         self._server, self.fault, self._login_refused = server, "", False
+        self._oldest = None
+        if self.replied_ns:  # this server may be behind the last one
+            self._send(Sync("/"))
         self._connected.set()
         return read_ms, connect_ms
 
@@ -135,12 +150,14 @@ class Connection:
         self.wait_until_ready(until_ns)
         validity, sent_ns = self._validity, now_ns()
         results = [self._send(request) for request in requests]
-        silence_ns = max(self.timeout_ns // 5, 1_000_000_000)
-        while not results[-1].wait(max(0, min(until_ns - now_ns(), silence_ns)) / 1e9):
+        leave_ns = self._time_to_leave_ns(results[0], sent_ns)
+        while not results[-1].wait(max(0, min(until_ns, leave_ns) - now_ns()) / 1e9):
             if validity is not self._validity:
                 raise Unavailable(f"no reply from {self.hosts}: the connection was lost")
-            if now_ns() - max(sent_ns, self.replied_ns) >= silence_ns:
+            leave_ns = self._time_to_leave_ns(results[0], sent_ns)
+            if now_ns() >= leave_ns:
                 self._disconnect()
+                leave_ns = now_ns() + _SILENCE_NS
             if now_ns() >= until_ns:
                 raise Unavailable(f"no reply from {self.hosts} in time")
         replies = list(map(self._reply, requests, results))
@@ -151,6 +168,13 @@ class Connection:
                 if isinstance(requests[0], _WRITES):
                     self._until_ns = max(self._until_ns, validity.committed(sent_ns))
         return replies
+
+    def _time_to_leave_ns(self, result: Any, sent_ns: int) -> int:
+        """When the server counts as silent, also by a request whose caller has stopped waiting."""
+        oldest = self._oldest
+        if oldest is None or oldest[0].ready():
+            oldest = self._oldest = result, sent_ns
+        return max(oldest[1], self.replied_ns) + max(self.timeout_ns // 5, _SILENCE_NS)
 
     def tell(self, request: Any) -> None:
         """Send a request whose outcome does not matter, if that is possible at once."""

@@ -57,15 +57,14 @@ class Session(Connection):
     """A session: its heartbeats, its watches, and the nodes that it still has to remove."""
 
     def __init__(self, hosts: str, timeout: float, login: str, settings: Settings) -> None:
+        # Holders' nodes, and the callbacks for their deletion. The connection reads it from its start.
+        self._watched: dict[str, Callable[[], object]] = {}
         super().__init__(hosts, timeout, login, settings)
         if process.patched_by():
             warn_once(_UNDER_GREENLETS)
 
         self.workers = Workers(_WORKERS)
         self._generation = process.generation
-        self._watched: dict[
-            str, Callable[[], object]
-        ] = {}  # holders' nodes, and the callbacks for their deletion
         self._lapsed: deque[str] = deque()  # those whose watch has to be set again
         self._waiting: dict[str, set[threading.Event]] = {}  # by the node that they wait for
         self._strays: deque[tuple[str, str]] = deque()  # folders, and marks of nodes that must not stay there
@@ -141,6 +140,9 @@ class Session(Connection):
             raise Unavailable(f"the leader of {self.hosts} has not confirmed the session")
 
     # ---- the nodes of holders ----
+
+    def _has_holders(self) -> bool:
+        return bool(self._watched)
 
     def watch(self, path: str, on_gone: Callable[[], object], until_ns: int) -> Any:
         """Call ``on_gone()`` when this node is deleted. Return its stat; None if it is gone already."""

@@ -1,0 +1,119 @@
+"""After a fault, a session soon works again."""
+
+import asyncio
+import socket
+import threading
+from types import SimpleNamespace
+
+import pytest
+from kazoo.protocol.serialization import SetData, Transaction
+
+import redbolt
+import redbolt.asyncio.zookeeper
+from redbolt import NodesUnavailable, zookeeper
+from redbolt._sessions.backend import Unavailable
+from redbolt._zookeeper.session import Session
+from tests.support.clients import eventually
+from tests.support.event_loops import run, soon
+from tests.support.middlebox import Middlebox
+from tests.support.zookeeper import ZooKeepers, require
+
+pytestmark = [pytest.mark.peers, pytest.mark.gate]
+SESSION = 60
+
+
+def address_of(servers):
+    return SimpleNamespace(host="127.0.0.1", port=int(servers.url.rpartition(":")[2]))
+
+
+@pytest.fixture(scope="module")
+def server():
+    """One that grants long sessions."""
+    require()
+    with ZooKeepers(longest_ms=SESSION * 1000) as made:
+        yield made
+
+
+@pytest.fixture
+def box(server):
+    with Middlebox(address_of(server)) as made:
+        made.url = f"zk://127.0.0.1:{made.port}"
+        yield made
+        zookeeper.close()
+
+
+def test_silence_counts_from_a_request_whose_caller_has_given_up(box, clock, monkeypatch):
+    monkeypatch.setattr(Session, "_send_heartbeat", lambda _: None)
+    lock = zookeeper.Lock(box.url, "silent", SESSION, blocking=False)
+    assert not lock.locked()
+    box.forget()
+    with pytest.raises(NodesUnavailable):
+        lock.acquire()
+
+    clock(SESSION / 5)
+    assert lock.acquire(blocking=True, blocking_timeout=5)
+    lock.release()
+
+
+def test_a_process_without_locks_follows_its_address_to_a_server_with_other_data(box):
+    lock = zookeeper.Lock(box.url, "moved", SESSION, blocking_timeout=10)
+    for _ in range(10):  # the new server will be behind
+        with lock:
+            pass
+
+    with ZooKeepers() as other:
+        box.target = address_of(other)
+        lock._shared_session._disconnect()
+        with lock:
+            assert zookeeper.Lock(other.url, "moved").locked()
+        zookeeper.close()
+
+
+def test_a_holder_reconnects_while_the_name_server_is_down(box, monkeypatch):
+    look_up, is_down = socket.getaddrinfo, threading.Event()
+
+    def resolve(host, *arguments, **options):
+        if host == "zoo.invalid" and is_down.is_set():
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return look_up(box.host if host == "zoo.invalid" else host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    with zookeeper.Lock(f"zk://zoo.invalid:{box.port}", "named", SESSION) as lock:
+        is_down.set()
+        lock._shared_session._disconnect()
+        eventually(lambda: len(box.accepted) == 2, 10, "it reconnects")
+        assert lock.owned()
+
+
+def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monkeypatch):
+    ask, waiting, is_back = Session.ask, set(), threading.Event()
+
+    def ask_unless_recorded(session, request, until_ns):
+        write = request.operations[-1] if isinstance(request, Transaction) else None
+        if isinstance(write, SetData) and not is_back.is_set():
+            waiting.add(write.path)
+            raise Unavailable("no reply in time")
+        return ask(session, request, until_ns)
+
+    async def job():
+        runs.append(None)
+
+    async def main():
+        jobs = [redbolt.once(box.url, f"job {at}", every="1h", timeout=SESSION)(job) for at in range(10)]
+        async with redbolt.asyncio.zookeeper.Lock(box.url, "order", SESSION):
+            running = asyncio.gather(*(one() for one in jobs))
+            try:
+                await soon(lambda: len(waiting) == len(jobs))
+            except BaseException:
+                is_back.set()
+                raise
+        assert not running.done()
+
+        is_back.set()
+        await running
+        await asyncio.gather(*(one() for one in jobs))
+
+    runs = []
+    monkeypatch.setattr(Session, "ask", ask_unless_recorded)
+    run(main)
+    assert len(runs) == 10
