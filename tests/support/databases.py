@@ -173,13 +173,14 @@ class Standby(PostgreSQL):
 
 
 class PgBouncer(Server):
-    """In transaction mode, with fewer connections to the server than it has clients."""
+    """Has four connections to the server, which is fewer than it has clients."""
 
     kind, fatal = "postgresql", signal.SIGKILL
 
-    def __init__(self, server, databases="[databases]\nshop = host=db\n"):
+    def __init__(self, server, databases="[databases]\nshop = host=db\n", mode="transaction"):
         """In the section ``databases``, ``host=db`` stands for the server."""
         super().__init__()
+        self._mode = mode
         self._databases = databases.replace("host=db", f"host=127.0.0.1 port={server.port}")
 
     def create(self):
@@ -187,7 +188,7 @@ class PgBouncer(Server):
         (self.home / "ini").write_text(
             f"{self._databases}[pgbouncer]\nmax_client_conn = 200\n"
             f"listen_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\nauth_file = users\n"
-            "auth_type = scram-sha-256\npool_mode = transaction\n"
+            f"auth_type = scram-sha-256\npool_mode = {self._mode}\n"
             "default_pool_size = 4\nserver_login_retry = 1\n"
         )
         for name in ("users", "ini"):

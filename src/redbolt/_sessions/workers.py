@@ -20,7 +20,17 @@ from redbolt._base.clock import now_ns
 from redbolt._base.log import Survivor
 from redbolt._base.system import CLOCK_ID, clock_gettime_ns
 
-__all__ = ["Lane", "PausedAcquire", "Pauses", "Report", "Wake", "Workers", "patient_from", "sleep_through", "time_in_line"]
+__all__ = [
+    "Lane",
+    "PausedAcquire",
+    "Pauses",
+    "Report",
+    "Wake",
+    "Workers",
+    "patient_from",
+    "sleep_through",
+    "time_in_line",
+]
 
 Pauses: TypeAlias = Generator[float, None, None]
 """An algorithm that blocks while it asks the servers, and yields the seconds to pause in between."""

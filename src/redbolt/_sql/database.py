@@ -2,10 +2,14 @@
 
 Leases that are due at the same time are renewed together, up to 200 in one statement.
 
-If the server refuses one of the two connections, calls, releases and renewals share the other one. This
-covers ``max_connections`` and the limits of a user or a database. While they share, redbolt tries to log in
-again at most every five seconds. A process with no connection gets ``NodesUnavailable``, whose message names
-the limit.
+If one of the two connections cannot be opened, calls, releases and renewals share the other one. The cause
+does not matter: a limit of connections, a replaced password, a server that hangs up, or a login or a pooler
+that stays silent for a third of the allowed time. While they share, redbolt tries to log in again at most
+every five seconds. A process with no connection gets ``NodesUnavailable``, which shows the last refusal.
+
+For a minute after such a failure, the second connection is closed whenever it has been idle for a second.
+Behind a pooler, a connection is closed after about three idle seconds, unless it is the only one of a process
+that holds or awaits a lock.
 
 Locks with different schemas, logins or engines do not share connections. Under gevent and eventlet, a renewal
 on the connection for calls has to wait while a greenlet blocks the others, so allow two connections per
@@ -62,6 +66,7 @@ _IDLE_NS: Final = 60 * _SECOND  # until the unused connection of the callers is 
 # Between two looks at whether it is in the way. DROP DATABASE waits for 5 s, and callers that come at whole
 # seconds should not meet a look.
 _LOOK_NS: Final = 3_300_000_000
+_SCARCE_NS: Final = 60 * _SECOND  # after a refusal, other processes may lack a connection for so long
 _MAX_IDLE: Final = 4  # for each server; a program may have a schema per tenant, or an engine per job
 
 
@@ -184,7 +189,7 @@ class Database:
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
-        """Use the connection for this purpose, or the other one if the server refuses a login."""
+        """Use the connection for this purpose, or the other one if no new connection can be had."""
         in_background = purpose is Purpose.BACKGROUND
         own = self._for_thread if in_background else self._for_callers
         other = self._for_callers if in_background else self._for_thread
@@ -270,6 +275,7 @@ class Database:
             with survivor:
                 self._tend(_SLICE_NS)
                 self._serve_callers()
+                self._close_spare()
             with self._mutex:
                 dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
                 now = now_ns()
@@ -290,10 +296,26 @@ class Database:
                     in_foreground(self._for_callers.close_if_in_the_way)
                 self._looked_ns = now
 
-        in_foreground(self._for_callers.close)
         with survivor:
             self._tend(_SECOND)
+        in_foreground(self._for_callers.close)
         self._for_thread.close()
+
+    def _close_spare(self) -> None:
+        """Where connections are scarce, keep only the one that has answered last."""
+        for_callers, for_thread = self._for_callers, self._for_thread
+        refused_ns = max(for_callers.refused_ns, for_thread.refused_ns)
+        if refused_ns and now_ns() < refused_ns + _SCARCE_NS:
+            idle_ns = _SECOND
+        elif for_callers.is_pooled or for_thread.is_pooled:
+            idle_ns = _LOOK_NS
+        else:
+            return
+
+        if for_thread.is_spare(for_callers, idle_ns):
+            for_thread.close_if_spare(for_callers, idle_ns)
+        elif for_callers.is_spare(for_thread, idle_ns):
+            in_foreground(partial(for_callers.close_if_spare, for_thread, idle_ns))
 
     def _may_stay_connected(self, now: int) -> bool:
         """Whether it was used lately, and is among the last few of its server that were."""

@@ -75,7 +75,8 @@ class Statements(NamedTuple):
         verify: for a user's connection, with a hash and a number to be formatted into it. It returns the
             number of the transaction, or 0.
         survey: rows of a kind, a name and a number: "default" for the schema in which the session finds the
-            table, "table" for another schema that has one, "setting" for a setting of the server.
+            table, "table" for another schema that has one, "setting" for a setting of the server, or
+            under the name "session" for the server's number of the session.
         quote: writes the name of a schema in SQL.
         delete, renew_all: with lists of parameters to be formatted into them.
     """

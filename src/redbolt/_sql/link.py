@@ -26,19 +26,19 @@ PgBouncer the look-up finds nothing, and the size of PgBouncer's pool is the lim
 from __future__ import annotations
 
 import os
-import re
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar, cast
+from typing import Final, Generic, Protocol, TypeVar
 
-from redbolt._base.background import start_helper
 from redbolt._base.clock import now_ns
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Settings, Values
+from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
+from redbolt._sql.errand import dispose_later, start_errand
+from redbolt._sql.opening import Opened, Opening
 from redbolt._sql.table import Table
 from redbolt._sql.turns import Purpose, Turns
 from redbolt.errors import SetupError
@@ -48,7 +48,6 @@ __all__ = ["Failures", "Link"]
 T = TypeVar("T")
 _MS: Final = 1_000_000
 _MIN_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
-_CONNECT_NS: Final = 10_000 * _MS  # for a login to one server
 _IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
 _OUTDATED_NS: Final = 3000 * _MS  # after such a pause, a refusal only counts if a new connection gets it too
 _TRUSTED_NS: Final = 55_000 * _MS  # after a longer one, a connection has to answer before it is used
@@ -56,13 +55,8 @@ _ASK_NS: Final = 800 * _MS  # for a question while nobody uses it; a caller wait
 _GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
 _CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
 _ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
-_MAX_THREADS: Final = 4  # that connect, and that end statements
+_MAX_THREADS: Final = 4  # that end statements
 _MAX_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
-_SHARE_NS: Final = 5000 * _MS  # after a failed login, the other connection is used for so long
-_AT_LIMIT: Final = re.compile("too many (clients|connections)|connection slots|max_user_connections", re.I)
-_LIMIT_ADVICE: Final = (
-    "the connection limit is reached: raise max_connections, or the limit of this user or database"
-)
 
 
 class Session(Connection, Protocol):
@@ -105,7 +99,7 @@ class Session(Connection, Protocol):
 
 
 class _Errand(Generic[T]):
-    """A call that may hang. It has a thread, since neither a name server nor a driver keeps a deadline.
+    """The latest of some calls that may hang.
 
     Attributes:
         current: the outcome of the latest call, until somebody takes or drops it.
@@ -122,19 +116,11 @@ class _Errand(Generic[T]):
         if len(self._under_way) >= _MAX_THREADS:
             return False
 
-        future: Future[T] = Future()
-        start_helper(partial(self._work, call, future), "redbolt sql")
+        future = start_errand(call)
         self._under_way.append(future)
         self.drop()
         self.current = future
         return True
-
-    @staticmethod
-    def _work(call: Callable[[], T], future: Future[T]) -> None:
-        try:
-            future.set_result(call())
-        except BaseException as error:
-            future.set_exception(error)
 
     def is_done(self, until_ns: int) -> bool:
         """Wait for the current call, and return whether it has ended."""
@@ -150,7 +136,7 @@ class _Errand(Generic[T]):
         """Dispose of the result of the current call, whenever it comes."""
         future, self.current = self.current, None
         if future is not None:
-            future.add_done_callback(lambda done: done.exception() or self._dispose(done.result()))
+            dispose_later(future, self._dispose)
 
 
 class Failures:
@@ -165,16 +151,15 @@ class Link:
     Attributes:
         replied_ns: when the database has last executed a statement of it.
         is_connected: whether it had a connection when it was last used, and was not closed since.
+        is_pooled: whether its latest connection has led through a pooler.
     """
 
     def __init__(self, address: Address, table: Table, failures: Failures) -> None:
         self.replied_ns = 0
         self.is_connected = False
-        self._shares_until_ns = 0
-        self._refusal = ""  # why the latest failed login has failed
+        self.is_pooled = False
         self._failures = failures
         self._failed_ns = 0
-        self._address = address
         self._table = table
         self._turns = Turns()
         self._pid = os.getpid()
@@ -185,9 +170,7 @@ class Link:
         self._sent_ns = 0
         self._used_ns = 0
 
-        self._opening: _Errand[Session] = _Errand(lambda session: session.close())
-        self._opening_ns = 0
-        self._connect_ns = _time_to_connect_ns(address.settings)
+        self._opening = Opening(address, table)
         self._login_ns = 0  # how long the latest login took: a measure of the distance
 
         self._ending: _Errand[tuple[Session, bool]] = _Errand(lambda ended: ended[0].close())
@@ -195,9 +178,14 @@ class Link:
         self._ending_until_ns = 0
         self._left_behind: deque[int] = deque(maxlen=8)  # sessions whose statements were not seen to end
 
+    @property
+    def refused_ns(self) -> int:
+        """When it has last failed to get a new connection; 0 if never."""
+        return self._opening.failed_ns
+
     def defers_to(self, other: Link) -> bool:
-        """Whether its statements should go to the other link, because only that one could log in."""
-        return not self.is_connected and other.is_connected and now_ns() < self._shares_until_ns
+        """Whether its statements should go to the other link, because only that one has a connection."""
+        return not self.is_connected and other.is_connected and self._opening.is_failing
 
     def run(
         self,
@@ -223,7 +211,7 @@ class Link:
             until_ns = max(until_ns, self.replied_ns + patience_ns)
             is_late = now >= until_ns and self._failed_ns > until_ns - patience_ns
             if is_late or self.defers_to(other):
-                raise NoEffect(self._limit() or "no reply in time")  # others have tried in the meantime
+                raise NoEffect(self._cause_of_silence())  # others have tried in the meantime
             until_ns = max(until_ns, now + _MIN_NS)
 
             if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
@@ -232,13 +220,13 @@ class Link:
             may_be_outdated = self._idle is not None and now > self._used_ns + _OUTDATED_NS
 
             try:
-                session, self._idle = self._idle or self._connection(until_ns), None
+                session, self._idle = self._idle or self._connection(other, until_ns), None
                 self._in_use = session
                 self.is_connected = True
+                if self._used_ns < max(self._failures.latest_ns, now - _TRUSTED_NS):
+                    self._ping(session, until_ns)
                 if session is not self._checked:
                     self._check(session, until_ns)
-                elif self._used_ns < max(self._failures.latest_ns, now - _TRUSTED_NS):
-                    self._ping(session, until_ns)
 
                 sent_ns = self._sent_ns = now_ns()
                 if on_send is not None:
@@ -287,11 +275,15 @@ class Link:
     def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
         """The wait counts only as far as the database is silent during it."""
         if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + patience_ns)):
-            raise NoEffect(self._limit() or "no reply in time")
+            raise NoEffect(self._cause_of_silence())
+
+    def _cause_of_silence(self) -> str:
+        refusal = "" if self.is_connected else self._opening.refusal
+        return refusal or "no reply in time"
 
     # ---- connecting ----
 
-    def _connection(self, until_ns: int) -> Session:
+    def _connection(self, other: Link, until_ns: int) -> Session:
         """The last connection as soon as its statement has ended, or else a new one."""
         if self._ending.current is not None:
             if self._ending.is_done(min(until_ns, self._ending_until_ns)):
@@ -303,34 +295,24 @@ class Link:
             self._left_behind.append(self._ending_id)
 
         self.is_connected = False
-        self._begin_opening()
-        if not self._opening.is_done(until_ns):
-            raise Unavailable(self._limit() or "not connected in time")
+        if other.is_connected:  # most of the time is kept for a try on that one
+            until_ns -= (until_ns - now_ns()) * 2 // 3
         try:
-            return self._opening.take()
-        except Unavailable as error:  # of any kind, since a server reports its limit in its own language
-            self._shares_until_ns = now_ns() + _SHARE_NS
-            self._refusal = str(error)
-            raise Unavailable(self._limit() or self._refusal) from error
+            opened = self._opening.connection(until_ns)
+        except SetupError as error:
+            if other.is_connected:  # a session outlasts its password
+                raise Unavailable(str(error)) from error
+            raise
+        self._used_ns = opened.at_ns
+        return self._adopt(opened)
 
-    def _limit(self) -> str:
-        """The cause for an error if the server has just refused a login at its limit; otherwise empty."""
-        is_current = not self.is_connected and now_ns() < self._shares_until_ns
-        return f"{self._refusal} ({_LIMIT_ADVICE})" if is_current and _AT_LIMIT.search(self._refusal) else ""
-
-    def _begin_opening(self) -> None:
-        is_due = self._opening.current is None or now_ns() > self._opening_ns + self._connect_ns
-        if is_due and self._opening.start(self._connect):
-            self._opening_ns = now_ns()
-
-    def _connect(self) -> Session:
-        began_ns = now_ns()
-        session = cast(Session, self._address.connect())
-        self._login_ns = min(now_ns() - began_ns, _ENDING_NS)
-        return session
+    def _adopt(self, opened: Opened) -> Session:
+        self.is_pooled = opened.is_pooled
+        self._login_ns = min(opened.login_ns, _ENDING_NS)
+        return opened.session
 
     def _check(self, session: Session, until_ns: int) -> None:
-        """Before the first statement of a connection: look after earlier ones, and at the table."""
+        """Before the first statement of a connection: look after those of earlier ones."""
         for session_id in list(self._left_behind):
             if _is_running(session, session_id, until_ns):
                 with suppress(SetupError):
@@ -340,9 +322,7 @@ class Link:
         if len(self._left_behind) >= _MAX_STUCK:
             raise NoEffect("the server does not end earlier statements")
 
-        self._table.inspect(session, until_ns)
         self._checked = session
-        self._used_ns = now_ns()
 
     def _ping(self, session: Session, until_ns: int) -> None:
         """Try an idle connection with a statement whose loss leaves nothing in doubt."""
@@ -361,8 +341,8 @@ class Link:
         if session.wait(now + (until_ns - now) // 3):
             return
 
-        self._begin_opening()
-        while not self._opening.is_done(0):
+        self._opening.discard_stale()
+        while not self._opening.is_done():
             if session.wait(min(until_ns, now_ns() + _GLANCE_NS)) or now_ns() >= until_ns:
                 self._opening.drop()
                 return
@@ -371,7 +351,7 @@ class Link:
         is_dropped = False
         try:
             with suppress(Unavailable, SetupError):
-                fresh = self._opening.take()
+                fresh = self._adopt(self._opening.take())
                 is_dropped = not _is_running(fresh, session.id, until_ns)
             is_dropped = is_dropped and not session.wait(min(until_ns, now_ns() + self._login_ns))
         finally:
@@ -427,8 +407,26 @@ class Link:
 
     # ---- closing ----
 
+    def is_spare(self, other: Link, idle_ns: int) -> bool:
+        """Whether its connection was idle for so long, and that of the other link has answered since."""
+        has_connection = self.is_connected or self._opening.has_succeeded
+        is_idle = now_ns() >= self._used_ns + idle_ns
+        return has_connection and is_idle and other.is_connected and other.replied_ns > self.replied_ns
+
+    def close_if_spare(self, other: Link, idle_ns: int) -> None:
+        self._close_unless(lambda: not self.is_spare(other, idle_ns))
+
     def close_if_in_the_way(self) -> None:
         """Close an idle connection, unless the server confirms that nobody waits for that."""
+        self._close_unless(self._is_harmless)
+
+    def _is_harmless(self) -> bool:
+        if self._idle is None or self.is_pooled:  # it may occupy one of the pooler's few server connections
+            return False
+        return not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
+
+    def _close_unless(self, may_keep: Callable[[], bool]) -> None:
+        """Close the connection, unless it is in use or may be kept."""
         is_inherited = os.getpid() != self._pid  # a greenlet that was about to run survives a fork
         if is_inherited or not self._turns.lock.acquire(False):
             return
@@ -436,7 +434,7 @@ class Link:
         may_stay = False
         try:
             with suppress(Unavailable, SetupError, NoTable):
-                may_stay = self._idle is not None and not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
+                may_stay = may_keep()
         finally:
             try:
                 if not may_stay:
@@ -453,16 +451,6 @@ class Link:
             self.is_connected = False
             if idle is not None:
                 idle.close()
-
-
-def _time_to_connect_ns(settings: Settings) -> int:
-    """After this time a new attempt to connect replaces the one under way. A driver may try several
-    servers.
-    """
-    servers = 1 + max(str(settings.get(name) or "").count(",") for name in ("host", "hostaddr"))
-    timeout = str(settings.get("connect_timeout", ""))
-    each_ns = int(timeout) * 1000 * _MS if timeout.isdigit() else _CONNECT_NS
-    return _CONNECT_NS + (servers - 1) * each_ns
 
 
 def _is_running(session: Session, other_id: int, until_ns: int) -> bool:

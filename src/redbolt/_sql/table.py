@@ -83,12 +83,17 @@ class Table:
             return f"SET STATEMENT {_SNAPSHOT_ISOLATION} = OFF FOR {statement}"
         return statement
 
-    def inspect(self, connection: Connection, until_ns: int) -> None:
-        """Look at the database by a new connection, and report what endangers the locks."""
+    def inspect(self, connection: Connection, until_ns: int) -> int | None:
+        """Look at the database by a new connection, and report what endangers the locks.
+
+        Returns:
+            The number of the session that has answered; None if this login may not read the catalog.
+        """
         survey = self._survey(connection, until_ns)
         self._has_snapshot_isolation |= _SNAPSHOT_ISOLATION in survey.settings
         self._check_durability(survey)
         self._check_tables(survey)
+        return survey.settings.get("session")
 
     def create(self, connection: Connection, until_ns: int) -> None:
         """Create the table, which a statement has found missing."""

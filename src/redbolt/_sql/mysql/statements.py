@@ -40,6 +40,7 @@ _SURVEY: Final = (
     " UNION ALL SELECT _binary'setting', _binary'innodb_flush_log_at_trx_commit',"
     " @@innodb_flush_log_at_trx_commit"
     " UNION ALL SELECT _binary'setting', _binary'binlog_format', @@log_bin AND @@binlog_format = 'STATEMENT'"
+    " UNION ALL SELECT _binary'setting', _binary'session', CONNECTION_ID()"
     " /*M! UNION ALL SELECT _binary'setting', _binary'innodb_snapshot_isolation', 1"
     " FROM information_schema.session_variables WHERE variable_name = 'INNODB_SNAPSHOT_ISOLATION' */"
 )

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import psycopg
 
-from redbolt._base.background import start_helper
 from redbolt._sql.dialect import Settings
+from redbolt._sql.errand import dispose_later, start_errand
 
 __all__ = ["connect_to_primary", "in_order", "note_good", "wants_primary"]
 
@@ -68,7 +68,7 @@ def connect_to_primary(
     try:
         while untried or running:
             if untried:
-                running.add(_in_background(partial(connect, **{**settings, **untried.pop(0)})))
+                running.add(start_errand(partial(connect, **{**settings, **untried.pop(0)})))
             for attempt in wait(running, _HEAD_START if untried else None, FIRST_COMPLETED).done:
                 running.remove(attempt)
                 if (error := attempt.exception()) is None:
@@ -77,26 +77,8 @@ def connect_to_primary(
                 errors.append(error)
     finally:
         for attempt in running:
-            attempt.add_done_callback(_dispose)
+            dispose_later(attempt, lambda opened: opened.close())
 
     if others := [error for error in errors if not isinstance(error, psycopg.OperationalError)]:
         raise others[0]
     raise psycopg.OperationalError("\n".join(map(str, errors)))
-
-
-def _in_background(connect: Callable[[], psycopg.Connection]) -> Future[psycopg.Connection]:
-    attempt: Future[psycopg.Connection] = Future()
-
-    def run() -> None:
-        try:
-            attempt.set_result(connect())
-        except BaseException as error:
-            attempt.set_exception(error)
-
-    start_helper(run, "redbolt sql")
-    return attempt
-
-
-def _dispose(attempt: Future[psycopg.Connection]) -> None:
-    if attempt.exception() is None:
-        attempt.result().close()

@@ -25,6 +25,7 @@ _SURVEY: Final = (
     " convert_to(nspname, 'UTF8'), own.oid::bigint FROM pg_class AS own JOIN pg_namespace AS place"
     " ON place.oid = relnamespace WHERE relname = 'redbolt_locks' AND relkind IN ('r', 'p')"
     " UNION ALL SELECT 'setting', 'fsync', current_setting('fsync')::boolean::int::bigint"
+    " UNION ALL SELECT 'setting', 'session', pg_backend_pid()::bigint"
 )
 
 

@@ -1,0 +1,32 @@
+"""Calls that may hang. Each has a thread, so that its caller can keep a deadline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+from redbolt._base.background import start_helper
+
+__all__ = ["dispose_later", "start_errand"]
+
+T = TypeVar("T")
+
+
+def start_errand(call: Callable[[], T]) -> Future[T]:
+    """Make a call in the background. Raises `RuntimeError` if no thread can be started."""
+    future: Future[T] = Future()
+
+    def work() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:
+            future.set_exception(error)
+
+    start_helper(work, "redbolt sql")
+    return future
+
+
+def dispose_later(future: Future[T], dispose: Callable[[T], object]) -> None:
+    """Dispose of the result of a call, whenever it comes."""
+    future.add_done_callback(lambda done: done.exception() or dispose(done.result()))

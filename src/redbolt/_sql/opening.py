@@ -1,0 +1,190 @@
+"""The attempts to open one connection to a database.
+
+Each attempt has a thread, since neither a name server nor a driver keeps a deadline. It succeeds when the
+connection has answered its first statement: a pooler may accept a login, and then have no server connection.
+
+An attempt that hangs gets another one beside it every two seconds, and the first to succeed is used. So a
+slow login can finish, and one that the network has lost holds up nobody for long.
+"""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from redbolt._base.clock import now_ns
+from redbolt._sessions.backend import Unavailable
+from redbolt._sql.address import Address
+from redbolt._sql.errand import dispose_later, start_errand
+from redbolt._sql.table import Table
+from redbolt.errors import SetupError
+
+if TYPE_CHECKING:
+    from redbolt._sql.link import Session
+
+__all__ = ["Opened", "Opening"]
+
+_SECOND: Final = 1_000_000_000
+_AGAIN_NS: Final = 2 * _SECOND
+_LOGIN_NS: Final = 10 * _SECOND  # the drivers give up a login after this time, unless the user says otherwise
+_USUAL_THREADS: Final = _LOGIN_NS // _AGAIN_NS  # more only hang if the driver has no such limit
+_MAX_THREADS: Final = _USUAL_THREADS + 3
+_ANSWER_NS: Final = 3 * _SECOND  # for the first statement; no caller waits longer
+_CANCEL_NS: Final = _SECOND // 4
+_STALE_NS: Final = 10 * _SECOND  # a connection that nobody has taken may no longer lead where its name does
+_CURRENT_NS: Final = 5 * _SECOND  # for so long a refusal is taken to last
+_AT_LIMIT: Final = re.compile(
+    "too many (clients|connections)|connection slots|max_user_connections|max_client_conn", re.I
+)
+_LIMIT_ADVICE: Final = (
+    "the connection limit is reached: raise max_connections, or the limit of this user or database"
+)
+_NO_ANSWER: Final = "no reply in time after the login; behind a pooler, its pool may be full"
+
+
+class Opened(NamedTuple):
+    """A connection that has answered.
+
+    Attributes:
+        at_ns: when it has.
+        login_ns: how long its login took: a measure of the distance.
+        is_pooled: whether a pooler is in between.
+    """
+
+    session: Session
+    at_ns: int
+    login_ns: int
+    is_pooled: bool
+
+
+class Opening:
+    """Opens the connections of one `redbolt._sql.link.Link`. Only the thread whose turn it is may change it.
+
+    Attributes:
+        failed_ns: when a caller was last refused a connection, or waited for one in vain; 0 if never.
+    """
+
+    def __init__(self, address: Address, table: Table) -> None:
+        self.failed_ns = 0
+        self._address = address
+        self._table = table
+        self._wanted: list[Future[Opened]] = []  # attempts that were neither taken nor dropped
+        self._under_way: list[Future[Opened]] = []  # also those that were dropped
+        self._began_ns = 0
+        self._refusal = ""
+        self._refused_ns = 0
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether a connection waits to be taken."""
+        return any(_is_good(attempt) for attempt in self._wanted)
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether a caller has just failed to get a connection, and none has come since."""
+        return _is_current(self.failed_ns) and not self.has_succeeded
+
+    @property
+    def refusal(self) -> str:
+        """Why an attempt has just failed; empty if none has."""
+        return self._refusal if _is_current(self._refused_ns) else ""
+
+    def connection(self, until_ns: int) -> Opened:
+        """Wait for a new connection. After the deadline, the attempts go on for the next caller.
+
+        Raises:
+            Unavailable: there is none in time, or the server has refused it for now.
+            SetupError: it has refused the login.
+        """
+        self.discard_stale()
+        while not self.is_done():
+            if now_ns() >= until_ns:
+                self.failed_ns = now_ns()
+                raise Unavailable(self.refusal or "not connected in time")
+
+            left_ns = min(until_ns - now_ns(), _AGAIN_NS // 10)
+            wait(self._wanted or self._under_way, left_ns / 1e9, FIRST_COMPLETED)
+        return self.take()
+
+    def discard_stale(self) -> None:
+        """Forget the outcomes that nobody has waited for, unless they are fresh connections."""
+        for attempt in [attempt for attempt in self._wanted if attempt.done()]:
+            if attempt.exception() is not None or now_ns() > attempt.result().at_ns + _STALE_NS:
+                self._wanted.remove(attempt)
+                dispose_later(attempt, _close)
+
+    def is_done(self) -> bool:
+        """Whether an attempt has ended. If none has, begin another one when that is due."""
+        if any(attempt.done() for attempt in self._wanted):
+            return True
+
+        self._under_way = [attempt for attempt in self._under_way if not attempt.done()]
+        pause_ns = _AGAIN_NS if len(self._under_way) < _USUAL_THREADS else _LOGIN_NS
+        is_due = not self._wanted or now_ns() >= self._began_ns + pause_ns
+        if is_due and len(self._under_way) < _MAX_THREADS:
+            self._began_ns = now_ns()
+            attempt = start_errand(self._open)
+            self._under_way.append(attempt)
+            self._wanted.append(attempt)
+        return False
+
+    def take(self) -> Opened:
+        """The outcome of an attempt that has ended; a good one if there is any. Raises as `connection`."""
+        attempt = max((attempt for attempt in self._wanted if attempt.done()), key=_is_good)
+        self._wanted.remove(attempt)
+        try:
+            opened = attempt.result()
+        except (Unavailable, SetupError):  # of any kind, since a server reports its limit in its own words
+            self.failed_ns = now_ns()
+            raise
+
+        self.drop()
+        self._refusal = ""
+        return opened
+
+    def drop(self) -> None:
+        """Close the connections of all attempts, whenever they come."""
+        wanted, self._wanted = self._wanted, []
+        for attempt in wanted:
+            dispose_later(attempt, _close)
+
+    def _open(self) -> Opened:
+        try:
+            began_ns = now_ns()
+            session = cast("Session", self._address.connect())
+            login_ns = now_ns() - began_ns
+            is_pooled = self._inspect(session)
+        except (Unavailable, SetupError) as error:
+            self._refusal = f"{error} ({_LIMIT_ADVICE})" if _AT_LIMIT.search(str(error)) else str(error)
+            self._refused_ns = now_ns()
+            if isinstance(error, SetupError):
+                raise
+            raise Unavailable(self._refusal) from error
+        return Opened(session, now_ns(), login_ns, is_pooled)
+
+    def _inspect(self, session: Session) -> bool:
+        """Send the first statement, and return whether a pooler is in between. Closes it on a failure."""
+        try:
+            own_id = self._table.inspect(session, now_ns() + _ANSWER_NS)
+        except BaseException as error:
+            is_unanswered = session.is_busy
+            if is_unanswered:
+                session.cancel(now_ns() + _CANCEL_NS)
+            session.close()
+            if is_unanswered:
+                raise Unavailable(_NO_ANSWER) from error
+            raise
+        return own_id not in (None, session.id)  # a pooler makes up the number that it tells at the login
+
+
+def _is_current(at_ns: int) -> bool:
+    return at_ns > 0 and now_ns() < at_ns + _CURRENT_NS
+
+
+def _is_good(attempt: Future[Opened]) -> bool:
+    return attempt.done() and attempt.exception() is None
+
+
+def _close(opened: Opened) -> None:
+    opened.session.close()
