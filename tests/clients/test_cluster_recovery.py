@@ -101,15 +101,19 @@ def used_locks(actors, failover):
 
 @pytest.mark.slow
 @pytest.mark.gate
+@pytest.mark.parametrize("is_silent", [False, True], ids=["killed", "silent"])
 @each_way
-def test_releases_reach_a_new_primary_that_was_not_in_the_map(actors, failover):
+def test_releases_reach_a_new_primary_that_was_not_in_the_map(actors, is_silent, failover):
     pairs = used_locks(actors, failover)
     for actor, lock in pairs:
         assert actor.do(lock.acquire)
     eventually(lambda: failover.taken() == set(MAKES), LIMIT)
 
+    if is_silent:
+        failover.proxy.swallow()
+    else:
+        failover.proxy.refuse()
     failover.primary.kill()
-    failover.proxy.refuse()
     for call in [actor.start(lock.release) for actor, lock in pairs]:
         with pytest.raises(ReleaseUnconfirmed):
             call.result(LIMIT)
