@@ -85,8 +85,10 @@ def test_a_retry_takes_the_lock_with_a_new_token(valkey, proxy, user, blocking, 
 
 @pytest.mark.slow
 def test_a_given_token_is_not_set_again_until_its_last_undo_is_done(valkey, proxy, user):
-    assert not user.call("acquire", blocking=False, token="own")
-    assert not user.call("do_acquire", b"own")
+    with pytest.raises(redis.TimeoutError, match="is free"):
+        user.call("acquire", blocking=False, token="own")
+    with pytest.raises(redis.TimeoutError, match="is free"):
+        user.call("do_acquire", b"own")
     assert not raw(valkey, "EXISTS", "name")
 
     end_the_silent_connection(proxy, user, b"own")

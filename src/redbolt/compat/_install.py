@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from redbolt._base.log import warn_once
 from redbolt._engine import EngineChoice, choice
-from redbolt.compat.redis_py._library import Library, installed_libraries, own_lock
+from redbolt.compat.redis_py._library import REDIS, Library, installed_libraries, own_lock
+from redbolt.compat.redis_py._maintenance import watched_methods
 from redbolt.compat.redis_py._methods import Replacements
 from redbolt.compat.redis_py._pause import ASYNCIO, TIME
 from redbolt.compat.redis_py._pools import STATEFUL, note_command
@@ -49,6 +50,7 @@ def install() -> Callable[[], None]:
     - It has sent ``WAIT`` or ``WAITAOF``, which would not count redbolt's writes. If redbolt has sent a lock
       before the first such call, one warning says so.
     - Its user lacks a right that redbolt needs, or redbolt's connection has just failed.
+    - Its server has agreed to announce maintenance to it, as Redis Cloud does. Its waiters are still woken.
     - The library has a major version, a lock method or a script that redbolt does not know. It is left as it
       is, with a warning. In a frozen program without sources, the methods are not compared.
     - The program has replaced a ``lua_...`` script. The client then sends only that script.
@@ -62,8 +64,8 @@ def install() -> Callable[[], None]:
       of redis-py 8, so there it counts as a limit only in a blocking pool.
     - ``client.close()`` leaves them open for the next client with the same settings. If a host name has moved
       while its old server still answers, also call `redbolt.close`.
-    - Retries use a new connection in place of the one that failed. If several tasks retry at once, or in a
-      cluster, they go through the client, which may make one try more.
+    - Retries use a new connection in place of the one that failed. If several tasks retry at once, in a
+      cluster, or before redbolt's first answer, they go through the client, which may make one try more.
 
     In tests, ``patch("redis.lock.Lock.acquire")`` works, and so does ``FLUSHDB`` after a lock that was not
     released. If a test replaces ``time.sleep``, ``asyncio.sleep`` or the clock, as freezegun does, a waiter
@@ -93,6 +95,9 @@ class _Installation:
             self._replace_lock(library, for_asyncio=False)
             self._replace_lock(library, for_asyncio=True)
             self._watch_commands(library)
+            if library is REDIS:
+                for owner, name, method in watched_methods():
+                    self._replace(owner, name, method)
         choice.other_locks.append(self._choice_for)
 
     def _replace(self, owner: Any, name: str, value: object) -> None:

@@ -63,6 +63,12 @@ def silence(servers):
 
 
 @contextmanager
+def silent_loss(servers):
+    servers.proxy.forget()
+    yield
+
+
+@contextmanager
 def read_only(servers):
     with FaultProxy(servers.standby) as unreachable:
         unreachable.swallow()
@@ -100,6 +106,7 @@ FAULTS = {
     "lost_reply": partial(lost_reply, then="silence"),
     "stall": stall,
     "silence": silence,
+    "silent_loss": silent_loss,
     "read_only": read_only,
     "full": partial(_setting, name="maxmemory", value=1, usual=0),
     "script_flush": script_flush,
@@ -107,7 +114,7 @@ FAULTS = {
     "reset_at_max_clients": partial(max_clients, resets=True),
     "failover": failover,
 }
-SILENT = ("lost_reply", "stall", "silence")
+SILENT = ("lost_reply", "stall", "silence", "silent_loss")
 """A client notices these only by its timeout."""
 UNANSWERED = ("reset_reply", "lost_reply", "stall")
 """The server executes a command, but its reply does not arrive."""

@@ -4,6 +4,7 @@ import asyncio
 import random
 import threading
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -36,6 +37,7 @@ class Case(NamedTuple):
         seed: chooses the calls before and after the fault.
         awaits_release: whether redbolt has to delete the key after the fault.
         outlasts_limit: whether a silence is longer than redbolt waits for a client without a timeout.
+        token: the token of the acquire during the fault; None: the lock makes one up.
     """
 
     client: str
@@ -51,9 +53,10 @@ class Case(NamedTuple):
     seed: int = 0
     awaits_release: bool = False
     outlasts_limit: bool = False
+    token: str | None = None
 
     def __str__(self):
-        return "-".join(str(field) for field in self if not isinstance(field, bool))
+        return "-".join(str(field) for field in self if not isinstance(field, bool | None))
 
 
 class Record(NamedTuple):
@@ -140,6 +143,11 @@ class Run:
     def call(self, name):
         return self.outcome(getattr(self.lock, name), *CALLS[name])
 
+    def call_of_case(self):
+        if self.case.token is None:
+            return self.call(self.case.call)
+        return self.outcome(partial(self.lock.acquire, token=self.case.token))
+
     def outcome(self, method, *arguments):
         try:
             return method(*arguments)
@@ -159,12 +167,12 @@ class Run:
             self.side.do(asyncio.sleep(IDLE))
             clients.before_each_retry(self.side, case, patch, self.note_retry)
             if case.fault not in SILENT:
-                return self.call(case.call)
+                return self.call_of_case()
 
             rescue = threading.Timer(HANGING if is_limited else 2 * case.timeout, self.end_silence)
             rescue.start()
             try:
-                return self.call(case.call)
+                return self.call_of_case()
             finally:
                 rescue.cancel()
                 rescue.join()

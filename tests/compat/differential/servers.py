@@ -3,8 +3,8 @@
 from contextlib import ExitStack, contextmanager
 
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
+from tests.compat.proxies import ForgetfulProxy
 from tests.support.clients import Client, eventually
-from tests.support.proxy import FaultProxy
 from tests.support.resp import OK
 
 SERVICE = "main"
@@ -37,7 +37,7 @@ class FixedAddress:
         """Nothing that an earlier run has learnt or left pending applies to these."""
         with ExitStack() as stack:
             nodes = self.primary, self.standby
-            self.proxies = {node.port: stack.enter_context(FaultProxy(node)) for node in nodes}
+            self.proxies = {node.port: stack.enter_context(ForgetfulProxy(node)) for node in nodes}
             tell(self.primary, "FLUSHALL")
             self.announce()
             yield

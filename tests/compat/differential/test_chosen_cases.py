@@ -37,6 +37,13 @@ def test_each_retry_waits_for_a_stalled_server(compare, way):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("call", "result"), [("acquire", True), ("release", None), ("extend", True)])
+def test_a_retry_outlasts_a_silent_loss(compare, way, api, call, result):
+    case = Case("from_url", "retry_on_error", "silent_loss", call, api=api)
+    assert compare(case, way) == (result, [])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("sentence", WANTED)
 def test_a_wanted_difference_occurs(compare, sentence):
     _, found = compare(WANTED[sentence].example)

@@ -10,7 +10,6 @@ from typing import Any, Literal, Self
 from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
-from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.calls import await_calls
 from redbolt._redis.commands import RELEASE
@@ -113,14 +112,10 @@ class AsyncLock(Common[Redis], TaskSender):
         needs_undo = token is None
         if not needs_undo:
             self._failed_release = None
-            await run_async(self._settle_writes(value, engine), engine)
+            await await_calls(self._await_undo(value, 0))
 
         try:
             while not await self.do_acquire(value):
-                if token is None and engine.pending(value):  # an undo could delete it later
-                    value = random_token()
-                    if await self.do_acquire(value):
-                        break
                 needs_undo = False
                 is_too_late = stop_at is not None and asyncio.get_running_loop().time() + sleep > stop_at
                 if not blocking or is_too_late:

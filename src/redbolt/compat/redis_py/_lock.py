@@ -9,7 +9,6 @@ from typing import Any, Literal, Self
 from redis.client import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
-from redbolt._engine.drivers import run
 from redbolt._holders.calls import make_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
@@ -49,7 +48,9 @@ class Lock(Common[Redis], ThreadSender):
       undone after Ctrl-C, nor if it is cancelled after its reply has arrived.
     - A token is not set again while its undo is pending, because the undo would delete the new lock. On a
       silent connection, that can last 30 seconds. `acquire` goes on with a new random token. With a token of
-      your own, it treats the lock as taken for that time, so use a new token for each call.
+      your own, it waits as long as it may, and then raises ``TimeoutError`` if the lock is free. So use a new
+      token for each call.
+    - It does not wait longer while a server announces its maintenance, as Redis Cloud does.
     - Keys and tokens can have at most 65,536 bytes.
     - A subclass may replace the ``do_...`` methods, ``register_scripts``, a ``LUA_..._SCRIPT`` or a
       ``lua_...`` callable, even if a lock of the base class was created earlier.
@@ -124,14 +125,10 @@ class Lock(Common[Redis], ThreadSender):
         stop_at = None if blocking_timeout is None else mod_time.monotonic() + blocking_timeout
         if token is not None:
             self._failed_release = None
-            run(self._settle_writes(value, self._lock_engine), self._lock_engine)
+            make_calls(self._await_undo(value, 0))
 
         try:
             while not self.do_acquire(value):
-                if token is None and self._lock_engine.pending(value):  # an undo could delete it later
-                    value = random_token()
-                    if self.do_acquire(value):
-                        break
                 is_too_late = stop_at is not None and mod_time.monotonic() + sleep > stop_at
                 if not blocking or is_too_late:
                     return False

@@ -13,6 +13,7 @@ from redbolt._base.clock import now_ns
 from redbolt._clients.client_types import client_behind, has_one_connection, is_client, is_cluster
 from redbolt._clients.patches import origin_of, replaced_method
 from redbolt._engine import EngineChoice, Votes
+from redbolt._engine.contract import CLIENT_LIMIT
 from redbolt._holders.calls import Calls, await_calls, make_calls
 from redbolt.compat.redis_py import _wrappers
 from redbolt.compat.redis_py._library import Library, own_lock
@@ -29,6 +30,14 @@ __all__ = ["Replacements", "original_of"]
 
 _BACKING_OFF = "redbolt's connection to the server has just failed"
 _BUSY = "redbolt's connections are in use, and it opens no more beside this pool"
+_FULL = "the server has no room for a connection of redbolt"
+_ANNOUNCING = "the server announces its maintenance to the client, which then waits longer for replies"
+_SAME_SERVER = (
+    _ANNOUNCING,
+    _BACKING_OFF,
+    _BUSY,
+    _FULL,
+)  # despite these reasons, the engine knows server and key
 _FULL_NS = 30_000_000_000  # for so long the client sends after a full server has refused the engine
 _WITH_TOKEN = "do_acquire", "do_release"
 _LONGEST_KEY = 16_000  # characters; an engine refuses keys and tokens of over 65,536 bytes
@@ -60,11 +69,24 @@ class _ForLock(LockSender):
         )
 
     def _spent_try(self, votes: Votes) -> Exception | None:
-        """A full server refuses only the engine's connection, which the client would not have needed."""
-        if "max number of clients" not in votes.outcomes()[0][1]:
-            return super()._spent_try(votes)
+        """A full server refuses only the engine's connection, which the client would not have needed.
+
+        Some say so in their own words, or hang up. That is assumed if the engine has never had an answer.
+        """
+        cause = votes.outcomes()[0][1]
+        error = super()._spent_try(votes)
+        is_hang_up = type(error) is self._client_library.exceptions.ConnectionError
+        seems_full = not self.pool.has_answered and (is_hang_up or cause.startswith("ERR "))
+        if CLIENT_LIMIT not in cause and not seems_full:
+            return error
         self.pool.full_until_ns = now_ns() + _FULL_NS
         return None
+
+    def _other_tries(
+        self, one_try: Callable[[Send], Calls], error: Exception | None, may_connect: bool = True
+    ) -> Calls:
+        """If the server has never answered a connection of ours, it may admit no new one."""
+        return super()._other_tries(one_try, error, may_connect and self.pool.has_answered)
 
     def is_current(self, lock: Any, given: Any) -> bool:
         """Whether the lock and its client are as they were."""
@@ -133,14 +155,16 @@ class Replacements:
     def _in_thread(self, name: str, own: Callable[..., Any]) -> Callable[..., Any]:
         send, usual_result, go_on = PLANS[name]
 
-        def by_client(lock: Any, arguments: tuple[Any, ...]) -> Any:
-            """While the engine's connections are in use. A waiter is woken all the same."""
-            log_fallback(_BUSY)
-            result = own(lock, *arguments)
+        def by_client(lock: Any, arguments: tuple[Any, ...], reason: object) -> Any:
+            log_fallback(reason)
+            try:
+                result = own(lock, *arguments)
+            except self._library.fault as error:
+                if name != "do_release" or reason not in _SAME_SERVER:
+                    raise
+                return make_calls(self._finish_client_release(lock, arguments, error))
             if not result and name == "do_acquire":
-                sender = self._sender_for(lock, name, arguments)
-                if type(sender) is _ForThread and sender.pool.may_listen:
-                    note_refusal(sender)
+                self._after_client_refusal(lock, arguments, reason)
             return result
 
         @wraps(own)
@@ -148,18 +172,17 @@ class Replacements:
             if options:
                 arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
             if _is_busy(lock, name, arguments):
-                return by_client(lock, arguments)
+                return by_client(lock, arguments, _BUSY)
             sender = self._sender_for(lock, name, arguments)
             if type(sender) is not _ForThread:
-                log_fallback(sender)
-                return own(lock, *arguments)
+                return by_client(lock, arguments, sender)
 
             slots = sender.pool.slots
             try:
                 taken = [slots.pop()]
             except IndexError:
                 if not _must_send(sender, name, arguments):
-                    return by_client(lock, arguments)
+                    return by_client(lock, arguments, _BUSY)
                 taken = []
             try:
                 sender.pool.occupant = None if slots else sender
@@ -177,14 +200,25 @@ class Replacements:
     def _in_task(self, name: str, own: Callable[..., Any]) -> Callable[..., Any]:
         send, usual_result, go_on = PLANS[name]
 
+        async def by_client(lock: Any, arguments: tuple[Any, ...], reason: object) -> Any:
+            log_fallback(reason)
+            try:
+                result = await own(lock, *arguments)
+            except self._library.fault as error:
+                if name != "do_release" or reason not in _SAME_SERVER:
+                    raise
+                return await await_calls(self._finish_client_release(lock, arguments, error))
+            if not result and name == "do_acquire":
+                self._after_client_refusal(lock, arguments, reason)
+            return result
+
         @wraps(own)
         async def method(lock: Any, *arguments: Any, **options: Any) -> Any:
             if options:
                 arguments = inspect.signature(own).bind(lock, *arguments, **options).args[1:]
             sender = self._sender_for(lock, name, arguments)
             if type(sender) is not _ForTask:
-                log_fallback(sender)
-                return await own(lock, *arguments)
+                return await by_client(lock, arguments, sender)
 
             sending = send(sender, lock, *arguments)
             votes = None if sending is None else await sending
@@ -194,6 +228,36 @@ class Replacements:
             return await await_calls(go_on(sender, lock, votes, partial(own, lock, *arguments), *arguments))
 
         return method
+
+    def _after_client_refusal(self, lock: Any, arguments: tuple[Any, ...], reason: object) -> None:
+        """The client has found the key taken. Its waiter is woken all the same, if a listener can connect."""
+        if reason in (_ANNOUNCING, _BUSY):
+            sender = self._standby_for(lock, "do_acquire", arguments)
+            if sender is not None and sender.pool.may_listen:
+                note_refusal(sender)
+
+    def _finish_client_release(self, lock: Any, arguments: tuple[Any, ...], error: Exception) -> Calls:
+        """Raise the client's error, unless the engine has repeated an earlier release with success.
+
+        The engine also repeats a release that the client could not deliver, as it does with its own.
+        """
+        sender = self._standby_for(lock, "do_release", arguments)
+        if sender is None:
+            raise error
+        errors = self._library.exceptions
+        token = sender._encode_value(*arguments)
+        if isinstance(error, errors.LockNotOwnedError) and (yield from sender._has_engine_released(token)):
+            return
+        if isinstance(error, (errors.ConnectionError, errors.TimeoutError)):
+            sender._release_later(token)
+        raise error
+
+    def _standby_for(self, lock: Any, method: str, arguments: tuple[Any, ...]) -> _ForLock | None:
+        """The sender for the server and key of a call that the client has sent; None in any doubt."""
+        sender: object = self._sender_for(lock, method, arguments)
+        if sender in _SAME_SERVER:
+            sender = getattr(lock.local, "_redbolt_sender", None)
+        return sender if isinstance(sender, _ForLock) else None
 
     def choice_for(self, lock: Any) -> EngineChoice:
         """Who would send an acquire and a release of a lock now, and why."""
@@ -254,9 +318,14 @@ class Replacements:
                 or kind.__call__ is not self._call
             ):
                 return f"the program has replaced {name}"
-        if sender.pool.full_until_ns and now_ns() < sender.pool.full_until_ns:
-            return "the server has no room for a connection of redbolt"
-        return sender.pool.doubt or (_BACKING_OFF if sender._lock_engine.unavailable() else "")
+        pool = sender.pool
+        if pool.doubt:
+            return pool.doubt
+        if pool.full_until_ns and now_ns() < pool.full_until_ns:
+            return _FULL
+        if hasattr(pool.notifications, "_redbolt_accepted"):
+            return _ANNOUNCING
+        return _BACKING_OFF if sender._lock_engine.unavailable() else ""
 
 
 def _is_busy(lock: Any, method: str, arguments: tuple[Any, ...]) -> bool:

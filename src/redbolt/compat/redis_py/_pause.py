@@ -8,9 +8,12 @@ release causes no storm. The others, and all on a server without tracking, sleep
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import time
+from collections.abc import Callable
 from contextvars import ContextVar
+from time import monotonic
 from types import BuiltinFunctionType
 from typing import Any, Final
 
@@ -45,12 +48,16 @@ class WaitingAcquire:
     Attributes:
         sender: has sent the attempt before the next pause; None if the library's client has.
         has_paused: whether `close` is needed.
-        may_restart: whether the call can still begin again with a new token.
+        may_restart: whether the call can begin again with a new token now. It can once after each pause.
+        has_awaited_undo: whether it has waited in vain for the undo of its token.
+        error: to be raised in place of returning False, because the last attempt has left a free key alone.
     """
 
     sender: Any = None
     has_paused = False
     may_restart = True
+    has_awaited_undo = False
+    error: Exception | None = None
     _counted: events.CountedWait | None = None
     _place: object = None  # its key in `_lines`
     _wake_event: WakeEvent
@@ -59,8 +66,32 @@ class WaitingAcquire:
     _is_blind = False  # whether the server lacks tracking
     _expires_ns = NEVER
 
-    def __init__(self, lock: Any) -> None:
+    def __init__(
+        self, acquire: Callable[..., Any], lock: Any, arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> None:
         self._lock = lock
+        self._call = acquire, arguments, options
+        self._began = monotonic()  # not `time.monotonic`, whose mock may count its calls
+
+    def _named_arguments(self) -> dict[str, Any]:
+        acquire, arguments, options = self._call
+        _, *named = inspect.signature(acquire).bind(self._lock, *arguments, **options).arguments.items()
+        return dict(named)
+
+    def can_change_token(self) -> bool:
+        """Whether the call may begin again now, and would then make up another token."""
+        return self.may_restart and self._named_arguments().get("token") is None
+
+    def restart(self) -> dict[str, Any]:
+        """Return the arguments with which the call begins again, for the time that it has left."""
+        self.may_restart = False
+        named = self._named_arguments()
+        limit = named.get("blocking_timeout")
+        if limit is None:
+            limit = self._lock.blocking_timeout
+        if limit is not None:
+            named["blocking_timeout"] = max(limit - (monotonic() - self._began), 0)
+        return named
 
     def note_wait(self) -> None:
         """Count it as waiting from now on."""
@@ -71,6 +102,8 @@ class WaitingAcquire:
     def begin_pause(self, seconds: Any) -> Any:
         """Returns the sender whose engine can end the pause early; None if the caller has to sleep."""
         self.note_wait()
+        self.may_restart = True
+        self.error = None
         sender = self.sender
         self.sender = None
         return sender if type(seconds) in (int, float) and _SHORTEST < seconds < _LONGEST else None

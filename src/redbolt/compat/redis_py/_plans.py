@@ -17,9 +17,8 @@ from redbolt._redis.commands import ADD_TIME, RELEASE, SET_TIME, TYPE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._redis.server_errors import is_setup_fault
-from redbolt.compat.redis_py._pause import current_waiter, note_refusal
+from redbolt.compat.redis_py._pause import note_refusal
 from redbolt.compat.redis_py._sender import Question
-from redbolt.compat.redis_py._wrappers import NewToken
 
 __all__ = ["PLANS", "SCRIPTS", "UNUSUAL", "Plan"]
 
@@ -69,6 +68,7 @@ def _attempt(sender: Any, lock: Any, token: Any) -> Any:
 def _is_acquired(sender: Any, lock: Any, votes: Votes | None) -> object:
     if votes is None or votes.verdict == UNDECIDED:
         return UNUSUAL
+    sender.pool.has_answered = True
     if votes.verdict == GRANTED:
         sender.pool.has_sent = True
         return True
@@ -79,16 +79,12 @@ def _is_acquired(sender: Any, lock: Any, votes: Votes | None) -> object:
 
 def _finish_attempt(sender: Any, lock: Any, votes: Votes | None, own: Own, token: Any) -> Calls:
     token = sender._encode_value(token)
-    is_pending = partial(sender._lock_engine.pending, token)
     if not _has_spent_a_try(sender, votes) and (yield from sender._await_undo(token, 0)):
         return (yield own)
 
     if (yield from sender._finish_attempt(token, votes)):
         sender.pool.has_sent = True
         return True
-    waiter = current_waiter.get()
-    if waiter is not None and waiter.may_restart and is_pending():
-        raise NewToken
     return False
 
 
@@ -106,7 +102,7 @@ def _is_released(sender: Any, lock: Any, votes: Votes) -> object:
 def _finish_release(sender: Any, lock: Any, votes: Votes, own: Own, token: Any) -> Calls:
     token = sender._encode_value(token)
     if votes.verdict == UNDECIDED:
-        sender._note_failed_release(token, votes)
+        sender._note_failed_release(token, votes.started_ns)
     if _has_spent_a_try(sender, votes) and (yield from sender._finish_release(token, votes)):
         return None
     try:

@@ -9,6 +9,7 @@ import redis
 from redbolt._base import process
 from redbolt._base.log import warn_once
 from redbolt._clients.client_types import client_behind
+from redbolt.compat.redis_py._maintenance import notifications_config_of
 
 __all__ = ["STATEFUL", "PoolState", "note_command", "state_of"]
 
@@ -35,22 +36,26 @@ class PoolState:
         occupant: the sender that has taken the last slot; None while one is free.
         generation: that of the process which has made the slots.
         full_until_ns: until then the client sends, because the server has had too many connections.
+        has_answered: whether the server has answered an attempt of an engine in this process.
         has_sent: whether an engine has acquired a lock for it.
+        notifications: the result of `notifications_config_of`.
     """
 
-    def __init__(self, pool: object, limit: object) -> None:
+    def __init__(self, pool: object, limit: object, notifications: object) -> None:
         most = limit if isinstance(limit, int) and limit > 0 else _NO_LIMIT
         self._senders = min(most - 1, _MAX_SLOTS) if _is_default(pool, most) else 1
         self.doubt = ""
         self.may_listen = most > 1
         self.has_sent = False
         self.full_until_ns = 0
+        self.notifications = notifications
         self.make_slots()
 
     def make_slots(self) -> None:
         """Begin with all slots free. A forked child lacks the threads that would return theirs."""
         self.slots: list[None] = [None] * self._senders
         self.occupant: object = None
+        self.has_answered = False
         self.generation = process.generation
 
 
@@ -69,7 +74,8 @@ def state_of(client: Any) -> PoolState:
     state: PoolState | None = attributes.get("_redbolt_state")
     if state is None:
         settings = client.nodes_manager.connection_kwargs if pool is None else attributes
-        state = attributes.setdefault("_redbolt_state", PoolState(pool, settings.get("max_connections")))
+        new = PoolState(pool, settings.get("max_connections"), notifications_config_of(client))
+        state = attributes.setdefault("_redbolt_state", new)
     elif state.generation != process.generation:
         state.make_slots()
     return state

@@ -6,6 +6,7 @@ The engine makes the first try. After a fault the library makes the others, see 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -19,7 +20,10 @@ from redbolt._redis.commands import ACQUIRE, ACQUIRE_FOREVER, IS_OWNER, RELEASE,
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py._errors import BEHIND, LEFT_OUT, error_of
 from redbolt.compat.redis_py._library import REDIS, Library
+from redbolt.compat.redis_py._pause import current_waiter
 from redbolt.compat.redis_py._repeats import Send, repeat, words_of
+from redbolt.compat.redis_py._reports import name_of
+from redbolt.compat.redis_py._wrappers import NewToken
 
 __all__ = ["LockSender", "Question", "TaskSender", "ThreadSender", "has_own_encoder"]
 
@@ -33,6 +37,13 @@ _RECONNECT_NS = 1_000_000_000  # an engine connects within this time to a server
 _UNDO_NS = 250_000_000  # and then sends its undos within this
 _NO_ROOM = "ERR max number of clients"
 _OTHER_SERVER = "READONLY ", "MOVED ", "ASK "
+
+
+class _Obstacle(Enum):
+    """Why a try has not sent its attempt."""
+
+    HOLDER = auto()
+    UNDO = auto()
 
 
 @lru_cache(maxsize=64)
@@ -105,31 +116,71 @@ class LockSender:
         return self._server_key(), token, _settings(self._limit_ns, command), extra
 
     def _finish_attempt(self, token: bytes, votes: Votes | None) -> Calls:
-        """Go on after `_send_attempt` has neither set the key nor found it taken.
-
-        False, without an attempt, while an earlier command may still delete the token: the lock could be
-        taken from its holder.
-        """
+        """Go on after `_send_attempt` has neither set the key nor found it taken."""
         key, _, settings, extra = self._attempt_arguments(token)
         engine = self._lock_engine
         error = None if votes is None else self._spent_try(votes)
-        patience_ns = _RECONNECT_NS
-        if isinstance(error, self._client_library.exceptions.TimeoutError):
-            patience_ns = max(patience_ns, self._limit_ns)  # then the engine replaces a silent connection
+        is_written = votes is not None and bool(votes.maybe_written)
 
         def one_try(send: Send) -> Calls:
             if engine.pending(token):
-                yield from send("TYPE", key)  # raises unless the server answers
-                if not (yield from self._await_undo(token, patience_ns)):
-                    return False
+                obstacle = yield from self._obstacle_for(token, is_written, send)
+                if obstacle is not None:
+                    return obstacle
             try:
                 return bool((yield from send(*words_of(settings.command, key, token, *extra))))
             except BaseException:
-                if votes is not None and votes.maybe_written:
+                if is_written:
                     engine.undo(key, token)
                 raise
 
-        return (yield from self._other_tries(one_try, error))
+        outcome = yield from self._other_tries(one_try, error)
+        if outcome is _Obstacle.UNDO:
+            self._report_pending_undo()
+        return outcome is True
+
+    def _obstacle_for(self, token: bytes, is_written: bool, send: Send) -> Calls:
+        """Why a token that has a command pending is not set now; None if that command has ended meanwhile.
+
+        An undo could delete the token later, and so take the lock from its holder. On a connection that was
+        lost without a reset, it stays pending for 30 seconds.
+
+        Raises:
+            NewToken: the acquire has made the token up, and can go on with another.
+        """
+        key = self._server_key()
+        engine = self._lock_engine
+        kind = yield from send("TYPE", key)  # raises unless the server answers
+        value = (yield from send("GET", key)) if kind == b"string" else None
+        if is_written and value == token:  # the engine's own undo may still lack a connection
+            yield from send(*words_of(RELEASE, key, token))
+
+        waiter = current_waiter.get()
+        if waiter is not None and waiter.can_change_token():
+            # Until the engine is back, the client would send, perhaps on a connection that is lost too.
+            yield partial(self._run_steps, self._wait_while(engine.unavailable, _RECONNECT_NS))
+            if engine.pending(token):
+                raise NewToken
+            return None
+        if kind not in (b"none", b"string") or value not in (None, token):
+            return _Obstacle.HOLDER
+
+        is_first = waiter is None or not waiter.has_awaited_undo
+        is_done = yield from self._await_undo(token, _RECONNECT_NS if is_first else 0)
+        return None if is_done else _Obstacle.UNDO
+
+    def _report_pending_undo(self) -> None:
+        """Raise an error, or leave that to the end of a call that may wait. False would mean "taken"."""
+        error: Exception = self._client_library.exceptions.TimeoutError(
+            f"Timeout reading from {self._lock_engine.nodes[0].address}: the lock {name_of(self)!r} is free,"
+            " but an unanswered command for this token could still delete it. Use another token, or try again"
+            " in 30 seconds"
+        )
+        waiter = current_waiter.get()
+        if waiter is None:
+            raise error
+        waiter.has_awaited_undo = True
+        waiter.error = error
 
     def _send_question(self, question: Question, votes: Votes | None = None) -> Calls:
         """Send a question, unless its ``votes`` are given.
@@ -159,7 +210,7 @@ class LockSender:
         """Go on after the first try of a release has deleted nothing. Return whether the lock is released."""
         question = RELEASE, (token,)
         if votes.verdict == UNDECIDED:
-            self._note_failed_release(token, votes)
+            self._note_failed_release(token, votes.started_ns)
             scripted = after_hang_up(question, votes)
             if scripted and (yield partial(self._run_steps, self._release_by_script(scripted, votes))):
                 return True
@@ -167,9 +218,14 @@ class LockSender:
                 return True
         return (yield from self._has_engine_released(token))
 
-    def _note_failed_release(self, token: bytes, votes: Votes) -> None:
+    def _release_later(self, token: bytes) -> None:
+        """Have the engine delete a token in the background."""
+        self._note_failed_release(token, now_ns())
+        self._caller_engine().undo(self._server_key(), token)
+
+    def _note_failed_release(self, token: bytes, started_ns: int) -> None:
         if self._failed_release is None or self._failed_release[0] != token:
-            self._failed_release = token, votes.started_ns
+            self._failed_release = token, started_ns
 
     def _has_engine_released(self, token: bytes) -> Calls:
         """Whether the token is gone because the engine has repeated a failed release in the background."""

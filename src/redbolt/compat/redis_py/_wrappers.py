@@ -34,14 +34,17 @@ def as_acquire(acquire: F) -> F:
     @wraps(acquire)
     def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         report = AcquireReport(lock, False) if events.observers else None
-        waiter = WaitingAcquire(lock)
+        waiter = WaitingAcquire(acquire, lock, arguments, options)
         before = current_waiter.set(waiter)
         try:
-            try:
-                acquired = acquire(lock, *arguments, **options)
-            except NewToken:
-                waiter.may_restart = False
-                acquired = acquire(lock, *arguments, **options)
+            while True:
+                try:
+                    acquired = acquire(lock, *arguments, **options)
+                    break
+                except NewToken:
+                    arguments, options = (), waiter.restart()
+            if not acquired and waiter.error is not None:
+                raise waiter.error
         except BaseException as error:
             if report is not None:
                 report.failed(error)
@@ -64,14 +67,17 @@ def as_acquire_in_task(acquire: F) -> F:
     @wraps(acquire)
     async def wrapper(lock: Any, *arguments: Any, **options: Any) -> Any:
         report = AcquireReport(lock, True) if events.observers else None
-        waiter = WaitingAcquire(lock)
+        waiter = WaitingAcquire(acquire, lock, arguments, options)
         before = current_waiter.set(waiter)
         try:
-            try:
-                acquired = await acquire(lock, *arguments, **options)
-            except NewToken:
-                waiter.may_restart = False
-                acquired = await acquire(lock, *arguments, **options)
+            while True:
+                try:
+                    acquired = await acquire(lock, *arguments, **options)
+                    break
+                except NewToken:
+                    arguments, options = (), waiter.restart()
+            if not acquired and waiter.error is not None:
+                raise waiter.error
         except BaseException as error:
             if report is not None:
                 report.failed(error)

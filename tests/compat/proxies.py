@@ -1,0 +1,76 @@
+"""Proxies that behave like the devices and services between a client and its server."""
+
+from contextlib import suppress
+
+from tests.support.proxy import FaultProxy
+
+_SUBSCRIPTION = b"*5\r\n$6\r\nCLIENT\r\n$19\r\nMAINT_NOTIFICATIONS"
+
+
+class ForgetfulProxy(FaultProxy):
+    def __init__(self, upstream):
+        self._forgotten = []
+        super().__init__(upstream)
+
+    def forget(self):
+        """The open connections pass nothing any more, until `heal` resets them. New ones work."""
+        self._call(lambda: self._forgotten.extend(self._links))
+
+    def _add(self, link, flow, item, pause=0.0):
+        if link in self._forgotten:
+            link.lossy = True
+        else:
+            super()._add(link, flow, item, pause)
+
+
+class AnnouncingProxy(FaultProxy):
+    """Accepts redis-py's request for maintenance notifications, as Redis Cloud does."""
+
+    def __init__(self, upstream):
+        self._subscribers = []
+        super().__init__(upstream)
+
+    def begin_maintenance(self):
+        """Tell the subscribers, and hold all commands back until `heal`."""
+        self.hold("up")
+
+        def announce():
+            for link in self._subscribers:
+                self._add(link, link.down, b">3\r\n+MIGRATING\r\n:1\r\n:10\r\n")
+
+        self._call(announce)
+
+    def _add(self, link, flow, item, pause=0.0):
+        if flow is link.up and isinstance(item, bytes) and _SUBSCRIPTION in item:
+            self._subscribers.append(link)
+        super()._add(link, flow, item, pause)
+
+    def _take_reply(self, link, command, reply):
+        super()._take_reply(link, command, b"+OK\r\n" if b"MAINT_NOTIFICATIONS" in reply else reply)
+
+
+class FullProxy(FaultProxy):
+    def __init__(self, upstream):
+        self._refusal = None
+        self._waiting = []
+        super().__init__(upstream)
+
+    def fill(self, refusal):
+        """Serve no further connection. A new one gets the bytes of ``refusal``, or is left "waiting"."""
+        self._refusal = refusal
+
+    def close(self):
+        super().close()
+        for connection in self._waiting:
+            connection.close()
+
+    def _connect(self):
+        if self._refusal is None:
+            super()._connect()
+            return
+        connection, _ = self._listener.accept()
+        if self._refusal == "waiting":
+            self._waiting.append(connection)
+            return
+        with connection, suppress(OSError):
+            connection.sendall(self._refusal)
