@@ -179,7 +179,7 @@ class WithBlock(Call):
 
 
 class Resume(WithBlock):
-    sites = ("redis", "quorum", "sentinel")  # a `Locker` refuses a cluster
+    sites = ("redis", "sentinel")  # a `Locker` refuses a cluster
     requests = 4  # a `Locker` tries three times
 
     async def use(self, name, wait, block):
@@ -190,6 +190,11 @@ class Resume(WithBlock):
             lock = (self.api.RedLock if is_quorum else self.api.Lock)(servers, name)
             async with entered(lock.resume(token)):
                 await block(lock)
+
+
+class ResumeRedLock(Resume):
+    sites = ("quorum",)
+    rival = "RedLock"
 
 
 class Transaction(WithBlock):
@@ -356,7 +361,7 @@ CALLS = {
     for call in (
         *(Lock, WithBlock, ReentrantLock, FairLock, FencedLock, ReadLock, WriteLock, MultiLock),
         *(RedLock, ReentrantRedLock, Semaphore, PlainSemaphore),
-        *(Resume, Transaction, Once, Stock, RateLimiter),
+        *(Resume, ResumeRedLock, Transaction, Once, Stock, RateLimiter),
         *(Installed, InstalledWithTimeout, InstalledWithToken),
         *(SqlLock, SqlReentrantLock, SqlMultiLock, SqlOnce),
     )

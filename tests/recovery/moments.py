@@ -62,6 +62,9 @@ def releases(trial, **options):
 
 
 def repeats_release(trial):
+    """The program repeats its release faster than the server can answer."""
+    for route in trial.site.routes:
+        route.latency = 0.005
     releases(trial, repeats_release=True)
 
 

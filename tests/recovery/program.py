@@ -85,7 +85,7 @@ class Caller:
                 if isinstance(error, redbolt.LockNotOwned) or "NotOwned" in type(error).__name__:
                     raise
                 self.program.send({"id": self.order["id"], "event": "unconfirmed", "at": began})
-            await self.call.sleep(0.002)
+            await self.call.sleep(0.001)
         return await result(release())
 
 

@@ -2,9 +2,11 @@
 
 import itertools
 import math
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from tests.recovery.calls import Installed, Once
-from tests.recovery.trial import FREE_WITHIN, SPARE_WITHIN
+from tests.recovery.trial import FREE_WITHIN, SPARE_WITHIN, Trial
 from tests.support.time_checks import Late
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
@@ -13,7 +15,7 @@ CLIENT_BACKOFF = 1  # seconds, between two tries of redis-py
 
 
 def at(trial, time):
-    return f"{time - trial.fault_began:+.2f} s"
+    return f"{time - (trial.fault_began or 0):+.2f} s"
 
 
 def story(trial, use):
@@ -47,13 +49,7 @@ def released_is_free(trial):
             yield f"not free within {FREE_WITHIN} s: {story(trial, use)}; the watcher got it {got}"
 
 
-def calls_are_normal(trial):
-    yield from _deadlines(trial)
-    yield from _new_calls(trial)
-    yield from _handover(trial)
-
-
-def _deadlines(trial):
+def deadlines_are_kept(trial):
     node_timeout = trial.site.node_timeout
     for use in (use for use in trial.subject.uses if use.ended > trial.fault_beginning):
         steps = [(use.began, use.entered or use.ended, trial.call.time_to_enter(use.wait, node_timeout))]
@@ -67,19 +63,24 @@ def _deadlines(trial):
                 yield f"a call took {ended - began:.2f} s instead of {limit} s: {story(trial, use)}"
 
 
-def _new_calls(trial):
+def new_calls_succeed(trial):
     normal_from = trial.normal_from
     for use in trial.subject.uses:
         has_failed = use in trial.free_calls and use.began > normal_from and not use.has_succeeded
         has_failed |= bool(use.error) and (use.leaving or 0) > normal_from and not use.lost
         if has_failed or (use.unconfirmed or 0) > normal_from:
             yield f"a call failed that began after {at(trial, normal_from)}: {story(trial, use)}"
-        # A lost reply can use up a limiter's booking.
-        elif use in trial.free_calls and not (use.entered or use.error or trial.call.window):
+
+
+def false_means_taken(trial):
+    if trial.call.window:
+        return  # a lost reply can use up a limiter's booking
+    for use in trial.free_calls:
+        if not use.entered and not use.error:
             yield f"a free lock was reported as taken: {story(trial, use)}"
 
 
-def _handover(trial):
+def waiter_gets_its_turn(trial):
     if trial.handover is None:
         return
     holder, waiter = trial.handover
@@ -124,25 +125,37 @@ def exit_is_clean(trial):
         yield f"the process has exited with {trial.exit_status}"
 
 
-RULES = {
-    "a": one_holder,
-    "b": released_is_free,
-    "c": calls_are_normal,
-    "d": lease_is_kept,
-    "e": no_spare_connections,
-    "f": name_is_followed,
-    "g": exit_is_clean,
-}
-OF_TIME = {"b", "c", "e"}  # a busy machine can break these
+class Rule(NamedTuple):
+    letter: str
+    check: Callable[[Trial], Iterator[str]]
+    is_of_time: bool = False  # whether a busy machine can break it
+
+
+RULES = (
+    Rule("a", one_holder),
+    Rule("b", released_is_free, is_of_time=True),
+    Rule("c", deadlines_are_kept, is_of_time=True),
+    Rule("c", new_calls_succeed, is_of_time=True),
+    Rule("c", waiter_gets_its_turn, is_of_time=True),
+    Rule("c", false_means_taken),
+    Rule("d", lease_is_kept),
+    Rule("e", no_spare_connections, is_of_time=True),
+    Rule("f", name_is_followed),
+    Rule("g", exit_is_clean),
+)
 
 
 def judge(trial):
     """Fail if the trial has broken a rule. Only a failure of time can earn a second attempt."""
     __tracebackhide__ = True
-    broken = {letter: facts for letter, rule in RULES.items() if (facts := list(rule(trial)))}
-    if not broken:
-        return
-    lines = [f"rule {letter}: {fact}" for letter, facts in broken.items() for fact in facts[:3]]
-    lines.append(f"Times count from the fault, which ended at {at(trial, trial.fault_ended)}.")
-    lines.append(f"The process has logged: {trial.subject.log.read_text()[-1500:] or 'nothing'}")
-    raise (Late if broken.keys() <= OF_TIME else AssertionError)("\n".join(lines))
+    if trial.abandoned:
+        if trial.subject and (fact := next(one_holder(trial), None)):
+            raise AssertionError(f"rule a: {fact}")
+        raise trial.abandoned
+
+    broken = {rule: facts for rule in RULES if (facts := list(rule.check(trial)))}
+    if broken:
+        lines = [f"rule {rule.letter}: {fact}" for rule, facts in broken.items() for fact in facts[:3]]
+        lines.append(f"Times count from the fault, which ended at {at(trial, trial.fault_ended)}.")
+        lines.append(f"The process has logged: {trial.subject.log.read_text()[-1500:] or 'nothing'}")
+        raise (Late if all(rule.is_of_time for rule in broken) else AssertionError)("\n".join(lines))

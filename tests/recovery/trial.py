@@ -35,6 +35,7 @@ class Trial:
         released: the use whose release the moment is about.
         kept: the use whose lease had to be renewed.
         handover: the watcher's use of a lock, and that of the subject which waited for it.
+        abandoned: the error, if the trial has waited in vain for one of its steps.
         connections_kept: how many connections each server had from the subject, some time after a refusal.
     """
 
@@ -48,11 +49,19 @@ class Trial:
         self.fault_beginning = self.fault_began = self.fault_ended = self.reachable = None
         self.rivals, self.free_calls, self.probes, self.connections_kept = {}, [], [], []
         self.released = self.kept = self.handover = self.exit_status = None
+        self.subject = self.watcher = self.abandoned = None
         self.calls_in_children = False
         self._names = (f"{{shop}}:free:{number}" for number in itertools.count())
         self._ending = None
 
     def run(self):
+        try:
+            self._run()
+        except Late as late:
+            self.abandoned = late
+        return self
+
+    def _run(self):
         with ExitStack() as stack:
             with _starting:
                 stack.enter_context(self.site).start()
@@ -68,7 +77,6 @@ class Trial:
             self._probe()
             self._await_rivals()
             self.exit_status = self.subject.exit(EXIT_WITHIN)
-        return self
 
     def _start_processes(self, stack):
         def start(role, way, call, urls, environment):
