@@ -546,12 +546,13 @@ cdef void free_retired(RetiredConnection* one) noexcept nogil:
     rb_close(one.fd)
     node_free(one.node)
     free(one.pending_undo)
+    free_late_replies(one.late_replies)
     text_free(&one.out)
     free(one)
 
 
 cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
-    cdef char[CHUNK] discard
+    cdef char[CHUNK] chunk
     cdef ssize_t size
     cdef int chunks = 0
     if not rb_is_ours(one.fd):
@@ -570,13 +571,15 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
         one.shut = 1
     while chunks < MAX_CHUNKS_READ:
         chunks += 1
-        size = recv(one.fd, discard, sizeof(discard), MSG_DONTWAIT)
+        size = recv(one.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
         if size == 0:
             return True
         if size < 0:
             if errno == EINTR:
                 continue
             return errno != EAGAIN
+        if one.late_replies != NULL:
+            take_late_bytes(one.late_replies, chunk, size)
     return False
 
 

@@ -288,6 +288,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             distrust_form(node, reply_slot.command, reply_slot.variant)
     node_drop_late_undos(node)
     drop_confirmations(conn)
+    if retired != NULL and e.nodes == 1:
+        retired.late_replies = late_replies_of(conn)
     for i in range(conn.slots):
         reply_slot = slot_at(conn, i)
         if reply_slot.lease != NULL:

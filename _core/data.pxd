@@ -359,7 +359,16 @@ cdef struct Engine_:
     int64_t idle_ns             # when it was created, or the last use of the connection sets that it no longer has
     Engine_* next               # in the agent's list
 
+cdef struct LateReplies:        # the replies on a retired connection, as far as they tell of its deletes
+    rb_tls* tls
+    redisReader* reader
+    rb_reply reply
+    uint32_t count
+    uint32_t taken
+    PackedCommand* deletes[1]   # for each reply a reference to its delete, or NULL
+
 cdef struct RetiredConnection:
+    LateReplies* late_replies   # NULL: they are discarded
     int fd
     int64_t until_ns
     int64_t repeat_ns           # when its undos are also sent on another connection; 0: that was done
