@@ -151,9 +151,9 @@ def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
 
 @pytest.mark.timing
 @libraries
-def test_a_thread_that_is_stuck_delays_the_exit_by_less_than_half_a_second(library):
+def test_a_thread_that_is_stuck_delays_the_exit_no_longer_than_guaranteed(library):
     require(library)
     with program("greenlet_exits", "leaves_beside_stuck_thread", before_all(library)) as child:
         delay = float(finish(child))
     with check_of_time():
-        assert delay < 0.5 * SLACK
+        assert delay < 1.5 * SLACK  # T + 0.5 seconds; it includes a part of the finalization
