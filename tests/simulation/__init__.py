@@ -1,5 +1,5 @@
 """The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
-`hot_lock`, `turns` and `blocked_loop` say what is run and checked.
+`hot_lock`, `turns`, `blocked_loop` and `recovery` say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -14,6 +14,7 @@ from .hot_lock import play_hot_lock
 from .late_undos import play_late_undos
 from .mutants import MUTANTS
 from .play import play
+from .recovery import play_recovery
 from .scene import Outcome
 from .transactions import play_transactions
 from .turns import play_turns
@@ -27,6 +28,7 @@ __all__ = [
     "play_blocked_loop",
     "play_hot_lock",
     "play_late_undos",
+    "play_recovery",
     "play_transactions",
     "play_turns",
 ]

@@ -26,10 +26,18 @@ from . import (
     play_blocked_loop,
     play_hot_lock,
     play_late_undos,
+    play_recovery,
     play_transactions,
     play_turns,
 )
-from .mutants import BLOCKED_LOOP_MUTANTS, LATE_UNDO_MUTANTS, QUEUE_MUTANTS, TRANSACTION_MUTANTS, TURN_MUTANTS
+from .mutants import (
+    BLOCKED_LOOP_MUTANTS,
+    LATE_UNDO_MUTANTS,
+    QUEUE_MUTANTS,
+    RECOVERY_MUTANTS,
+    TRANSACTION_MUTANTS,
+    TURN_MUTANTS,
+)
 
 MOST_TOLD = 10
 PROGRESS_EVERY = 100  # seeds
@@ -57,11 +65,14 @@ def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
             play_hot_lock,
             play_turns,
             play_blocked_loop,
+            play_recovery,
         ]
     if mutant in TURN_MUTANTS:
         return [play_turns]
     if mutant in BLOCKED_LOOP_MUTANTS:
         return [play_blocked_loop]
+    if mutant in RECOVERY_MUTANTS:
+        return [play_recovery]
     if mutant in QUEUE_MUTANTS:
         return [play_hot_lock]
     if mutant in LATE_UNDO_MUTANTS:
@@ -70,9 +81,7 @@ def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
 
 
 def one(seed: int, events: int, mutant: str | None) -> Result:
-    """Play one seed: locks, late undos, transactions, a hot lock, turns, and a blocked loop. Only one can
-    find a mutant.
-    """
+    """Play one seed: each scene, or the one that can find the mutant."""
     result = Result(seed, [], 0, Counter())
     if mutant in _found_mutants:  # what a failed run leaves behind would disturb further ones
         return result

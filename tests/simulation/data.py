@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 if TYPE_CHECKING:
@@ -82,8 +83,8 @@ class Commands:
 
     # ---- any key ----
 
-    def do_exists(self, key: bytes) -> Reply:
-        return int(self._read(key) is not None)
+    def do_exists(self, *keys: bytes) -> Reply:
+        return sum(self._read(key) is not None for key in keys)
 
     def do_type(self, key: bytes) -> Reply:
         return _TYPES[type(self._read(key))]
@@ -98,7 +99,7 @@ class Commands:
         value = self.server.get(key)
         if isinstance(value, bytes):
             self.server.on_write(self.peer, value, self.sent_ns)
-        self._replace(key, value, int(life_ms))
+        self._replace(key, value if int(life_ms) > 0 else None, int(life_ms))
         return int(value is not None)
 
     def do_del(self, *keys: bytes) -> Reply:
@@ -155,6 +156,9 @@ class Commands:
 
     do_incr = do_incrby
 
+    def do_decr(self, key: bytes) -> Reply:
+        return self.do_incrby(key, b"-1")
+
     # ---- hashes and sets ----
 
     def do_hget(self, key: bytes, field: bytes) -> Reply:
@@ -173,6 +177,15 @@ class Commands:
         self._change(key, rest or None)
         return 1
 
+    def do_hexists(self, key: bytes, field: bytes) -> Reply:
+        return int(field in self._value(key, dict))
+
+    def do_hlen(self, key: bytes) -> Reply:
+        return len(self._value(key, dict))
+
+    def do_hkeys(self, key: bytes) -> Reply:
+        return list(self._value(key, dict))
+
     def do_hgetall(self, key: bytes) -> Reply:
         return [word for pair in self._value(key, dict).items() for word in pair]
 
@@ -189,23 +202,78 @@ class Commands:
         self._change(key, old | {member})
         return int(member not in old)
 
+    # ---- lists ----
+
+    def do_rpush(self, key: bytes, item: bytes) -> Reply:
+        items = [*self._value(key, list), item]
+        self._change(key, items)
+        return len(items)
+
+    def do_lindex(self, key: bytes, index: bytes) -> Reply:
+        return next(iter(self.do_lrange(key, index, index)), None)
+
+    def do_lrange(self, key: bytes, first: bytes, last: bytes) -> list[Reply]:
+        return self._value(key, list)[int(first) : int(last) + 1 or None]
+
+    def do_lpop(self, key: bytes) -> Reply:
+        first, *rest = self._value(key, list) or [None]
+        self._change(key, rest or None)
+        return first
+
+    def do_lrem(self, key: bytes, count: bytes, item: bytes) -> Reply:
+        assert count == b"1"
+        items = list(self._value(key, list))
+        if item not in items:
+            return 0
+        items.remove(item)
+        self._change(key, items or None)
+        return 1
+
     # ---- sorted sets, kept as hashes of scores ----
 
     def _ranked(self, key: bytes) -> list[Any]:
         scores = self._value(key, dict)
         return sorted(scores, key=lambda member: (float(scores[member]), member))
 
-    def do_zadd(self, key: bytes, score: bytes, member: bytes) -> Reply:
-        return self.do_hset(key, member, score)
+    def _between(self, key: bytes, least: bytes, most: bytes) -> list[bytes]:
+        scores = self._value(key, dict)
+        return [member for member, score in scores.items() if float(least) <= float(score) <= float(most)]
+
+    def do_zadd(self, key: bytes, *words: bytes) -> Reply:
+        options = list(takewhile((b"NX", b"XX", b"CH").__contains__, words))
+        old = self._value(key, dict)
+        pairs = words[len(options) :]
+        scores = {
+            member: score
+            for score, member in zip(pairs[::2], pairs[1::2], strict=True)
+            if (b"NX" if member in old else b"XX") not in options
+        }
+        if scores:
+            self._change(key, old | scores)
+        return len(scores.items() - old.items() if b"CH" in options else scores.keys() - old.keys())
 
     do_zrem = do_hdel
+    do_zscore = do_hget
+    do_zcard = do_hlen
+
+    def do_zcount(self, key: bytes, least: bytes, most: bytes) -> Reply:
+        return len(self._between(key, least, most))
+
+    def do_zremrangebyscore(self, key: bytes, least: bytes, most: bytes) -> Reply:
+        members = self._between(key, least, most)
+        for member in members:
+            self.do_zrem(key, member)
+        return len(members)
 
     def do_zrank(self, key: bytes, member: bytes) -> Reply:
         members = self._ranked(key)
         return members.index(member) if member in members else None
 
-    def do_zrange(self, key: bytes, first: bytes, last: bytes) -> Reply:
-        return self._ranked(key)[int(first) : int(last) + 1 or None]
+    def do_zrange(self, key: bytes, first: bytes, last: bytes, *options: bytes) -> Reply:
+        members = self._ranked(key)[int(first) : int(last) + 1 or None]
+        if b"WITHSCORES" not in options:
+            return members
+        return [word for member in members for word in (member, self.do_zscore(key, member))]
 
     # ---- without a key ----
 

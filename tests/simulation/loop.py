@@ -203,6 +203,13 @@ def _own_pace(server: object) -> memoryview:
     return memoryview(bytearray(8)).cast("q")
 
 
+def _forget_undos(ended: pool.Pool) -> None:
+    """Else an engine that owes an undo starts the real agent, or connects to a server of the next run."""
+    ended.conn_sets.clear()
+    for node in ended.nodes:
+        node.pending_undos.clear()
+
+
 @contextlib.contextmanager
 def inside(world: World, seed: int) -> Iterator[Loop]:
     """Run the library in this world during the block."""
@@ -216,8 +223,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         begin(self)
         self.conn_sets = _Ordered()  # type: ignore[assignment]
         self.connections = _Ordered()  # type: ignore[assignment]
-        # Else the finalizer of an engine that owes an undo starts the real agent, which joins the next run.
-        stack.callback(self.conn_sets.clear)
+        stack.callback(_forget_undos, self)
 
     old, agent.AGENT._jobs = agent.AGENT._jobs, {}
     mine, complaints = _Agent(world), _Complaints()

@@ -9,7 +9,7 @@ from functools import partial, partialmethod
 from typing import Any
 from unittest import mock
 
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._operations import leases, steps
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, pool, renewals, request, resp
@@ -37,6 +37,7 @@ __all__ = [
     "LATE_UNDO_MUTANTS",
     "MUTANTS",
     "QUEUE_MUTANTS",
+    "RECOVERY_MUTANTS",
     "TRANSACTION_MUTANTS",
     "TURN_MUTANTS",
     "mutated",
@@ -237,6 +238,17 @@ def _late_grant() -> _Patches:
     yield mock.patch.object(steps, "after_attempt", ignore_age)
 
 
+def _release_sent_once() -> _Patches:
+    """A release without a reply is sent again only when its connection has ended."""
+
+    def skip(self: pool.Pool, conn: Any) -> None:
+        conn.repeat_ns = NEVER
+
+    yield mock.patch.object(pool.Pool, "repeat_elsewhere", skip)
+
+
+RECOVERY_MUTANTS: dict[str, Callable[[], _Patches]] = {"release-sent-once": _release_sent_once}
+"""Those that leave a lock taken after the faults have ended."""
 BLOCKED_LOOP_MUTANTS: dict[str, Callable[[], _Patches]] = {"late-grant": _late_grant}
 """Those that need a loop that is blocked for longer than a lease."""
 TURN_MUTANTS: dict[str, Callable[[], _Patches]] = {
@@ -279,6 +291,7 @@ MUTANTS: dict[str, Callable[[], _Patches]] = {
     **QUEUE_MUTANTS,
     **TURN_MUTANTS,
     **BLOCKED_LOOP_MUTANTS,
+    **RECOVERY_MUTANTS,
 }
 
 

@@ -16,11 +16,11 @@ moment, and other clients that try exactly when the keys expire.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
-import redbolt.asyncio
 from redbolt import LockError
 from redbolt._operations import unconfirmed
 from redbolt._waiting import yielding
@@ -313,11 +313,7 @@ class Play(Simulation):
             raise Violation(f"{self.calls} calls took {commands} commands on one node")
         self.seen["commands"] = commands
         self.seen["calls"] = self.calls
-        await redbolt.asyncio.close()
-        redbolt.close()
-        await asyncio.sleep(3)
-        if world.sockets:
-            raise Violation(f"{len(world.sockets)} connections are left")
+        await self.close()
 
 
 def play(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
@@ -339,28 +335,32 @@ class Unconfirmed(Play):
 
     confirms_release = False
 
-    def look_at_replies(self) -> None:
-        """The work of the library's thread, in the time of the simulation."""
-        state = unconfirmed._state
+
+@contextlib.contextmanager
+def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
+    """During the block, the thread that reads the replies to releases works in the time of the scene."""
+    state, world = unconfirmed._State(), scene.world
+
+    def start() -> None:
+        state.reader.is_running = True
+        world.at(world.now + 50 * MS, look_at_replies)
+
+    def look_at_replies() -> None:
         unconfirmed._settle(state)
-        self.seen["lost, by a late reply"] += len(state.lost)
+        scene.seen["lost, by a late reply"] += len(state.lost)
         state.lost.clear()
         if state.pending:
-            self.world.at(self.world.now + 50 * MS, self.look_at_replies)
+            start()
         else:
             state.reader.is_running = False
+
+    state.reader = mock.Mock(is_running=False, start=start)
+    with mock.patch.multiple(unconfirmed, _state=state, was_used=False):
+        yield
 
 
 def play_unconfirmed(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     """As `play`, with releases whose replies nobody waits for."""
     scene = Unconfirmed(seed, events, mutant)
-
-    state = unconfirmed._State()
-
-    def start() -> None:
-        state.reader.is_running = True
-        scene.world.at(scene.world.now + 50 * MS, scene.look_at_replies)
-
-    state.reader = mock.Mock(is_running=False, start=start)
-    with mock.patch.multiple(unconfirmed, _state=state, was_used=False):
+    with unconfirmed_releases(scene):
         return scene.result(seed, mutant)

@@ -8,13 +8,17 @@ from collections import Counter
 from random import Random
 from typing import NamedTuple
 
+import redbolt.asyncio
+
 from .loop import inside
 from .mutants import mutated
-from .world import MS, Server, World
+from .world import MS, Server, Violation, World
 
-__all__ = ["LIMIT", "Outcome", "Simulation"]
+__all__ = ["FAULTS", "LIMIT", "Outcome", "Simulation"]
 
 LIMIT = 0.05  # seconds: the node timeout
+LONGEST_DRAIN = 30  # seconds for which the library reads a connection that it has given up
+FAULTS = "pause", "crash", "cut", "slow", "reset", "silent loss", "forget", "full"
 
 
 class Outcome(NamedTuple):
@@ -70,6 +74,18 @@ class Simulation:
                 raise
         return Outcome(self.world.count, self.seen["grants"], self.digest.hexdigest(), self.seen)
 
+    async def close(self) -> None:
+        """Close the library, and check that its connections end. It waits longer for the replies on one that
+        was lost in silence.
+        """
+        await redbolt.asyncio.close()
+        redbolt.close()
+        await asyncio.sleep(3)
+        if all(one.is_lost for one in self.world.sockets.values()):
+            await asyncio.sleep(LONGEST_DRAIN)
+        if self.world.sockets:
+            raise Violation(f"{len(self.world.sockets)} connections are left")
+
     # ---- faults ----
 
     def calm(self, server: Server) -> None:
@@ -96,26 +112,32 @@ class Simulation:
         while not self.over:
             await asyncio.sleep(rng.uniform(0, self.lease_ms / 1000))
             server = rng.choice(servers)
-            what = rng.choice(("pause", "crash", "cut", "slow", "reset", "forget", "full"))
+            what = rng.choice(FAULTS)
             if what == "forget" and not self.forgets:
                 continue
-            self.seen[what] += 1
-            if what == "pause" and server.up:
-                server.pause()
-            elif what == "cut":
-                server.cut = True
-            elif what == "full":
-                server.is_full = True
-            elif what == "slow":
-                self.slow(server)
-            elif what == "reset":
-                server.reset_connections()
-            elif server.up:
-                server.crash(what == "forget")
+            self.cause(what, server)
             if rng.random() < 0.7:
                 await asyncio.sleep(rng.uniform(0, self.lease_ms / 2000))
                 self.heal(rng.choice(servers))
                 self.heal(server)
+
+    def cause(self, what: str, server: Server) -> None:
+        """Begin one of the `FAULTS`. `heal` ends those that last."""
+        self.seen[what] += 1
+        if what == "pause" and server.up:
+            server.pause()
+        elif what == "cut":
+            server.cut = True
+        elif what == "full":
+            server.is_full = True
+        elif what == "slow":
+            self.slow(server)
+        elif what == "reset":
+            server.reset_connections()
+        elif what == "silent loss":
+            server.lose_connections()
+        elif server.up:
+            server.crash(what == "forget")
 
     def heal(self, server: Server) -> None:
         if not server.up:

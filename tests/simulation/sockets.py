@@ -32,6 +32,7 @@ class Socket:
         self._last_up = self._last_down = 0
         self._resets_on_close = False
         self._stalled: deque[Callable[[], object]] | None = None  # the messages that a stall holds back
+        self.is_lost = False
         world.sockets[self.fd] = self
 
     # ---- called by the library ----
@@ -127,11 +128,13 @@ class Socket:
             return
         self.closed_ns = self.world.now
         server = self._server
-        if server is not None and (self._inbox or self._resets_on_close):
-            server.connections.pop(self, None)
-        if server is not None and self.channels:
-            self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
         self.world.sockets.pop(self.fd, None)
+        if server is None or self.is_lost:
+            return
+        if self._inbox or self._resets_on_close:
+            server.connections.pop(self, None)
+        if self.channels:
+            self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
 
     def detach(self) -> int:
         """Called if the descriptor belongs to another file, which happens if an agent outlives the world."""
@@ -156,15 +159,20 @@ class Socket:
 
     def reset_by_server(self) -> None:
         """Reset the connection at once, before data that is still on its way to the client."""
-        if not self._ended:
+        if not self._ended and not self.is_lost:
             self._error = errno.ECONNRESET
             self._stir()
 
     def _be_ended(self) -> None:
-        self._ended = True
-        self._stir()
+        if not self.is_lost:
+            self._ended = True
+            self._stir()
 
     # ---- the network ----
+
+    def lose(self) -> None:
+        """Drop all messages from now on, also those on their way. Neither end is told, ever."""
+        self.is_lost = True
 
     def stall(self) -> None:
         """Hold back the messages of this connection only, in both directions, until `resume` is called."""
@@ -185,7 +193,7 @@ class Socket:
     def _through(self, call: Callable[[], object]) -> None:
         assert self._server is not None
         if self._stalled is None:
-            self._server.through(call)
+            self._server.through(lambda: self.is_lost or call())
         else:
             self._stalled.append(call)
 

@@ -25,8 +25,15 @@ import contextlib
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import redbolt.asyncio
-from redbolt import Field, LockError, LockTimeout, Member, ReleaseUnconfirmed, TransactionError
+from redbolt import (
+    Field,
+    LockError,
+    LockTimeout,
+    Member,
+    NodesUnavailable,
+    ReleaseUnconfirmed,
+    TransactionError,
+)
 from redbolt._transaction.transaction import Transaction
 from redbolt.asyncio import Lock
 from redbolt.node import Node
@@ -330,20 +337,25 @@ class Ledger(Simulation):
             task.result()
         await self.finish(clients)
 
+    async def find_lost_connections(self, client: int) -> None:
+        """After a silent loss, calls may fail until a second after the client's first timeout."""
+        if self.seen["silent loss"]:
+            try:
+                await self.lock(client).locked()
+            except NodesUnavailable:
+                await asyncio.sleep(1)
+
     async def finish(self, clients: int) -> None:
         """No faults remain: each client can do a transaction, and no lock or connection is left."""
         for client in range(clients):
+            await self.find_lost_connections(client)
             self.supply()
             sale, before = Sale(b"%d.last" % client, "assign"), View(self.record, self.supplied)
             self.check_view(sale.name, before, await self.in_update(self.lock(client), sale), True)
         await asyncio.sleep(2 * LIMIT)
         if (left := self.server.get(NAME)) is not None:
             raise Violation(f"all transactions have ended, and the lock is held by {left!r}")
-        await redbolt.asyncio.close()
-        redbolt.close()
-        await asyncio.sleep(3)
-        if self.world.sockets:
-            raise Violation(f"{len(self.world.sockets)} connections are left")
+        await self.close()
 
 
 def play_transactions(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:

@@ -19,6 +19,7 @@ __all__ = ["MS", "Server", "Violation", "World"]
 
 MS: Final = 1_000_000
 _LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
+_RECEIPT: Final = b"redisson_unlock_latch:"  # such a key belongs to one release
 
 
 def _push(*parts: Reply) -> bytes:
@@ -162,6 +163,11 @@ class Server:
             one.reset_by_server()
         self.connections.clear()
 
+    def lose_connections(self) -> None:
+        """Lose all connections in silence, as when a firewall forgets them. New ones work."""
+        for one in self.connections:
+            one.lose()
+
     # ---- the network ----
 
     def through(self, call: Callable[[], object]) -> None:
@@ -254,7 +260,7 @@ class Server:
         name, commands = argv[0], Commands(self, peer, sent_ns)
         if refusal := self.on_command(peer, argv):
             return packed(refusal, peer.tracks)
-        if name == b"DEL" and (found := self.get(argv[1])) is not None:
+        if name == b"DEL" and not argv[1].startswith(_RECEIPT) and (found := self.get(argv[1])) is not None:
             raise Violation(f"somebody deletes {found!r}, whosever it is")
         if name in (b"EVAL", b"EVALSHA"):
             return packed(self._run_script(commands, *argv), peer.tracks)

@@ -1,0 +1,69 @@
+"""The simulation's silent loss of connections, and its check that released locks are free after a fault."""
+
+import socket
+from collections import Counter
+from random import Random
+
+import pytest
+
+from tests.simulation import Violation, play_recovery
+from tests.simulation.recovery import KINDS
+from tests.simulation.sockets import Socket
+from tests.simulation.world import Server, World
+
+PING = b"*1\r\n$4\r\nPING\r\n"
+
+
+def run_to_the_end(world):
+    while world.next_ns() is not None:
+        world.step()
+
+
+def connect(server):
+    connection = Socket(server.world, socket.AF_INET)
+    connection.connect_ex(("127.0.0.1", server.port))
+    run_to_the_end(server.world)
+    return connection
+
+
+def violations(kind, mutant):
+    for seed in range(40):
+        try:
+            play_recovery(seed, mutant=mutant, kind=kind)
+        except Violation as violation:
+            yield str(violation)
+
+
+def test_a_lost_connection_passes_nothing_and_never_ends_while_a_new_one_works():
+    server = Server(World(Random(0)), 20_000, 1.0, True)
+    lost = connect(server)
+    lost.send(PING)
+    server.lose_connections()
+    new = connect(server)
+    for connection in lost, new:
+        connection.send(PING)
+    run_to_the_end(server.world)
+    assert server.commands == 1
+    assert new.recv(100) == b"+PONG\r\n"
+
+    lost.shutdown(socket.SHUT_WR)
+    server.crash(forgets=False)
+    run_to_the_end(server.world)
+    with pytest.raises(BlockingIOError):
+        lost.recv(100)
+
+
+@pytest.mark.slow
+@pytest.mark.every_combination
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_released_lock_is_free_soon_after_a_fault(kind):
+    seen = sum((play_recovery(seed, kind=kind).seen for seed in range(2)), Counter())
+    assert seen["silent loss"]
+    assert seen["releases checked"]
+
+
+@pytest.mark.slow
+@pytest.mark.every_combination
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_release_that_is_not_sent_again_is_found(kind):
+    assert any("still have a released token" in text for text in violations(kind, "release-sent-once"))

@@ -1,0 +1,350 @@
+"""One run: processes use one type of lock with its default options, faults come, and then they end.
+
+A default lease is far longer than a fault, so only a release frees the lock in time. The run has several
+rounds. Each begins with working connections, and ends with the same checks of liveness:
+
+-   The token of a released lock is gone from all servers 3 s after the end of that call, or of the faults if
+    that is later. That holds also if the call has failed or was cancelled.
+-   3 s after the last call and the last fault, another process gets the lock at its first attempt.
+
+At each event, a quorum of the servers has the token of each valid lease, so no late release takes a new one.
+
+TigerBeetle's simulator checks liveness in the same way, once it has stopped injecting faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from redbolt import LockError
+from redbolt.asyncio import (
+    FairLock,
+    FencedLock,
+    Lock,
+    MultiLock,
+    ReadWriteLock,
+    RedLock,
+    ReentrantLock,
+    ReentrantRedLock,
+    Semaphore,
+)
+from redbolt.lease import Lease
+from redbolt.node import Node
+
+from .play import NAME, unconfirmed_releases
+from .scene import FAULTS, Outcome, Simulation
+from .sockets import Socket
+from .world import MS, Server, Violation
+
+__all__ = ["KINDS", "play_recovery"]
+
+FREE_WITHIN_NS = 3000 * MS
+MOST_CLIENTS = 3
+PORTS = 10  # for each process, which has its own address for each server
+OTHER, DATA, PERMITS = b"other", b"data", b"{name}:timeout"
+LONGEST_WAIT = 8.0  # seconds
+EVENTS_PER_ROUND = 300  # roughly, unless a waiter polls
+MOST_EVENTS_FACTOR = 100  # of the planned events; beyond that, something runs in a loop
+LASTING = "pause", "crash", "cut", "slow", "full"
+
+
+def _read_lock(node: Node, name: bytes, **options: Any) -> Any:
+    return ReadWriteLock(node, name, **options).read
+
+
+def _write_lock(node: Node, name: bytes, **options: Any) -> Any:
+    return ReadWriteLock(node, name, **options).write
+
+
+def _two_locks(node: Node, name: bytes, **options: Any) -> MultiLock:
+    return MultiLock(Lock(node, name, **options), Lock(node, OTHER, **options))
+
+
+class Kind(NamedTuple):
+    """A way to use a lock.
+
+    Attributes:
+        make: takes the server or servers, the name, and options.
+        use: the method of `Recovery` that acquires, holds and releases it.
+        node_counts: on how many servers it may be.
+        rival: makes a lock that it keeps out, if it does not keep out its own kind.
+    """
+
+    make: Callable[..., Any]
+    use: str = "in_block"
+    node_counts: tuple[int, ...] = (1,)
+    rival: Callable[..., Any] | None = None
+
+
+KINDS = {
+    "Lock": Kind(Lock),
+    "RedLock": Kind(RedLock, node_counts=(3, 5)),
+    "transaction": Kind(Lock, "in_transaction"),
+    "update": Kind(Lock, "in_update"),
+    "own token": Kind(Lock, "with_own_token"),
+    "own token of a RedLock": Kind(RedLock, "with_own_token", (3,)),
+    "unconfirmed Lock": Kind(partial(Lock, confirm_release=False)),
+    "unconfirmed RedLock": Kind(partial(RedLock, confirm_release=False), node_counts=(3,)),
+    "ReentrantLock": Kind(ReentrantLock, "in_two_blocks"),
+    "ReentrantRedLock": Kind(ReentrantRedLock, "in_two_blocks", (3,)),
+    "FencedLock": Kind(FencedLock),
+    "FairLock": Kind(FairLock),
+    "read lock": Kind(_read_lock, rival=_write_lock),
+    "write lock": Kind(_write_lock),
+    "Semaphore": Kind(partial(Semaphore, permits=1)),
+    "MultiLock": Kind(_two_locks),
+}
+
+
+def has_token(server: Server, token: bytes) -> bool:
+    """Whether the token holds a lock on this server: as a string, a field of a hash, or a permit."""
+    for value in (server.get(NAME), server.get(OTHER)):
+        if token == value or (isinstance(value, dict) and token in value):
+            return True
+    return any(permit.hex().encode() == token for permit in server.get(PERMITS) or ())
+
+
+class Recovery(Simulation):
+    """The state of one run.
+
+    Attributes:
+        leases: those that have been granted in this round.
+        held: the tokens of each task, from its grant until the end of its release.
+        released: for each token that may still be on a server, when its release has ended.
+        faults: how many are under way.
+        healed_ns: when the last one has ended.
+        moments: the faults of this round that have not begun, by what they wait for.
+        story: what has happened in this round, for the message of a violation.
+    """
+
+    def __init__(self, seed: int, events: int, kind: str) -> None:
+        super().__init__(seed, events)
+        rng = self.rng
+        self.title, self.kind = kind, KINDS[kind]
+        native = rng.random() < 0.7
+        count = rng.choice(self.kind.node_counts)
+        self.servers = [Server(self.world, number, 1.0, native) for number in range(count)]
+        for server in self.servers:
+            self.calm(server)
+            server.on_command = self.on_command
+        self.leases: list[Lease] = []
+        self.held: dict[str, list[bytes]] = {}
+        self.released: dict[bytes, int] = {}
+        self.faults = self.healed_ns = 0
+        self.moments: dict[str, list[Callable[[], object]]] = {}
+        self.story: list[str] = []
+        self.world.on_event = self.look
+
+    # ---- conditions ----
+
+    def look(self) -> None:
+        """Check that each valid lease has a quorum, and that no released token is overdue."""
+        if self.world.count > self.events * MOST_EVENTS_FACTOR:
+            raise self.violation("the library does not come to rest")
+        for lease in self.leases:
+            if lease.held and (count := self.count(lease.value)) <= len(self.servers) // 2:
+                raise self.violation(f"{lease} is valid, and only {count} servers have its token")
+
+        for token, ended_ns in list(self.released.items()):
+            if self.faults or self.world.now < max(ended_ns, self.healed_ns) + FREE_WITHIN_NS:
+                continue
+            if count := self.count(token):
+                raise self.violation(f"{count} of {len(self.servers)} servers still have a released token")
+            del self.released[token]
+            self.seen["releases checked"] += 1
+
+    def count(self, token: bytes) -> int:
+        return sum(has_token(server, token) for server in self.servers)
+
+    def check_at(self, when_ns: int) -> None:
+        """Make sure that there is an event at this time."""
+        self.world.at(when_ns, lambda: None)
+
+    def note(self, what: str) -> None:
+        self.story.append(f"{self.world.now / 1e9:.3f} {what}")
+
+    def violation(self, what: str) -> Violation:
+        self.note(what)
+        return Violation(f"{self.title}: " + "; ".join(self.story))
+
+    # ---- clients ----
+
+    def lock(self, make: Callable[..., Any], client: int, **options: Any) -> Any:
+        nodes = [Node("127.0.0.1", PORTS * (client + 1) + server.port) for server in self.servers]
+        self.world.servers.update(zip([node.port for node in nodes], self.servers, strict=True))
+        return make(nodes if len(nodes) > 1 else nodes[0], NAME, engine="pure", **options)
+
+    async def work(self, client: int, task: int) -> None:
+        """Use the lock once or twice; cancel some uses at random."""
+        rng = self.rng
+        lock = self.lock(self.kind.make, client, blocking_timeout=LONGEST_WAIT)
+        for _ in range(rng.choice((1, 1, 2))):
+            await asyncio.sleep(rng.choice((0.0, rng.random(), 3 * rng.random())))
+            use = asyncio.ensure_future(self.use(lock, f"{client}.{task}"))
+            if rng.random() < 0.15:
+                self.world.at(self.world.now + int(rng.random() ** 2 * 3000 * MS), use.cancel)
+            await asyncio.wait([use])
+            if not use.cancelled():
+                use.result()
+
+    async def use(self, lock: Any, caller: str) -> None:
+        """Acquire, hold and release the lock, and record when the release has ended."""
+        outcome = "returns"
+        try:
+            await getattr(self, self.kind.use)(lock, caller)
+        except LockError as error:
+            outcome = type(error).__name__
+            self.seen[outcome] += 1
+        except asyncio.CancelledError:
+            outcome = "cancelled"
+            raise
+        finally:
+            self.note(f"{caller} {outcome}")
+            for token in self.held.pop(caller, ()):
+                if not any(token in tokens for tokens in self.held.values()):
+                    self.released[token] = self.world.now
+            self.check_at(self.world.now + FREE_WITHIN_NS)
+
+    async def in_block(self, lock: Any, caller: str) -> None:
+        async with lock:
+            await self.hold(caller, *(member.lease for member in getattr(lock, "locks", [lock])))
+
+    async def in_two_blocks(self, lock: Any, caller: str) -> None:
+        async with lock:
+            self.enter(caller, [lock.lease.value])
+            await self.in_block(lock, caller)
+
+    async def with_own_token(self, lock: Lock, caller: str) -> None:
+        token = caller.encode()
+        self.released.pop(token, None)  # from now on, it may be that of the new attempt
+        if await lock.acquire(token=token, blocking_timeout=2):
+            try:
+                await self.hold(caller, lock.lease)
+            finally:
+                await lock.release()
+
+    async def in_transaction(self, lock: Lock, caller: str) -> None:
+        async with lock.transaction([DATA]) as tx:
+            tx[DATA] = caller
+            await self.hold(caller, tx.lease)
+
+    async def in_update(self, lock: Lock, caller: str) -> None:
+        def change(tx: Any) -> None:
+            self.enter(caller, [self.servers[0].get(NAME)])  # a function of a batch sees no lease
+            tx[DATA] = caller
+            self.reach("release")
+
+        await lock.update(change, [DATA])
+
+    def enter(self, caller: str, tokens: list[bytes]) -> None:
+        """Record that a task holds the lock."""
+        self.seen["grants"] += 1
+        self.digest.update(b"%d %b\n" % (self.world.now, caller.encode()))
+        self.note(f"{caller} holds")
+        self.held[caller] = tokens
+        for token in tokens:
+            self.released.pop(token, None)  # a hand-off may keep the token
+
+    async def hold(self, caller: str, *leases: Any) -> None:
+        """Most blocks are short. A few last until the lease is renewed."""
+        self.leases += leases
+        self.enter(caller, [lease.value for lease in leases])
+        self.reach("grant")
+        await asyncio.sleep(self.rng.choices((0.002, 0.5, 3.0, 12.0), (4, 3, 2, 1))[0] * self.rng.random())
+        self.note(f"{caller} releases")
+        self.reach("release")
+
+    # ---- faults ----
+
+    def plan_fault(self) -> None:
+        """Have a fault begin at once, at some time, or when a client has come to a certain point."""
+        rng = self.rng
+        what = rng.choice(("silent loss", rng.choice([each for each in FAULTS if each != "forget"])))
+        servers = rng.choice((self.servers, rng.sample(self.servers, rng.randint(1, len(self.servers)))))
+        begin = partial(self.begin_fault, what, servers)
+        moment = rng.choice(("start", "later", "command", "grant", "release"))
+        if moment == "later":
+            self.world.at(self.world.now + int(rng.random() * 4000 * MS), partial(self.reach, moment))
+        self.moments.setdefault(moment, []).append(begin)
+
+    def reach(self, moment: str) -> None:
+        for begin in self.moments.pop(moment, ()):
+            begin()
+
+    def on_command(self, peer: Socket, words: list[bytes]) -> None:
+        if "command" in self.moments and self.rng.random() < 0.2:  # it is executed before the fault
+            self.world.at(self.world.now, partial(self.reach, "command"))
+
+    def begin_fault(self, what: str, servers: list[Server]) -> None:
+        self.note(f"{what} of {[server.port for server in servers]}")
+        self.faults += 1
+        for server in servers:
+            self.cause(what, server)
+        seconds = self.rng.choice((0.5, 3.0, 8.0)) * self.rng.random() if what in LASTING else 0
+        self.world.at(self.world.now + int(seconds * 1e9), partial(self.end_fault, what))
+
+    def end_fault(self, what: str) -> None:
+        """Faults that overlap end together, with the last one."""
+        self.faults -= 1
+        if self.faults:
+            return
+        if what in LASTING:
+            self.note("healed")
+        for server in self.servers:
+            self.heal(server)
+        self.healed_ns = self.world.now
+        self.check_at(self.healed_ns + FREE_WITHIN_NS)
+
+    # ---- the run ----
+
+    async def run(self) -> None:
+        for _ in range(self.events // EVENTS_PER_ROUND):
+            await self.play_round()
+        await self.close()
+
+    async def play_round(self) -> None:
+        rng = self.rng
+        clients = range(rng.choice((1, rng.randint(1, MOST_CLIENTS))))
+        for client in clients:
+            await self.connect(client)
+        await asyncio.sleep(rng.choice((0.01, 3.0)))
+
+        self.story.clear()
+        self.leases.clear()
+        for _ in range(rng.choice((1, 1, 2, 3))):
+            self.plan_fault()
+        self.reach("start")
+        tasks = [self.work(client, task) for client in clients for task in range(rng.choice((1, 1, 2)))]
+        await asyncio.gather(*tasks)
+        self.moments.clear()
+        while self.faults:
+            await asyncio.sleep(0.1)
+
+        await asyncio.sleep(FREE_WITHIN_NS / 1e9)
+        await self.check_free()
+        self.seen["recoveries"] += 1
+
+    async def connect(self, client: int) -> None:
+        """Use the lock once. A caller that waits gets past the connections that were lost earlier."""
+        try:
+            async with self.lock(self.kind.make, client, blocking_timeout=LONGEST_WAIT):
+                await asyncio.sleep(0.01)
+        except LockError as error:
+            raise self.violation(f"nothing fails any more, and process {client} is told: {error}") from error
+
+    async def check_free(self) -> None:
+        """A new process, which has no lost connections, gets the lock at its first attempt."""
+        lock = self.lock(self.kind.rival or self.kind.make, MOST_CLIENTS + self.seen["recoveries"])
+        if not await lock.acquire(blocking=False):
+            raise self.violation("all calls and faults have ended, and the lock is taken")
+        await lock.release()
+
+
+def play_recovery(seed: int, events: int = 2000, mutant: str | None = None, kind: str = "") -> Outcome:
+    """Play one seed; see `tests.simulation.play.play`. By default the seed chooses one of the `KINDS`."""
+    scene = Recovery(seed, events, kind or list(KINDS)[seed // 2 % len(KINDS)])
+    with unconfirmed_releases(scene):
+        return scene.result(seed, mutant)
