@@ -280,3 +280,19 @@ def test_a_name_that_leads_to_a_primary_which_is_cut_off(engine_kind, names):
         assert raw(heir, "EXISTS", "b")
         lock.release()
         redbolt.close()
+
+
+@pytest.mark.slow
+def test_a_lease_is_renewed_on_the_heir_of_a_primary_that_is_cut_off(engine_kind):
+    with LocalCluster(config=("--enable-debug-command", "yes")) as cluster:
+        primary, heir = cluster[0], cluster[3]
+        with redbolt.Lock(cluster.url, "b", 15, renew=True, engine=engine_kind) as lock:
+            eventually(lambda: raw(heir, "KEYS", "b"), LIMIT)
+            ask(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
+            eventually(lambda: info(primary)["cluster_state"] == "fail", LIMIT)
+            ask(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+            eventually(lambda: first_primary(cluster[1]) == heir.port, LIMIT)
+
+            renewed = lock.lease.renewal.renewed
+            eventually(lambda: lock.lease.renewal.renewed > renewed, LIMIT)
+        redbolt.close()

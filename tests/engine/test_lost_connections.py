@@ -18,9 +18,19 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
 
 
+class Firewall(Middlebox):
+    """Not even the end of a forgotten connection gets through."""
+
+    def _pass_on(self, end):
+        if end not in self._forgotten:
+            super()._pass_on(end)
+        else:
+            self._selector.unregister(end)
+
+
 @pytest.fixture
 def middlebox(valkey):
-    with Middlebox(valkey) as made:
+    with Firewall(valkey) as made:
         yield made
 
 
@@ -117,3 +127,21 @@ def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middleb
             return not lock.locked()
 
     eventually(is_answered, timeout=2)
+
+
+@each_way
+@pytest.mark.slow
+def test_the_waiter_of_a_fair_lock_goes_on_after_a_lost_attempt(actors, middlebox, valkey):
+    holder = redbolt.FairLock(valkey.url, "name")
+    lock = actors.lock_on(
+        middlebox.url, lock_type="FairLock", node_timeout=1, blocking_timeout=15, waiting="polling"
+    )
+    assert holder.acquire()
+    waiter = InBackground(lambda: lock.acquire() and lock.release() is None)
+    eventually(lambda: raw(valkey, "EXISTS", "redisson_lock_queue:{name}"))
+
+    connections = len(middlebox.accepted)
+    middlebox.forget()
+    eventually(lambda: len(middlebox.accepted) > connections, what="its next attempt has timed out")
+    holder.release()
+    assert waiter.result(20)

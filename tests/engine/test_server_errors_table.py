@@ -32,7 +32,7 @@ TEXTS = {
     b"BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.": M.PASSING,
     b"MISCONF Errors writing to the AOF file: No space left on device": M.PASSING,
     b"TRYAGAIN Multiple keys request during rehashing of slot": M.PASSING,
-    b"CLUSTERDOWN Hash slot not served": M.PASSING,
+    b"CLUSTERDOWN Hash slot not served": M.OTHER_SERVER,
     b"ERR max number of clients reached": M.PASSING,
     b"upstream failure": M.PASSING,
     b"no upstream host": M.PASSING,

@@ -24,7 +24,7 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
+from redbolt._waiting.wait_loop import TokenInDoubtError, WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
 from redbolt.retry import Retry
 
@@ -168,8 +168,24 @@ process.on_fork(_groups.clear)
 def wait_in_server_queue(
     lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
 ) -> Operation[bool]:
-    """Wait for a fair lock, after a ``first`` attempt that was not granted. Each waiter makes its own
-    attempts, always with the same token, and has its own channel on which the server announces its turn.
+    """Wait for a fair lock, after a ``first`` attempt that was not granted. A waiter whose attempt is on a
+    lost connection has lost its place to the undo, and takes a new one with a new token.
+    """
+    terms = terms._replace(has_other_tokens=terms.token is None)
+    while True:
+        try:
+            return (yield from _wait_with_one_token(lock, engine, terms, first))
+        except TokenInDoubtError as doubt:
+            if terms.retry.count is not None:
+                tries_left = max(1, terms.retry.count - doubt.tries)
+                terms = terms._replace(retry=replace(terms.retry, count=tries_left))
+
+
+def _wait_with_one_token(
+    lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
+) -> Operation[bool]:
+    """Each waiter makes its own attempts, always with the same token, and has its own channel on which the
+    server announces its turn.
     """
     token = terms.token or lock._lock_layout.new_token()
     spec = lock._lock_spec._replace(

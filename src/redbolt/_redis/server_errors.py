@@ -74,7 +74,7 @@ TABLE: Final[tuple[tuple[bool, bytes, Meaning], ...]] = (
     *_code(b"busy", Meaning.PASSING),
     *_code(b"misconf", Meaning.PASSING),
     *_code(b"tryagain", Meaning.PASSING),
-    *_code(b"clusterdown", Meaning.PASSING),
+    *_code(b"clusterdown", Meaning.OTHER_SERVER),  # a primary that is cut off may have been replaced
     (False, b"access a non local key", Meaning.PASSING),  # a script, while its slot moves
     (True, b"err max number of clients", Meaning.PASSING),
     (False, b"upstream", Meaning.PASSING),  # Envoy has no connection to a server

@@ -32,7 +32,15 @@ from redbolt.errors import SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
 
-__all__ = ["LAST_JOIN_NS", "Granted", "QueuePlace", "WaitLoop", "WaitTerms", "leave_queues"]
+__all__ = [
+    "LAST_JOIN_NS",
+    "Granted",
+    "QueuePlace",
+    "TokenInDoubtError",
+    "WaitLoop",
+    "WaitTerms",
+    "leave_queues",
+]
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
 
@@ -42,10 +50,22 @@ _SECOND: Final = 1000 * _MS
 _GAP_NS: Final = 2 * _MS  # after a refusal; also the shortest wait that is worth listening
 _SPLITS: Final = 3  # more split votes in a row are no race: some nodes are held by somebody
 _SPREAD_NS: Final = 100 * _MS  # within which waiters make their last try in an outage
+_DOUBT_NS: Final = 250 * _MS  # an undo that takes longer, while the servers answer, is on a lost connection
 _AT_FRONT: Final = TicketState.FIRST, TicketState.WATCH
 
 LAST_JOIN_NS: Final = 2 * _GAP_NS
 """The time before its deadline at which a waiter stops relying on the queue on the server."""
+
+
+class TokenInDoubtError(Exception):
+    """Ends a wait whose token a late undo may still delete, so that the caller can begin with another.
+
+    Attributes:
+        tries: how many tries the wait has made.
+    """
+
+    def __init__(self, tries: int) -> None:
+        self.tries = tries
 
 
 class QueuePlace(NamedTuple):
@@ -93,6 +113,7 @@ class WaitTerms(NamedTuple):
         deadline_ns: when the waiting ends; None for never.
         token: the caller's own token, or None for a new one with each try.
         waiting: the only way of waiting, or None for the best that the servers have.
+        has_other_tokens: whether the caller can begin again with another token; see `TokenInDoubtError`.
     """
 
     retry: Retry
@@ -101,6 +122,7 @@ class WaitTerms(NamedTuple):
     deadline_ns: int | None
     token: bytes | None = None
     waiting: str | None = None
+    has_other_tokens: bool = False
 
 
 class WaitLoop:
@@ -122,6 +144,7 @@ class WaitLoop:
         self._granted = terms.granted
         self._token = terms.token
         self._waiting = terms.waiting
+        self._has_other_tokens = terms.has_other_tokens
 
         started_ns = terms.started_ns
         self._deadline_ns = NEVER if terms.deadline_ns is None else terms.deadline_ns
@@ -139,6 +162,7 @@ class WaitLoop:
         self._earliest_ns = 0  # of the next try
         self._latest_ns = 0
         self._pause_end_ns = 0  # a try counts from then on
+        self._postponed_ns = 0  # since when its token has kept it from trying; else 0
 
         if terms.deadline_ns is None and terms.retry.count is None:
             waiter.endless_ns = started_ns
@@ -473,6 +497,7 @@ class WaitLoop:
             self._postpone_try(now)
             return False
 
+        self._postponed_ns = 0
         token = self._token or self._waiter.new_token()
         arguments: Arguments = spec.key, token, spec, spec.extra
         if ticket is not None and state is TicketState.RESERVED:
@@ -508,7 +533,15 @@ class WaitLoop:
     def _postpone_try(self, now: int) -> None:
         """Delay the attempt by a moment, because an earlier request with the caller's own token is
         unanswered.
+
+        Raises:
+            TokenInDoubtError: that lasts, and the caller has other tokens.
         """
+        self._postponed_ns = self._postponed_ns or now
+        is_lasting = self._postponed_ns + _DOUBT_NS <= now < self._last_try_ns - _GAP_NS
+        if is_lasting and self._has_other_tokens and not self._engine.unavailable():
+            raise TokenInDoubtError(self._tries)
+
         self._earliest_ns = self._latest_ns = now + _MS
         if self._ticket is not None:
             self._ticket.postpone_try()
