@@ -468,6 +468,7 @@ class Engine:
             return
         if node.unresponsive and not request.command.deletes:
             request.count_vote(index, (FAULT, 0, f"left out until it answers again: {node.cause}"))
+            node.run_agent_by(now + _SLICE_NS)  # it stops checking the nodes of an engine that is not used
         else:
             request.waiting |= 1 << index
         conn = conn_set.conns[index]

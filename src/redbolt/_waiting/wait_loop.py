@@ -542,7 +542,8 @@ class WaitLoop:
         if is_lasting and self._has_other_tokens and not self._engine.unavailable():
             raise TokenInDoubtError(self._tries)
 
-        self._earliest_ns = self._latest_ns = now + _MS
+        pause_ns = min(max(_MS, (now - self._postponed_ns) // 8), _SPREAD_NS)
+        self._earliest_ns = self._latest_ns = now + pause_ns
         if self._ticket is not None:
             self._ticket.postpone_try()
 
