@@ -15,6 +15,12 @@ def pytest_addoption(parser):
     parser.addoption("--at-once", type=int, metavar="N", help="how many cases run at the same time")
 
 
+def pytest_ignore_collect(collection_path, config):
+    """Choosing the pairwise cases takes seconds, which each process of the gate would waste."""
+    is_in_gate = (config.option.quick or config.option.gate) and not config.option.long
+    return True if is_in_gate and collection_path.name == "test_table.py" else None
+
+
 def pytest_generate_tests(metafunc):
     if metafunc.definition.get_closest_marker("recovery"):
         patterns = metafunc.config.getoption("cases", None)
