@@ -280,9 +280,9 @@ class RedisPy(Call):
         addresses = [(host, int(port)) for host, port in (one.split(":") for one in hosts.split(","))]
         if scheme == "sentinel":
             return module.Sentinel(addresses).master_for(service)
-        host, port = addresses[0]
         if scheme == "cluster":
-            return module.RedisCluster(host=host, port=port)
+            return module.RedisCluster(startup_nodes=[module.cluster.ClusterNode(*one) for one in addresses])
+        host, port = addresses[0]
         username, _, password = login.partition(":")
         return module.Redis(host=host, port=port, username=username or None, password=password or None)
 

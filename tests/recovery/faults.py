@@ -120,7 +120,8 @@ class PostgreSQLFailover(Fault):
 
     def end(self):
         self.site.promote()
-        self.site.switch_over(self.site.routes + self.site.watcher_routes)
+        self.site.switch_over(self.site.routes)
+        self.site.switch_over(self.site.watcher_routes)
 
 
 class NameMoves(Fault):
