@@ -533,15 +533,15 @@ MUTANTS = (
         native=(
             Change(
                 CONNECTION,
-                "if not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
-                "if not MUTATED and not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
+                "            if is_overdue:\n",
+                "            if not MUTATED and is_overdue:\n",
             ),
         ),
         pure=(
             Change(
                 PURE_POOL,
-                "                    if request.command.undone and not request.command.deletes:\n",
-                "                    if False:\n",
+                "            conn.node.add_undo(pending_undo, expires_ns)\n\n    def extend_retirement",
+                "            pass\n\n    def extend_retirement",
             ),
         ),
         tests=(f"{RULES}::test_an_undo_is_repeated_before_the_server_ends_the_old_connection",),
