@@ -21,7 +21,7 @@ def is_quick(source: str, name: str) -> bool:
 def test_each_rule_names_tests_that_exist_and_a_quick_one() -> None:
     sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
     known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}
-    assert len(RULES) == 20
+    assert len(RULES) == 21
     for rule in RULES:
         named = re.findall(r"`(test_\w+)`", rule)
         assert set(named) <= set(known), rule

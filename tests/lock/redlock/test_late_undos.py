@@ -126,8 +126,10 @@ def test_an_unanswered_delete_is_a_late_undo_too(engine_of, valkeys, proxies, cl
     assert extend_in_a_thread(engine, KEY) == UNDECIDED
 
 
-def test_an_undo_that_waits_for_a_connection_is_a_late_undo_too(engine_of, valkeys, proxies, clock) -> None:
-    """Only the agent's connection for renewals is left, and the node accepts no new one."""
+def test_an_undo_takes_the_connection_of_the_renewals_and_goes_first(
+    engine_of, valkeys, proxies, clock
+) -> None:
+    """Only that connection is left, and the node accepts no new one."""
     proxies[2].heal()
     engine = engine_of(*(proxy.url for proxy in proxies))
     kept = keep(engine, lease=4.5)  # so short that the connection is not probed as an idle one
@@ -138,7 +140,7 @@ def test_an_undo_that_waits_for_a_connection_is_a_late_undo_too(engine_of, valke
     proxies[2].drop_reply("EXISTS", then="reset")
     assert ask(engine, EXISTS, quorum=3).verdict == UNDECIDED
     engine.undo(KEY, TOKEN, 0b100)
-    eventually(lambda: engine.unavailable(), what="it has tried to connect")
+    eventually(lambda: not raw(valkeys[2], "EXISTS", KEY), what="the undo was sent")
     raw(valkeys[0], "DEL", KEY)
     eventually(lambda: not kept.renewal.busy)
     before = kept.renewal.renewed
