@@ -10,6 +10,7 @@ import inspect
 import os
 import time
 from contextlib import asynccontextmanager, suppress
+from types import MappingProxyType
 
 import redbolt
 
@@ -270,6 +271,8 @@ class RedisPy(Call):
     """The lock of redis-py, which is not renewed. It is the rival of the calls after `install()`."""
 
     is_renewed = False
+    # As a watcher, it must not wait for long at a primary that has fallen silent.
+    group_options = MappingProxyType({"socket_timeout": 0.4, "socket_connect_timeout": 0.4})
 
     @functools.cached_property
     def client(self):
@@ -279,9 +282,10 @@ class RedisPy(Call):
         hosts, _, service = rest.partition("/")
         addresses = [(host, int(port)) for host, port in (one.split(":") for one in hosts.split(","))]
         if scheme == "sentinel":
-            return module.Sentinel(addresses).master_for(service)
+            return module.Sentinel(addresses).master_for(service, **self.group_options)
         if scheme == "cluster":
-            return module.RedisCluster(startup_nodes=[module.cluster.ClusterNode(*one) for one in addresses])
+            seeds = [module.cluster.ClusterNode(*one) for one in addresses]
+            return module.RedisCluster(startup_nodes=seeds, **self.group_options)
         host, port = addresses[0]
         username, _, password = login.partition(":")
         return module.Redis(host=host, port=port, username=username or None, password=password or None)
@@ -294,6 +298,7 @@ class Installed(RedisPy):
     """A call has the timeouts and the retries of its client, which go on while the fault lasts."""
 
     rival = "RedisPy"
+    group_options = MappingProxyType({})
     repeats_release = False  # not before redis-py 8.2
 
     def __init__(self, urls, has_tasks):

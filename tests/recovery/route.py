@@ -186,10 +186,13 @@ class Route:
 
     def vanish(self):
         """Answer nothing from now on, not even a connect: the queue of the port is full."""
+        self._blockers.append(self._listener.dup())  # which keeps the port
         self.shut()
         self.lose()
-        self._blockers.append(socket.create_server((self.host, self.port), backlog=0))
-        self._blockers.append(socket.create_connection((self.host, self.port)))
+        self._blockers[0].listen(0)
+        self._blockers.append(socket.socket())
+        self._blockers[1].setblocking(False)
+        self._blockers[1].connect_ex((self.host, self.port))
         self._call(self._look_for_connects)
 
     def limit(self, room, refuse):

@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tests.recovery.calls import Installed, Once
+from tests.recovery.calls import Installed, InstalledWithToken, Once
 from tests.recovery.trial import FREE_WITHIN, SPARE_WITHIN, Trial
 from tests.support.time_checks import Late
 
@@ -88,6 +88,8 @@ def waiter_gets_its_turn(trial):
         return
     if waiter.error and issubclass(trial.call, Installed) and waiter.ended < trial.normal_from:
         return  # as without install(), an error of the client ends the wait
+    if waiter.error and "could still delete it" in waiter.error and trial.call is InstalledWithToken:
+        return  # the guarantees name the caller's own token on a lost connection
     free = holder.ended + (FREE_WITHIN if holder.error else 0)
     if trial.call.window:
         free = holder.entered + 2 * trial.call.window  # a lost reply can use up a booking

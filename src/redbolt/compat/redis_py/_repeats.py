@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from redbolt._holders.calls import Calls
 from redbolt._redis.commands import Command
 
-__all__ = ["Send", "new_connection", "repeat", "words_of"]
+__all__ = ["Send", "cluster_retries", "new_connection", "repeat", "words_of"]
 
 Send: TypeAlias = Callable[..., Calls]
 """Sends the words of a command, and returns the reply."""
@@ -50,7 +50,7 @@ def repeat(
     """
     pool = getattr(client, "connection_pool", None)
     if pool is None:
-        if error is not None and not _cluster_retries(client):
+        if error is not None and not cluster_retries(client):
             raise error
         return (yield from one_try(partial(_send_by_client, client)))
 
@@ -73,7 +73,8 @@ def repeat(
             yield connection.disconnect
 
 
-def _cluster_retries(client: Any) -> bool:
+def cluster_retries(client: Any) -> bool:
+    """Whether the client of a cluster repeats a command that has failed."""
     attempts = getattr(client, "cluster_error_retry_attempts", None)  # before redis-py 6
     return bool(client.retry.get_retries() if attempts is None else attempts)
 

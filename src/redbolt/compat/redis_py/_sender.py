@@ -21,7 +21,7 @@ from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py._errors import BEHIND, LEFT_OUT, error_of
 from redbolt.compat.redis_py._library import REDIS, Library
 from redbolt.compat.redis_py._pause import current_waiter
-from redbolt.compat.redis_py._repeats import Send, repeat, words_of
+from redbolt.compat.redis_py._repeats import Send, cluster_retries, repeat, words_of
 from redbolt.compat.redis_py._reports import name_of
 from redbolt.compat.redis_py._wrappers import NewToken
 
@@ -213,6 +213,10 @@ class LockSender:
             self._note_failed_release(token, votes.started_ns)
             scripted = after_hang_up(question, votes)
             if scripted and (yield partial(self._run_steps, self._release_by_script(scripted, votes))):
+                return True
+            # The client of a cluster would first time out at a primary that the engine has left already.
+            retries_in_cluster = self._lock_engine.slot is not None and cluster_retries(self.redis)
+            if retries_in_cluster and (yield from self._has_engine_released(token)):
                 return True
             if (yield from self._send_question(question, votes)) is not False:
                 return True
