@@ -233,6 +233,10 @@ cdef void distrust_form(NodeState* node, int command, int variant) noexcept nogi
         note_lack(node)
 
 
+cdef inline bint is_same_command(const PackedCommand* one, const PackedCommand* other) noexcept nogil:
+    return one.length == other.length and memcmp(one.bytes, other.bytes, one.length) == 0
+
+
 cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause, bint gone) noexcept nogil:
     """Give up a connection; its node's vote in the running requests becomes a fault. The mutex is held.
 
@@ -251,7 +255,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef bint waited, at_once, again = False, drains = conn.drains
     cdef bint wanted = conn.is_probed and conn.wanted and not conn.unneeded
     cdef bint is_overdue = not conn.unneeded or (conn.slots and slot_at(conn, 0).due_ns <= now)
-    cdef bint finds_again
+    cdef bint finds_again, is_copy
     cdef char[CAUSE] refusal
     if state == CLOSED:
         return
@@ -303,7 +307,9 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         if reply_slot.undo.expires_ns <= now or not prepared[reply_slot.undo.command].deletes:
             packed_free(reply_slot.undo)
         elif retired != NULL and retired.pending_undo != NULL:
-            if is_overdue:
+            # The undo of an attempt may follow it on the connection, and need not be sent twice.
+            is_copy = pending_undos and is_same_command(retired.pending_undo[pending_undos - 1], reply_slot.undo)
+            if is_overdue and not is_copy:
                 node_add_undo(node, packed_keep(reply_slot.undo))
             retired.pending_undo[pending_undos] = reply_slot.undo
             pending_undos += 1

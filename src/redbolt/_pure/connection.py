@@ -355,6 +355,14 @@ class Connection(Opening):
         self.is_doubted = True
         self.fresh_until_ns = 0
 
+    def _end_doubt(self) -> None:
+        """It has replied, so it was only slow."""
+        if self.is_doubted:
+            self.is_doubted = False  # cleared first: a move that the check below misses raises a new doubt
+            self.keep_fresh(now_ns())
+            if self.opened_ns < self.node.moved_ns:
+                self.doubt()
+
     def _note_reset(self) -> None:
         """It has ended unexpectedly. If it had worked, the node's other connections may be gone too."""
         if self.is_used():
@@ -663,6 +671,7 @@ class Connection(Opening):
             self._note_first_reply(reply)
         if node.unresponsive:
             node.unresponsive = False
+            self._end_doubt()
         if node.unconfirmed:
             node.is_there()
 
@@ -670,6 +679,7 @@ class Connection(Opening):
         """Become ready after the handshake's last reply. Return False if it is the wrong server (BROKEN)."""
         self.node.is_there()
         self.has_shaken_hands = True
+        self.lost = False
         if self._end_if_wrong():
             return False
 

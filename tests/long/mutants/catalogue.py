@@ -533,8 +533,8 @@ MUTANTS = (
         native=(
             Change(
                 CONNECTION,
-                "            if is_overdue:\n",
-                "            if not MUTATED and is_overdue:\n",
+                "if is_overdue and not is_copy:\n",
+                "if not MUTATED and is_overdue and not is_copy:\n",
             ),
         ),
         pure=(
