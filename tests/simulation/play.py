@@ -301,7 +301,11 @@ class Play(Simulation):
             except LockError as error:
                 raise Violation(f"nothing fails any more, and a release does: {error}") from error
         await asyncio.sleep(2 * LIMIT)
-        stored = {(port, server.get(NAME)) for port, server in world.servers.items()}
+        # A delete on a lost connection is repeated after a second, as `tests.simulation.recovery` checks.
+        undetected = {one.port for one in world.sockets.values() if one.is_lost}
+        stored = {
+            (port, server.get(NAME)) for port, server in world.servers.items() if port not in undetected
+        }
         left = {token for _, token in stored - self.past_undo} - self.abandoned - {None}
         if left:
             raise Violation(f"what was released or never granted is left: {left}")
