@@ -46,6 +46,12 @@ def run_job(url, work=lambda: None):
     redbolt.once(url, "name", every=3600, node_timeout=PATIENT)(work)()
 
 
+@pytest.fixture(autouse=True)
+def on_terminal(monkeypatch):
+    """The page's reader types the commands. ``test_where.py`` tries a real terminal, and none."""
+    monkeypatch.setattr("redbolt._cli.output._is_on_terminal", lambda: True)
+
+
 @pytest.fixture
 def watch(monkeypatch):
     """The lines of ``watch``, with an action in the place of each of its pauses."""
@@ -126,6 +132,28 @@ def test_unlock_does_not_claim_to_free_a_permit(valkey):
         assert (done.exit_code, raw(valkey, "GET", "name")) == (1, b"0")
         assert "nothing was freed: it is a semaphore" in done.stdout
     assert "deleted the key, which held the number 1" in step(valkey.url, "unlock NAME", "--yes", "--force")
+
+
+def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
+    semaphore = redbolt.Semaphore(valkey.url, "name", permits=3, node_timeout=PATIENT)
+    raw(valkey, "SET", "name", 1)
+    raw(valkey, "ZADD", "{name}:timeout", 1, "of a dead holder", 2, "of another")
+    seconds = int(raw(valkey, "TIME")[0])
+    raw(valkey, "ZADD", "{name}:timeout", (seconds + 600) * 1000, "of another")
+    assert invoke(valkey.url, "unlock", "name", "--yes", "--force").exit_code == 1
+
+    raw(valkey, "ZADD", "{name}:timeout", (seconds - 1) * 1000, "of another")
+    assert invoke(valkey.url, "unlock", "name", "--yes", "--force").exit_code == 0
+    assert not raw(valkey, "EXISTS", "name")
+    with semaphore:
+        assert raw(valkey, "GET", "name") == b"2"
+
+
+def test_unlock_keeps_a_semaphore_whose_permits_it_may_not_examine(own_server):
+    raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-zcount")
+    url = own_server.url.replace("//", "//clerk:secret@")
+    with redbolt.Semaphore(own_server.url, "name", permits=1, node_timeout=PATIENT):
+        assert "nothing was freed" in step(url, "unlock NAME", "--yes", "--force")
 
 
 # ---- Two holders ran at once ----

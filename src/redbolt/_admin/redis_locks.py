@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import redis
@@ -156,12 +157,16 @@ def _whole_token(url: str, name: str | bytes, held: Held) -> bytes | None:
 
 
 def _count_permits(url: str, key: bytes) -> int:
-    """How many permits of a `Semaphore` with this key are recorded as taken."""
-    with server_for(url, key) as server:
-        try:
-            return int(server.client.zcard(tagged(key) + b":timeout"))
-        except redis.ResponseError:  # the user may not read that key, or it is no semaphore's
-            return 0
+    """How many permits of a `Semaphore` with this key are held. One that cannot be seen to be over counts."""
+    permits = tagged(key) + b":timeout"
+    held = 0
+    # The user may lack a permission, or the key may be no semaphore's.
+    with server_for(url, key) as server, suppress(redis.ResponseError):
+        held = server.client.zcard(permits)
+        if held:  # expired permits stay there until the next acquire
+            seconds, microseconds = server.client.time()
+            held = server.client.zcount(permits, f"({seconds * 1000 + microseconds // 1000}", "+inf")
+    return int(held)
 
 
 def evict(url: str, name: str | bytes, held: Held) -> bool:

@@ -177,7 +177,7 @@ def run(
             max_hold=max_hold or math.inf,
             skipped=0 if is_job else TAKEN,
             succeeded=succeeded,
-            refused=partial(say_where, False, nodes),
+            refused=partial(say_where, False, nodes, failed=True),
         )
     )
 
@@ -218,7 +218,7 @@ def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 def _show_held(nodes: tuple[str, ...], found: list[Held], as_json: bool) -> None:
     show(as_json, [one.as_dict() for one in found], lambda row: f"{row['node']}: {Held(**row)}")
     if not all(one.kind or one.next_run or one.limiter for one in found):
-        say_where(as_json, nodes)
+        say_where(as_json, nodes, failed=_code(found) == UNAVAILABLE)
 
 
 def _code(found: list[Held]) -> int:
@@ -254,7 +254,7 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
                 show(as_json, [held.as_dict()], line)
                 listed += 1
     if not listed:
-        say_where(as_json, nodes)
+        say_where(as_json, nodes, failed=failed > 0)
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
 
 
@@ -336,7 +336,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     for (_, held), row in zip(locks, done, strict=True):
         show(as_json, [row], partial(_released, held))
     if not any(one["released"] for one in done):
-        say_where(as_json, nodes)
+        say_where(as_json, nodes, failed=any("error" in one for one in done))
         sys.exit(FREE)
 
 
@@ -373,9 +373,10 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
         except NodesUnavailable as error:
             [row["error"]] = error.causes.values()
     show(as_json, rows, line)
+    failed = sum("error" not in row for row in rows) <= len(rows) // 2
     if not all(row["reset"] for row in rows):
-        say_where(as_json, nodes)
-    if sum("error" not in row for row in rows) <= len(rows) // 2:
+        say_where(as_json, nodes, failed=failed)
+    if failed:
         sys.exit(UNAVAILABLE)
     sys.exit(0 if any(row["reset"] for row in rows) else FREE)
 
@@ -409,7 +410,7 @@ def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
                 say(f"  hint: {text}")
         say("locks work here" if found["ok"] else "locks do not work everywhere")
     if not found["ok"]:
-        say_where(as_json, nodes, "redbolt:doctor:")
+        say_where(as_json, nodes, "redbolt:doctor:", failed=True)
         sys.exit(FREE)
 
 

@@ -158,7 +158,7 @@ def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bo
             [row],
             lambda _: f"{quoted(id)}  unknown: it was never made, or its id has been forgotten",
         )
-        say_where(as_json, nodes, prefix)
+        say_where(as_json, nodes, prefix, failed=True)
         sys.exit(_WRONG_ID)
     show(as_json, [_order_row(order)], _order_line)
 
@@ -275,7 +275,7 @@ def _stock_on(nodes: tuple[str, ...], prefix: str, as_json: bool, **options: Any
             click.echo(json.dumps({"node": _address(nodes), "error": str(error)}))
         else:
             say(f"redbolt: {error}", err=True)
-        say_where(as_json, nodes, prefix)
+        say_where(as_json, nodes, prefix, failed=True)
         sys.exit(_exit_code(error))
     except ValueError as error:
         raise click.UsageError(str(error)) from None
