@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from copy import copy
+from typing import Any, ClassVar
 
 from redis import exceptions as _redis
 
@@ -51,6 +52,27 @@ def _ended(cause: str) -> bool:
     return cause.rstrip(".").endswith(endings) or "EOF occurred" in cause
 
 
+class _Default:
+    """The default of an error's field, which `LockError` copies to each instance.
+
+    Ray hands an error to another process as a subclass whose ``__getattr__`` asks the original. A plain class
+    attribute would hide the original's value.
+    """
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __get__(self, error: object, kind: type | None = None) -> object:
+        if hasattr(type(error), "__getattr__"):
+            raise AttributeError("the error has no value of its own for this field")
+        return self._value  # for the class, and for an error that `LockError.__init__` has not filled in
+
+
+def _default(value: object) -> Any:
+    """A `_Default` that type checkers accept for a field of any type."""
+    return _Default(value)
+
+
 class RedboltError(_redis.RedisError):
     """Base class of the library's errors. Invalid arguments raise ValueError or TypeError instead."""
 
@@ -73,6 +95,12 @@ class LockError(RedboltError, _redis.LockError):
     result: Any
     message: str | None
     lock_name: str | None
+    _fields_with_defaults: ClassVar[tuple[str, ...]] = ()
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+        cls._fields_with_defaults = tuple(name for name in members if isinstance(members[name], _Default))
 
     def __init__(
         self,
@@ -80,6 +108,8 @@ class LockError(RedboltError, _redis.LockError):
         lock_name: str | bytes | None = None,
         causes: Mapping[str, str] | None = None,
     ) -> None:
+        for name in self._fields_with_defaults:
+            vars(self).setdefault(name, copy(getattr(type(self), name)))
         self.causes: dict[str, str] = dict(causes or {})
         if isinstance(lock_name, bytes):
             if message is not None:
@@ -171,7 +201,7 @@ class TransactionConflict(TransactionError):
     lock. Nothing was written, and the lock is released. ``key`` is that key.
     """
 
-    key: str = ""
+    key: str = _default("")
 
 
 class FingerprintMismatch(LockError):
@@ -189,7 +219,7 @@ class OutOfStock(LockError):
     to the missing quantity.
     """
 
-    short: Mapping[Any, int] = {}
+    short: Mapping[Any, int] = _default({})
 
 
 class OverLimit(OutOfStock):
@@ -208,7 +238,7 @@ class OrderEnded(LockError):
     been sold.
     """
 
-    state: str = "unknown"
+    state: str = _default("unknown")
 
 
 class OutcomeUnknown(LockError):
@@ -222,10 +252,10 @@ class RateLimited(LockTimeout):
     ``limit``, ``remaining``, ``reset_after`` and ``headers`` are those of an `Admission`.
     """
 
-    retry_after: float = 0.0
-    limit: int = 0
-    remaining: int = 0
-    reset_after: float = 0.0
+    retry_after: float = _default(0.0)
+    limit: int = _default(0)
+    remaining: int = _default(0)
+    reset_after: float = _default(0.0)
 
     @property
     def headers(self) -> dict[str, str]:
