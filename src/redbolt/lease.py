@@ -755,7 +755,7 @@ class Lease(StoredLease):
 
 class Loss:
     """Reports whether a lease was lost: before its release it expired, its token was missing on the servers,
-    or it could not be renewed.
+    or it could not be renewed. The object is true only after a loss.
     """
 
     __slots__ = ("_lease",)
@@ -765,6 +765,9 @@ class Loss:
 
     def __repr__(self) -> str:
         return f"<Lost: {self.reason or 'no'}>"
+
+    def __bool__(self) -> bool:
+        return self.is_set()
 
     @property
     def reason(self) -> str:

@@ -64,9 +64,9 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     @property
     def lost(self) -> Lost:
-        """Whether the current lease was lost: ``is_set()`` returns at once, ``await wait(timeout)`` waits for
-        the loss, and ``reason`` is its cause. The object always refers to this lease, also in other tasks and
-        after the next acquire.
+        """Whether the current lease was lost: ``if lock.lost:`` and ``is_set()`` answer at once,
+        ``await wait(timeout)`` waits for the loss, and ``reason`` is its cause. The object always refers to
+        this lease, also in other tasks and after the next acquire.
 
         Raises:
             LockNotOwned: another task holds the lock. That task must read this property and pass the object

@@ -47,9 +47,9 @@ class SyncLock(LockBase, SyncTransactions):
 
     @property
     def lost(self) -> Lost:
-        """Whether the current lease was lost: ``is_set()`` returns at once, ``wait(timeout)`` blocks, and
-        ``reason`` says why. The object keeps referring to this lease, also in other threads and after the
-        next acquire.
+        """Whether the current lease was lost: ``if lock.lost:`` and ``is_set()`` answer at once,
+        ``wait(timeout)`` blocks, and ``reason`` says why. The object keeps referring to this lease, also in
+        other threads and after the next acquire.
 
         Raises:
             LockNotOwned: another thread holds the lock. Read this property there, and pass the object on.
