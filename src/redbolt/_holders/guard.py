@@ -7,14 +7,17 @@ import weakref
 from abc import ABC, abstractmethod
 from asyncio import CancelledError, Task
 from types import TracebackType
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from redbolt._holders.tasks import running_task
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
 from redbolt.errors import LockLost
 
 __all__ = ["AwaitableLoss", "BlockGuard"]
 
 T = TypeVar("T")
+
+_UNENTERED: Final = unentered_warning("guard", "it has guarded nothing", "async with lock.guard()")
 
 
 class AwaitableLoss(Protocol):
@@ -31,7 +34,7 @@ async def _watch(lost: AwaitableLoss, task: Task[Any]) -> Task[Any] | None:
     return task if await lost.wait() else None
 
 
-class BlockGuard(ABC, Generic[T]):
+class BlockGuard(WarnsIfUnentered, ABC, Generic[T]):
     """Acquires a lock for its block unless the task holds it, and cancels the block when the lock is lost. It
     can be used once. ``T`` is what the block gets.
 
@@ -40,6 +43,7 @@ class BlockGuard(ABC, Generic[T]):
     """
 
     def __init__(self) -> None:
+        self._when_freed = _UNENTERED
         self._is_used = False
         self._has_acquired = False  # the guard acquired the lock, and releases it
         self._task: weakref.ref[Task[Any]]
@@ -73,6 +77,7 @@ class BlockGuard(ABC, Generic[T]):
         """The error of a block whose lock was lost."""
 
     async def __aenter__(self) -> T:
+        self._when_freed = NO_WARNING
         task = running_task()
         if task is None or self._is_used:
             raise RuntimeError(

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import forget_block
 from redbolt._holders.statements import watched
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
 from redbolt._lock.sync import SyncLock
@@ -18,6 +19,10 @@ from redbolt.errors import quoted
 __all__ = ["Resumed", "keep_resume_of_mixin", "resume_options"]
 
 LockT = TypeVar("LockT", bound=SyncLock)
+
+_UNENTERED: Final = unentered_warning(
+    "resume", "the token was not checked and the lock is not held", "with lock.resume(token)"
+)
 
 
 def resume_options(lock: LockBase, token: str | bytes | None) -> ResumeOptions:
@@ -37,14 +42,16 @@ def keep_resume_of_mixin(subclass: Any, ours: Any) -> None:
         subclass.resume = vars(others[0])["resume"]
 
 
-class Resumed(Generic[LockT]):
+class Resumed(WarnsIfUnentered, Generic[LockT]):
     """The block of a thread that takes over a lock. ``as`` gives the lock."""
 
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
         self._options = resume_options(lock, token)
+        self._when_freed = _UNENTERED
 
     def __enter__(self) -> LockT:
+        self._when_freed = NO_WARNING
         lock = self._lock
         steps, engine = lock._lock_steps, lock._lock_engine
         bound = steps.exit_of_statement(self)

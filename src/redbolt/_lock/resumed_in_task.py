@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from redbolt._engine.drivers import run_async
 from redbolt._holders.blocks import (
@@ -12,6 +12,7 @@ from redbolt._holders.blocks import (
 from redbolt._holders.helpers import acquire_numbers, number_acquire
 from redbolt._holders.statements import watched
 from redbolt._holders.tasks import awaiting
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.resumed import resume_options
@@ -23,15 +24,21 @@ __all__ = ["AsyncResumed"]
 
 LockT = TypeVar("LockT", bound=AsyncLock)
 
+_UNENTERED: Final = unentered_warning(
+    "resume", "the token was not checked and the lock is not held", "async with lock.resume(token)"
+)
 
-class AsyncResumed(Generic[LockT]):
+
+class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
     """The block of a task that takes over a lock. ``as`` gives the lock."""
 
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
         self._options = resume_options(lock, token)
+        self._when_freed = _UNENTERED
 
     async def __aenter__(self) -> LockT:
+        self._when_freed = NO_WARNING
         lock = self._lock
         steps = lock._lock_steps
         bound = steps.exit_of_statement(self)

@@ -10,6 +10,7 @@ from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller
 from redbolt._holders.reports import ReleaseReport
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt._operations.lock_object import RedisLock
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.keys import Key
@@ -22,7 +23,7 @@ from redbolt.lease import Lease
 __all__ = ["BlockTransaction"]
 
 
-class BlockTransaction(Transaction[Text_co]):
+class BlockTransaction(Transaction[Text_co], WarnsIfUnentered):
     """The steps of a block, for threads and tasks. After an error in any of them, `_abort` has to follow."""
 
     _locks: HeldLocks
@@ -37,6 +38,7 @@ class BlockTransaction(Transaction[Text_co]):
 
     def _prepare(self, caller: Caller) -> HeldLocks:
         """The locks as the calling thread or task is going to hold them."""
+        self._when_freed = NO_WARNING
         if self._blocks is not None:
             raise RuntimeError("a transaction can be used once: call lock.transaction() again")
         locks = HeldLocks(self._call, caller)
