@@ -100,8 +100,6 @@ class Lock(SyncLock):
         several callers with the same token only one enters; on a `RedLock`, rivals may all be refused. From
         then on it is a usual block, with the options of this lock. Nothing waits.
 
-        A cluster has no `Locker`, so take the token from a lock of redis-py there.
-
         Args:
             token: from `Locker.acquire` or `RedLock.lock`, or ``local.token`` of a lock of redis-py.
 

@@ -19,8 +19,9 @@ from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import errors_for
-from redbolt._engine import Votes, chosen
+from redbolt._engine import Engine, Votes, chosen
 from redbolt._engine.drivers import LockSpec, run
+from redbolt._engine.factory import is_of_slot
 from redbolt._operations.by_key import ByKey, acquire_key_in_thread
 from redbolt._profile.keywords import EngineName
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
@@ -81,7 +82,7 @@ class Keys:
 
         if restart_grace is not None:
             nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
-        self._lock_engine, self.engine_choice = chosen(nodes, engine)
+        self._lock_engine, self.engine_choice = chosen(nodes, engine, b"any")  # see `_engine_for`
         if redirects:
             redirect(self)
 
@@ -103,6 +104,11 @@ class Keys:
         """The nodes that store the locks."""
         given = self._given[0]
         return _as_own(self._lock_engine.nodes, (given,) if isinstance(given, Node) else given)
+
+    def _engine_for(self, key: str | bytes) -> Engine:
+        """The engine for a key. In a cluster, that of any slot leads to those of the others."""
+        engine = self._lock_engine
+        return engine.for_key(key_bytes(self._prefix, key)) if is_of_slot(engine) else engine
 
     def _acquire_arguments(
         self, key: str | bytes, timeout: Seconds, tries: int, delay: Seconds, patience: Seconds | None
@@ -127,7 +133,7 @@ class Locker(Keys):
     ``manager.unlock(redlock.Lock(0, resource, token))``.
 
     Args:
-        client: the node (a URL, a ``redis.Redis``, a `Node`), or a sequence of nodes of which a majority
+        client: the node or cluster (a URL, a client, a `Node`), or a sequence of nodes of which a majority
             must agree, as for `RedLock`.
         prefix: prepended to each key. Default none.
         node_timeout: maximum time in seconds for the reply of a node. Default: as for `Lock`, or for a
@@ -166,7 +172,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
-        return acquire_key_in_thread(self._lock_engine, spec, retry, limit, token_of)
+        return acquire_key_in_thread(self._engine_for(key), spec, retry, limit, token_of)
 
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -185,7 +191,7 @@ class Locker(Keys):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it can be retried.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine = self._lock_engine
+        engine = self._engine_for(key)
         return run(self._by_key.release(engine, key, token), engine)
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
@@ -205,6 +211,6 @@ class Locker(Keys):
             NodesUnavailable, SetupError: no quorum of nodes replied.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine = self._lock_engine
+        engine = self._engine_for(key)
         length_ms = lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return run(self._by_key.extend(engine, key, token, length_ms), engine)

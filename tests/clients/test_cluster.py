@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import socket
 import threading
 import time
@@ -28,7 +29,7 @@ from redbolt._local.clients import ask
 from redbolt._local.cluster import info
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.event_loops import on_loop, soon
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
@@ -80,6 +81,55 @@ MAKES: dict[str, Callable[[Any], Any]] = {
     "semaphore": lambda r: r.semaphore("g", 1, 10),
     "several locks": lambda r: r.multi_lock("h", "i", "{h}j", timeout=10),
 }
+
+
+LOCKER_KEYS = [*"abcdef", "task:{}"]  # on all primaries
+
+
+def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalCluster) -> None:
+    locker = redbolt.Locker(cluster.url, prefix="by key:", engine=engine_kind, node_timeout=PATIENT)
+    for key in LOCKER_KEYS:
+        token = locker.acquire(key)
+        assert token is not None
+        assert locker.acquire(key, retry_times=2, retry_delay=0.001) is None
+
+        move = Move(cluster, f"by key:{key}")
+        move.begin()
+        move.keys()
+        assert locker.extend(key, token, 600)
+        move.end()
+        assert raw(move.target, "TTL", f"by key:{key}") > 500
+        assert not locker.release(key, "another token")
+        assert locker.release(key, token)
+
+
+@on_loop
+async def test_a_locker_for_tasks_hands_its_lock_over(engine_kind: str, cluster: LocalCluster) -> None:
+    options: dict[str, Any] = {"prefix": "by task:", "engine": engine_kind, "node_timeout": PATIENT}
+    locker = redbolt.asyncio.Locker(cluster.url, **options)
+    for key in LOCKER_KEYS:
+        first = await locker.acquire(key)
+        assert first is not None
+        waiter = asyncio.ensure_future(locker.acquire(key, retry_delay=0.001, blocking_timeout=60))
+        assert await locker.extend(key, first, 600)
+        assert await locker.release(key, first)
+        token = await waiter
+        assert token is not None
+
+        async with redbolt.asyncio.Lock(cluster.url, key, **options).resume(token):
+            assert not await locker.release(key, token)
+            assert await locker.acquire(key, retry_times=1) is None
+    await redbolt.asyncio.close()
+
+
+def test_a_lock_resumes_from_a_locker_on_a_client(engine_kind: str, cluster: LocalCluster) -> None:
+    with redis.RedisCluster(cluster[0].host, cluster[0].port) as client:
+        locker = pickle.loads(pickle.dumps(redbolt.Locker(client, engine=engine_kind, node_timeout=PATIENT)))
+        token = locker.acquire("export:17")
+        assert client.get("export:17") == token.encode()
+        with Lock(client, "export:17", engine=engine_kind, node_timeout=PATIENT).resume(token):
+            assert client.get("export:17") not in (None, token.encode())
+        assert not client.exists("export:17")
 
 
 @pytest.mark.parametrize("what", MAKES)

@@ -117,6 +117,5 @@ def test_a_cluster_client_with_tls() -> None:
 def test_what_needs_independent_servers_or_several_names() -> None:
     with pytest.raises(ValueError, match="servers that are independent, and one of these is a cluster"):
         redbolt.RedLock(["cluster://a", "redis://b"], "name")
-    for make in (redbolt.Locker, lambda url: redbolt.RedLock([url])):
-        with pytest.raises(ValueError, match="each lock object has one name"):
-            make("cluster://a")
+    with pytest.raises(ValueError, match="each lock object has one name"):
+        redbolt.RedLock(["cluster://a"])

@@ -180,7 +180,7 @@ class WithBlock(Call):
 
 
 class Resume(WithBlock):
-    sites = ("redis", "sentinel")  # a `Locker` refuses a cluster
+    sites = ("redis", "sentinel", "cluster")
     requests = 4  # a `Locker` tries three times
 
     async def use(self, name, wait, block):

@@ -10,12 +10,11 @@ CALLS = {}
 INSTALLED = "`with` on a lock of redis-py after `install()`"
 ON_A_QUORUM = "`with` on a `RedLock` or `ReentrantRedLock`"
 UNCONFIRMED = "`with` on a `Lock` with `confirm_release=False`"
-OF_A_LOCKER = "a call of a `Locker`"
 
 
 def calls_on(server):
     """The rows that apply to a kind of server."""
-    unsupported = {"sentinel": [ON_A_QUORUM], "cluster": [ON_A_QUORUM, OF_A_LOCKER]}.get(server, [])
+    unsupported = {"sentinel": [ON_A_QUORUM], "cluster": [ON_A_QUORUM]}.get(server, [])
     return {text: calls for text, calls in CALLS.items() if text not in unsupported}
 
 
@@ -84,7 +83,7 @@ def local_state(worker):
     worker.do(lock.release)
 
 
-@row(OF_A_LOCKER)
+@row("a call of a `Locker`")
 def locker(worker):
     locker = worker.make("Locker")
     name = new_name()

@@ -38,7 +38,9 @@ def chosen(
         if len(nodes) > 1:
             raise ValueError("a quorum needs servers that are independent, and one of these is a cluster")
         if not key:
-            raise ValueError("in a cluster, each lock object has one name: use a Lock with a name")
+            raise ValueError(
+                "in a cluster, each lock object has one name: use a Lock with a name, or a Locker"
+            )
         from redbolt._engine.cluster import cluster_of  # here: few programs need it
 
         make = partial(_engine_of_server, choice.name)

@@ -16,8 +16,8 @@ class Locker(Keys):
     """Acquires and releases locks by key, for tasks, and stores no tokens; see `redbolt.Locker`.
 
     Args:
-        client: the node (a URL, a client of redis-py or valkey-py, a `Node`), or a sequence of nodes of which
-            a majority must agree, as for `RedLock`.
+        client: the node or cluster (a URL, a client, a `Node`), or a sequence of nodes of which a majority
+            must agree, as for `RedLock`.
         prefix, node_timeout, engine, restart_grace: as for `redbolt.Locker`.
 
     Raises:
@@ -53,10 +53,9 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
-        engine = loop_engine(self._lock_engine)
-        return token_of(
-            await run_async(acquire_key(self._lock_engine, engine, spec, retry, limit, []), engine)
-        )
+        engine = self._engine_for(key)
+        sender = loop_engine(engine)
+        return token_of(await run_async(acquire_key(engine, sender, spec, retry, limit, []), sender))
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -72,7 +71,7 @@ class Locker(Keys):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it is safe to call again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = loop_engine(self._lock_engine)
+        engine = loop_engine(self._engine_for(key))
         return await run_async(self._by_key.release(engine, key, token), engine)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
@@ -90,5 +89,5 @@ class Locker(Keys):
             NodesUnavailable, SetupError: too few nodes answered.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine, length_ms = loop_engine(self._lock_engine), lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        engine, length_ms = loop_engine(self._engine_for(key)), lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return await run_async(self._by_key.extend(engine, key, token, length_ms), engine)
