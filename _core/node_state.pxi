@@ -106,7 +106,7 @@ cdef rb_tls_settings* tls_settings(object given) except NULL:
     settings.verifies = given.verifies
     settings.checks_name = given.checks_name
     settings.least_version = given.least_version
-    settings.verify_flags = rules.verify_flags
+    settings.verify_flags = given.verify_flags
     settings.security_level = rules.security_level
     return settings
 

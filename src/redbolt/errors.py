@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from redis import exceptions as _redis
 
-from redbolt._redis.server_errors import is_setup_fault
+from redbolt._redis.server_errors import advice_for, is_setup_fault
 
 __all__ = [
     "FingerprintMismatch",
@@ -118,6 +118,7 @@ class LockError(RedboltError, _redis.LockError):
         if self.causes:
             details = "; ".join(f"{node}: {cause}" for node, cause in self.causes.items())
             message = f"[{details}]" if message is None else f"{message} [{details}]"
+            message += advice_for(message)
         super().__init__(message)
         # The `args` that redis-py sets depend on its version.
         self.args = () if message is None else (message,)

@@ -48,7 +48,7 @@ class Node:
     Args:
         host: name or numeric address. Default ``"localhost"``.
         port: TCP port. Default 6379.
-        path: path of a unix socket. If it is given, host and port are ignored. Default None.
+        path: path of a unix socket. It replaces host and port; giving both logs a warning. Default None.
         db: database number. Default 0.
         username: ACL user, or None for the default user.
         password: password of the user, or None.
@@ -117,6 +117,8 @@ class Node:
             raise ValueError("unix sockets do not work on Windows: give a host and a port")
         if self.path is not None and not 0 < len(self.path.encode()) <= 107:
             raise ValueError("the path of a unix socket must have from 1 to 107 bytes")
+        if self.path is not None and (self.host not in ("", "localhost") or self.port != 6379):
+            warn_once("a node with the path of a unix socket ignores its host and port: give one address")
 
         protocol = self.protocol
         if protocol is not None and (isinstance(protocol, bool) or protocol not in (2, 3)):
@@ -222,6 +224,8 @@ class Node:
           spelling ``CERT_REQUIRED`` works too.
         - ``ssl_min_version``, ``ssl_ciphers``: the permitted versions and ciphers; by default TLS 1.2 and
           later, with Python's ciphers.
+        - ``ssl_exclude_verify_flags``, ``ssl_include_verify_flags``: names of ``ssl.VerifyFlags``, separated
+          by commas.
 
         Both engines trust the CAs that Python trusts, including ``SSL_CERT_FILE`` and ``SSL_CERT_DIR``. An
         invalid or expired certificate, a missing file, or a port without TLS makes the lock raise
@@ -233,14 +237,15 @@ class Node:
         and ``redbolt.engine(lock)`` says why.
 
         From Python 3.13 on, a trusted CA may be an intermediate one, and ``VERIFY_X509_STRICT`` applies: it
-        refuses, for example, a CA without a key usage. If you cannot replace such a certificate, pass a
-        client of redis-py 7 or later with ``ssl_exclude_verify_flags=[ssl.VERIFY_X509_STRICT]``. Its locks
-        use the pure engine.
+        refuses, for example, a CA made by a plain ``openssl req -x509``, which has no key usage. If you
+        cannot replace such a certificate, add ``ssl_exclude_verify_flags=VERIFY_X509_STRICT`` to the URL. All
+        other checks remain. With Sentinel, this option needs redis-py 7 or later.
 
         Args:
             url: the address. The query may contain ``client_name``, ``protocol``, ``socket_timeout`` and
                 ``socket_connect_timeout`` (seconds), and with TLS the ``ssl_...`` options of redis-py. Other
-                options of redis-py are ignored if they do not affect which server is used.
+                options of redis-py are ignored if they do not affect which server is used. A setting that is
+                given twice with different values, as in ``/1?db=2``, logs a warning.
 
         Raises:
             ValueError: the URL has another scheme, or an option that a lock cannot support.
@@ -257,9 +262,10 @@ class Node:
         If plain connections do not support the settings (TLS, a custom connection class, a credential
         provider), the node stores them in ``dialer``.
 
-        A custom connection class, a credential provider, a ``redis_connect_func``, OCSP or ``verify_flags``
-        needs the pure engine, so ``engine="native"`` raises ``ValueError``. The client's connection class
-        then connects in a background thread.
+        A custom connection class, a credential provider, a ``redis_connect_func``, OCSP, or a verify flag
+        other than ``VERIFY_X509_STRICT`` and ``VERIFY_X509_PARTIAL_CHAIN`` needs the pure engine, so
+        ``engine="native"`` raises ``ValueError``. The client's connection class then connects in a background
+        thread.
 
         With a valkey-py client, you can also catch redbolt's errors by valkey-py's exception classes.
 

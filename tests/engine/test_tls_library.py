@@ -13,6 +13,7 @@ import pytest
 import redis
 
 import redbolt
+from tests.support.command_line import invoke
 from tests.support.programs import finish, program
 from tests.support.tls import Certificate, TlsFront
 
@@ -79,6 +80,45 @@ def test_an_authority_without_a_key_usage_is_judged_as_by_python(engine_kind, va
         assert lock_accepts(front, engine_kind) == python_accepts(front) == (sys.version_info < (3, 13))
         if redis.VERSION >= (7,):
             assert lock_accepts(front, None, ssl_exclude_verify_flags=[ssl.VERIFY_X509_STRICT])
+
+
+# ---- the strict rules ----
+
+EXCLUDED = "ssl_exclude_verify_flags=VERIFY_X509_STRICT"
+
+
+@pytest.fixture
+def lax_url(valkeys, tmp_path):
+    """A server whose certificate fails only the strict rules, which the URL turns on before Python 3.13."""
+    strict = "&ssl_include_verify_flags=VERIFY_X509_STRICT" if sys.version_info < (3, 13) else ""
+    with TlsFront(valkeys[0], signed_by(tmp_path, "-newkey ed25519")) as front:
+        front.ca = str(tmp_path / "root.crt")
+        yield front.url + strict
+        redbolt.close()
+
+
+def test_the_error_names_the_option_that_admits_a_lax_certificate(engine_kind, lax_url):
+    with pytest.raises(redbolt.SetupError, match=f"key usage.*{EXCLUDED}"):
+        redbolt.Lock(lax_url, "name", engine=engine_kind, node_timeout=10).acquire()
+    with redbolt.Lock(f"{lax_url}&{EXCLUDED}", "name", engine=engine_kind, node_timeout=10) as lock:
+        assert lock.owned()
+
+
+def test_the_other_checks_remain_without_the_strict_rules(engine_kind, lax_url):
+    untrusted = f"{lax_url.partition('?')[0]}?{EXCLUDED}"
+    misnamed = f"{lax_url.replace('127.0.0.1', '127.0.1')}&{EXCLUDED}"
+    for url in untrusted, misnamed:
+        with pytest.raises(redbolt.SetupError, match="certificate verify failed") as raised:
+            redbolt.Lock(url, "name", engine=engine_kind, node_timeout=10).acquire()
+        assert EXCLUDED not in str(raised.value)
+
+
+@pytest.mark.parametrize("command", ["ls", "who name", "reset name", "stock show chair", "doctor"])
+def test_the_command_names_and_follows_that_option(lax_url, command):
+    assert invoke(lax_url, *command.split()).output.count(EXCLUDED) == 1
+    done = invoke(f"{lax_url}&{EXCLUDED}", *command.split())
+    assert done.exit_code in (0, 1)
+    assert "certificate" not in done.output
 
 
 # ---- a Python that hides its OpenSSL ----

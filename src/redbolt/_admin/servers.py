@@ -14,6 +14,7 @@ from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.discovery import PLAIN_HANDSHAKE
 from redbolt._clients.host_lists import Address
 from redbolt._clients.tickets import ignoring_tickets
+from redbolt._redis.server_errors import advice_for
 from redbolt.node import Node, NodeLike, as_node
 
 __all__ = ["Server", "address", "literal_pattern", "location", "reason", "server_for", "servers"]
@@ -52,7 +53,8 @@ def location(target: NodeLike) -> str:
 
 def reason(target: NodeLike, error: Exception) -> str:
     """The message of an error, without the passwords that some servers repeat."""
-    return as_node(target).scrubbed(str(error)) or type(error).__name__
+    text = as_node(target).scrubbed(str(error)) or type(error).__name__
+    return text + advice_for(text)
 
 
 def literal_pattern(text: bytes) -> bytes:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
-from redbolt._clients.urls import split_urls
+from redbolt._clients.urls import split_urls, warn_of_repeats
 
 __all__ = ["Address", "HostList", "host_name", "identity_of", "listed", "read_host_list"]
 
@@ -67,6 +67,7 @@ def read_host_list(url: str, scheme: str, port: int, form: str) -> HostList | No
             f"not the URL of a node: its addresses cannot be read; it has the form {form}, with user names"
             " and passwords percent-encoded"
         )
+    warn_of_repeats(query)
     return HostList(
         bool(found[1] or found[2]),
         login + at,

@@ -34,7 +34,8 @@ from redbolt._clients.key_names import KeyForm, key_form, key_form_in_cluster
 from redbolt._clients.pinned import PinnedConnection
 from redbolt._clients.providers import with_borrowed_provider
 from redbolt._clients.tls_settings import TlsSettings, with_name_check
-from redbolt._clients.urls import check_single, normalized, option_names, read_url
+from redbolt._clients.urls import check_single, normalized, option_names, read_url, warn_of_conflicts
+from redbolt._clients.verify_flags import class_for_flags
 
 __all__ = ["settings_of_client", "settings_of_url"]
 
@@ -90,9 +91,10 @@ def settings_of_url(url: str) -> dict[str, Any]:
     dialer = None
     if kind is SSLConnection:
         settings = with_name_check(settings)
-        dialer = _honoured(_tried(_dialer(kind, settings, "TLS"), "the URL"), settings)
+        dialer = _honoured(_tried(_dialer(class_for_flags(settings), settings, "TLS"), "the URL"), settings)
     elif unknown := settings.keys() - _KNOWN - _NEUTRAL:
         raise ValueError(f"the URL has options that a lock cannot honour: {option_names(url, unknown)}")
+    warn_of_conflicts(url)
     return _settings({"host": "", **settings}, dialer)
 
 

@@ -10,13 +10,15 @@ import redis
 
 from redbolt._clients.pinned import PinnedConnection
 from redbolt._clients.tls_library import python_rules
+from redbolt._clients.verify_flags import FLAG_OPTIONS, changed_flags
 
 __all__ = ["TlsSettings", "with_name_check"]
 
 _HONOURED = frozenset({
     "ssl_ca_certs", "ssl_ca_data", "ssl_ca_path", "ssl_cert_reqs", "ssl_certfile", "ssl_check_hostname",
-    "ssl_ciphers", "ssl_keyfile", "ssl_min_version", "ssl_password",
+    "ssl_ciphers", "ssl_keyfile", "ssl_min_version", "ssl_password", *FLAG_OPTIONS,
 })  # fmt: skip
+_CHANGEABLE = int(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
 
 
 class TlsSettings(NamedTuple):
@@ -30,6 +32,7 @@ class TlsSettings(NamedTuple):
         verifies: whether the server's certificate is checked.
         checks_name: whether it has to be for the host of the node.
         least_version: the number of the oldest version permitted; 0: any.
+        verify_flags: the rules for certificates, as in ``ssl.VerifyFlags``.
     """
 
     ca_file: bytes | None
@@ -44,6 +47,7 @@ class TlsSettings(NamedTuple):
     verifies: bool
     checks_name: bool
     least_version: int
+    verify_flags: int
 
     @classmethod
     def of(cls, connection: Any, names: set[str]) -> TlsSettings | None:
@@ -56,6 +60,9 @@ class TlsSettings(NamedTuple):
         try:
             rules = python_rules()
         except OSError:  # SSLKEYLOGFILE cannot be opened, which the client's own class will report
+            return None
+        flags = changed_flags(rules.verify_flags, connection)
+        if (flags ^ int(rules.verify_flags)) & ~_CHANGEABLE:
             return None
         system = None if isinstance(connection, PinnedConnection) else ssl.get_default_verify_paths()
         least = getattr(connection, "ssl_min_version", None)
@@ -73,6 +80,7 @@ class TlsSettings(NamedTuple):
             verifies=connection.cert_reqs != ssl.CERT_NONE,
             checks_name=bool(connection.check_hostname),
             least_version=0 if least == ssl.TLSVersion.MINIMUM_SUPPORTED else int(least),
+            verify_flags=flags,
         )
 
 

@@ -9,13 +9,24 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from redis.connection import parse_url
 
+from redbolt._base.log import warn_once
 from redbolt._clients.client_types import client_behind, is_database
+from redbolt._clients.verify_flags import FLAG_OPTIONS, flags_of, with_flag_names
 
-__all__ = ["check_single", "normalized", "option_names", "read_url", "several_servers", "split_urls"]
+__all__ = [
+    "check_single",
+    "normalized",
+    "option_names",
+    "read_url",
+    "several_servers",
+    "split_urls",
+    "warn_of_conflicts",
+    "warn_of_repeats",
+]
 
 _ENCODE = (
     "if its user name or password has any of / ? # @ : [ ] % in it, give it percent-encoded, as"
@@ -26,6 +37,10 @@ _NEXT_URL = re.compile(rf"[{_SEPARATORS}](?=[A-Za-z][A-Za-z+-]*://)")
 _CERT_REQS = re.compile(
     r"([?&](?:sentinel_)?ssl_cert_reqs=)(?i:(?:ssl\.)?(?:CERT_)?(none|optional|required))(?=&|$)"
 )
+_NAMED = frozenset({
+    "client_name", "db", "host", "password", "port", "protocol", "socket_connect_timeout", "socket_timeout",
+    "ssl_ca_certs", "ssl_cert_reqs", "ssl_certfile", "ssl_check_hostname", "ssl_keyfile", "username",
+})  # fmt: skip
 _SEVERAL = (
     "it lists several servers where one is expected; for a quorum, pass a complete URL for each to RedLock"
     " (on the command line, a --node each), and for a cluster use cluster://host,host"
@@ -61,7 +76,7 @@ def normalized(url: str) -> str:
     scheme, separator, rest = url.strip().partition("://")
     scheme = re.sub(r"^valkey(?=s?$)", "redis", scheme.lower())
     rest = _CERT_REQS.sub(lambda found: f"{found[1]}{found[2].lower()}", rest)
-    return f"{scheme}{separator}{rest}"
+    return f"{scheme}{separator}{with_flag_names(rest)}"
 
 
 def check_single(url: str) -> None:
@@ -82,13 +97,31 @@ def read_url(url: str) -> dict[str, Any]:
     if not problem:
         try:
             settings: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
-            return settings
+            return settings | {name: flags_of(settings[name]) for name in FLAG_OPTIONS if name in settings}
         except ValueError as error:
             option = re.fullmatch(r"Invalid value for .([a-z_]+). in connection URL\.", str(error))
             problem = (
                 f"the value of {option[1]} cannot be used" if option else f"it cannot be read; {_ENCODE}"
             )
     raise ValueError(f"not the URL of a node: {problem}")
+
+
+def warn_of_conflicts(url: str) -> None:
+    """Warn if the valid URL of one server gives a setting twice, with different values."""
+    parts = urlsplit(url)
+    address = {"username": parts.username, "password": parts.password}
+    if parts.scheme in ("redis", "rediss"):
+        address |= {"host": parts.hostname, "port": str(parts.port or ""), "db": parts.path.strip("/")}
+    as_options = urlencode({name: unquote(value) for name, value in address.items() if value})
+    warn_of_repeats(f"{parts.query}&{as_options}")
+
+
+def warn_of_repeats(query: str) -> None:
+    """Warn if the query of a URL has different values for one option."""
+    for name, values in parse_qs(query).items():
+        if len(set(values)) > 1:
+            what = name if name in _NAMED else "an option"  # any other name may be part of a password
+            warn_once(f"a URL gives {what} twice, with different values, and one is ignored: give it once")
 
 
 def _problem(url: str) -> str:

@@ -16,6 +16,7 @@ __all__ = [
     "REDIRECTION",
     "TABLE",
     "Meaning",
+    "advice_for",
     "is_refusal",
     "is_setup_fault",
     "lacks_hello",
@@ -183,6 +184,25 @@ _SETUP_WORDS = (
     r"|(?:^|\s)(?:Authentication\w*|Authorization|NoPermission|Data)Error: |has no socket that a lock can use"
     r"|\[SSL: (?!UNEXPECTED_EOF)|(?i:certificate verify failed)|know no primary with the name"
 )
+
+
+# How OpenSSL's reasons begin if a certificate breaks a rule of VERIFY_X509_STRICT. A cause may be cut short.
+_STRICT_RULES = (
+    r"certificate verify failed: (?:CA cert does not|Missing (?:Authority|Subject) Key|Basic Constraints of"
+    r"|(?:Authority|Subject) Key Identifier|Path length (?:invalid|given)|Key usage keyCertSign"
+    r"|(?:Issuer|Subject) name empty|Empty Subject Alt|cert info signature|Using cert extension"
+    r"|Certificate public key has explicit|invalid CA certificate)"
+)
+
+
+def advice_for(causes: str) -> str:
+    """Return the next step, to be appended to a text with these causes; empty if there is none to add."""
+    if "ssl_exclude_verify_flags" in causes or re.search(_STRICT_RULES, causes) is None:
+        return ""
+    return (
+        " (replace the certificate; or, to turn off only the strict rules that Python applies from 3.13 on,"
+        " add the URL option ssl_exclude_verify_flags=VERIFY_X509_STRICT)"
+    )
 
 
 def is_setup_fault(cause: str) -> bool:

@@ -1,0 +1,93 @@
+"""The URL options ``ssl_include_verify_flags`` and ``ssl_exclude_verify_flags``, with any redis-py."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import ssl
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+from urllib.parse import unquote_plus
+
+from redis.connection import Connection, SSLConnection
+
+__all__ = ["FLAG_OPTIONS", "changed_flags", "class_for_flags", "flags_of", "with_flag_names"]
+
+FLAG_OPTIONS: Final = ("ssl_include_verify_flags", "ssl_exclude_verify_flags")
+_OPTION: Final = r"(?<=[?&])((?:sentinel_)?ssl_(?:in|ex)clude_verify_flags)=([^&#]*)"
+
+
+def with_flag_names(url: str) -> str:
+    """Return the URL with its flags as redis-py spells them. If an option is repeated, all its flags count.
+
+    Raises:
+        ValueError: there is no such flag.
+    """
+    names: dict[str, list[str]] = {}
+    for option, value in re.findall(_OPTION, url):
+        words = re.findall(r"""[^\s,|\[\]()'"]+""", unquote_plus(value))
+        names.setdefault(option, []).extend(_flag_name(option, word) for word in words)
+    return re.sub(_OPTION, lambda found: f"{found[1]}={','.join(names[found[1]])}", url)
+
+
+def _flag_name(option: str, word: str) -> str:
+    short = word.upper().removeprefix("SSL.").removeprefix("VERIFYFLAGS.").removeprefix("VERIFY_")
+    for name, flag in ssl.VerifyFlags.__members__.items():
+        if name in (f"VERIFY_{short}", f"VERIFY_X509_{short}") or word == str(flag.value):
+            return name
+    raise ValueError(
+        f"not the URL of a node: the value of {option} cannot be used; give names of ssl.VerifyFlags, such as"
+        " VERIFY_X509_STRICT, separated by commas"
+    )
+
+
+def flags_of(value: str | Iterable[ssl.VerifyFlags]) -> tuple[ssl.VerifyFlags, ...]:
+    """The flags that redis-py has read from a URL, in a form that can be hashed. Before 7, it leaves text."""
+    return tuple(ssl.VerifyFlags[name] for name in value.split(",")) if isinstance(value, str) else (*value,)
+
+
+def changed_flags(flags: int, connection: Any) -> int:
+    """Return the flags with those that a connection includes, and without those that it excludes."""
+    for flag in getattr(connection, "ssl_include_verify_flags", None) or ():
+        flags |= flag
+    for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
+        flags &= ~int(flag)
+    return int(flags)
+
+
+def class_for_flags(settings: Mapping[str, Any]) -> type:
+    """The class of TLS connections that follows the flags among the settings of a URL."""
+    if settings.keys().isdisjoint(FLAG_OPTIONS):
+        return SSLConnection
+    if "ssl_exclude_verify_flags" in inspect.signature(SSLConnection.__init__).parameters:
+        return SSLConnection
+    if any("ocsp" in name for name in settings):
+        raise ValueError("a URL with options for both OCSP and verify flags needs redis-py 7 or later")
+    return FlagsConnection
+
+
+class FlagsConnection(SSLConnection):
+    """Adds the two options to a redis-py before 7, which offers no way to change its context."""
+
+    def __init__(
+        self, ssl_include_verify_flags: Any = None, ssl_exclude_verify_flags: Any = None, **settings: Any
+    ) -> None:
+        super().__init__(**settings)
+        self.ssl_include_verify_flags = ssl_include_verify_flags
+        self.ssl_exclude_verify_flags = ssl_exclude_verify_flags
+
+    def _connect(self) -> ssl.SSLSocket:
+        context = ssl.create_default_context()
+        context.check_hostname = bool(self.check_hostname)
+        context.verify_mode = self.cert_reqs
+        context.verify_flags = ssl.VerifyFlags(changed_flags(context.verify_flags, self))
+        if self.certfile or self.keyfile:
+            context.load_cert_chain(self.certfile, self.keyfile, self.certificate_password)
+        if self.ca_certs or self.ca_path or self.ca_data:
+            context.load_verify_locations(self.ca_certs, self.ca_path, self.ca_data)
+        if (least := getattr(self, "ssl_min_version", None)) is not None:
+            context.minimum_version = least
+        if ciphers := getattr(self, "ssl_ciphers", None):
+            context.set_ciphers(ciphers)
+        with Connection._connect(self) as plain:  # type: ignore[no-untyped-call]
+            return context.wrap_socket(plain, server_hostname=self.host)  # it takes over the descriptor
