@@ -65,7 +65,7 @@ class _Default:
     def __get__(self, error: object, kind: type | None = None) -> object:
         if hasattr(type(error), "__getattr__"):
             raise AttributeError("the error has no value of its own for this field")
-        return self._value  # for the class, and for an error that `LockError.__init__` has not filled in
+        return self._value  # for the class, and for a subclass that skips `LockError.__init__`
 
 
 def _default(value: object) -> Any:
@@ -108,8 +108,7 @@ class LockError(RedboltError, _redis.LockError):
         lock_name: str | bytes | None = None,
         causes: Mapping[str, str] | None = None,
     ) -> None:
-        for name in self._fields_with_defaults:
-            vars(self).setdefault(name, copy(getattr(type(self), name)))
+        self._set_defaults()
         self.causes: dict[str, str] = dict(causes or {})
         if isinstance(lock_name, bytes):
             if message is not None:
@@ -124,6 +123,10 @@ class LockError(RedboltError, _redis.LockError):
         self.args = () if message is None else (message,)
         self.message, self.lock_name = message, lock_name
 
+    def _set_defaults(self) -> None:
+        for name in self._fields_with_defaults:
+            vars(self).setdefault(name, copy(getattr(type(self), name)))
+
     def __reduce__(self) -> tuple[object, ...]:
         state = {name: value for name, value in vars(self).items() if name != "result"}  # it may not pickle
         return _rebuild, (type(self), self.args), state
@@ -132,6 +135,7 @@ class LockError(RedboltError, _redis.LockError):
 def _rebuild(kind: type[LockError], args: tuple[object, ...]) -> LockError:
     error = kind.__new__(kind)
     error.args = args
+    error._set_defaults()  # the pickles of earlier releases lack them
     return error
 
 

@@ -38,13 +38,21 @@ def test_a_field_arrives_in_a_forwarded_error_and_in_a_pickle(kind, name, defaul
 def test_the_class_and_a_pickle_without_the_field_have_the_default(kind, name, default, value):
     error = kind("message")
     delattr(error, name)  # as in the pickles of earlier releases
-    assert getattr(pickle.loads(pickle.dumps(error)), name) == getattr(kind, name) == default
+    assert vars(pickle.loads(pickle.dumps(error)))[name] == getattr(kind, name) == default
 
 
 def test_no_error_class_has_a_plain_default():
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, Exception)]
     members = [(name, value) for kind in kinds for name, value in vars(kind).items()]
     assert not [name for name, value in members if name[0] != "_" and not hasattr(value, "__get__")]
+
+
+def test_a_subclass_that_skips_the_constructor_has_the_defaults():
+    class Fake(redbolt.RateLimited):
+        def __init__(self):
+            self.retry_after = 3.0
+
+    assert Fake().headers == {"Retry-After": "3"}
 
 
 def test_errors_do_not_share_a_default():
