@@ -126,6 +126,10 @@ class RedLock(QuorumLock, Lock):
     An object with a name supports both ways, and their locks exclude one another. Listing a server twice is
     an error.
 
+    ``retry_count`` and ``retry_delay`` are for the manager style. It also follows ``prefix``, ``quorum``,
+    ``node_timeout``, ``engine``, ``clock_drift_factor``, ``restart_grace`` and the options for replicas. The
+    others are for the lock with a name. An option that a style cannot follow causes one warning in the log.
+
     Without a ``node_timeout``, a short limit applies to the remaining servers when the answers of a quorum
     are split, and to the server with the queue of waiters while a majority of the others is available. It is
     at least 50 ms, and follows from the time that a majority has recently taken to answer:
@@ -175,7 +179,7 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        spec = self._by_key.spec_for(resource, self._checked_ttl(ttl_ms))
+        spec = self._resource_spec(resource, ttl_ms)
         return acquire_key_in_thread(self._lock_engine, spec, self._manager_retry, None, grant)
 
     def unlock(self, resource: str | bytes, token: str | bytes) -> bool:

@@ -99,6 +99,8 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     """A `ReentrantLock` on a quorum of independent servers: the thread that holds it can acquire it again,
     and it survives the loss of a minority. On each server the data is that of Redisson's RLock.
 
+    It has no manager style, so ``retry_count`` and ``retry_delay`` only cause a warning: use ``retry``.
+
     Args:
         clients: the nodes, as for `RedLock`.
         name: name of the lock.

@@ -5,7 +5,7 @@ the lock.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NoReturn, Unpack
+from typing import Any, Final, NoReturn, Unpack
 
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, whole
 from redbolt._base.clock import now_ns
@@ -16,6 +16,12 @@ from redbolt._engine.drivers import LockSpec, Operation, Sender
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import unexpected
 from redbolt._lock.base import OPTIONS, LockBase, with_prefix_of
+from redbolt._lock.redlock_styles import (
+    MANAGER_DEFAULTS,
+    ignored_by_manager,
+    warn_in_manager_style,
+    warn_in_named_style,
+)
 from redbolt._operations.by_key import ByKey
 from redbolt._profile import native
 from redbolt._profile.keywords import EngineName, WaitingMethod
@@ -25,6 +31,9 @@ from redbolt.node import Node, NodeLike, as_nodes, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Grant", "QuorumLock", "grant", "is_resource"]
+
+_RETRY_COUNT: Final[int] = MANAGER_DEFAULTS["retry_count"]
+_RETRY_DELAY: Final[float] = MANAGER_DEFAULTS["retry_delay"]
 
 
 class Grant(dict[str, Any]):
@@ -54,6 +63,7 @@ class QuorumLock(LockBase):
 
     _option_names = (*OPTIONS, "quorum", "retry_count", "retry_delay", "clock_drift_factor")
     _manager_retry: Retry
+    _manager_ignores: tuple[str, ...]
     _by_key: ByKey
 
     @constructor_of("RedLock")
@@ -73,8 +83,8 @@ class QuorumLock(LockBase):
         node_timeout: Seconds = REDLOCK_LIMIT,
         engine: EngineName | None = None,
         quorum: int | None = None,
-        retry_count: int = 3,
-        retry_delay: Seconds = 0.2,
+        retry_count: int = _RETRY_COUNT,
+        retry_delay: Seconds = _RETRY_DELAY,
         clock_drift_factor: float = DRIFT_FACTOR,
         max_handoffs: int = MAX_HANDOFFS,
         local_queue: bool = True,
@@ -108,7 +118,14 @@ class QuorumLock(LockBase):
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
-    _base_init = __init__
+        if name is not None and (retry_count is not _RETRY_COUNT or retry_delay is not _RETRY_DELAY):
+            has_both_styles = retry is not None and not self._layout_type.is_reentrant
+            if not has_both_styles:
+                warn_in_named_style(self._lock_profile)
+
+    def _base_init(self, **given: Any) -> None:
+        # The pickles of earlier versions have the defaults as if the user had passed them.
+        QuorumLock.__init__(self, **_without_defaults(given))
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
         return b"" if name is None else key_bytes(prefix, name)
@@ -119,15 +136,24 @@ class QuorumLock(LockBase):
         given = profile.given
         checked = profile.options
         tries = check_tries(given["retry_count"], "retry_count")
-        spec = LockSpec(b"", 0, checked.quorum, 0, checked.node_timeout_ns, errors=checked.errors)
+        spec = LockSpec(
+            b"",
+            0,
+            checked.quorum,
+            0,
+            checked.node_timeout_ns,
+            confirmation=profile.spec.confirmation,
+            errors=checked.errors,
+        )
         profile.attributes.update(
             _manager_retry=Retry(tries, seconds(given["retry_delay"], "retry_delay", zero=True)),
+            _manager_ignores=ignored_by_manager(profile),
             _by_key=ByKey(spec, checked.drift_factor, profile.prefix, with_own_names(nodes)),
         )
         return profile
 
     def _init_arguments(self) -> dict[str, Any]:
-        arguments = super()._init_arguments()
+        arguments = _without_defaults(super()._init_arguments())
         del arguments["client"]
         return {**arguments, "clients": self._lock_profile.nodes}
 
@@ -141,6 +167,30 @@ class QuorumLock(LockBase):
             " which cannot tell alone whether the lock is held; use a Lock on that server"
         )
 
+    def _resource_spec(self, resource: str | bytes, ttl_ms: int) -> LockSpec:
+        """Check the arguments of `RedLock.lock`, and warn of the options that it does not follow."""
+        if (
+            self._manager_ignores
+            or not (self.blocking and self.raise_on_release_error)
+            or self.blocking_timeout is not None
+            or self._on_lost is not None
+            or self.retry is not self._lock_profile.attributes["retry"]
+        ):
+            self._warn_of_ignored()
+        return self._by_key.spec_for(resource, self._checked_ttl(ttl_ms))
+
+    def _warn_of_ignored(self) -> None:
+        """Add the options that may differ within a profile to `_manager_ignores`, and warn of all."""
+        may_wait = self._manager_retry.count != 1
+        is_ignored = {
+            "blocking": may_wait and not self.blocking,
+            "blocking_timeout": self.blocking_timeout is not None and (may_wait or self.blocking_timeout > 0),
+            "retry": self.retry != self._lock_profile.attributes["retry"],
+            "raise_on_release_error": not self.raise_on_release_error,
+            "on_lost": self._on_lost is not None,
+        }
+        warn_in_manager_style([*self._manager_ignores, *filter(is_ignored.get, is_ignored)])
+
     def _checked_ttl(self, ttl_ms: int) -> int:
         return lease_ms(
             min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._lock_profile.options.drift_factor, "ttl_ms"
@@ -153,5 +203,18 @@ class QuorumLock(LockBase):
 
 
 def is_resource(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Whether `RedLock.extend` was called in the manager style."""
-    return "resource" in kwargs or bool(args and isinstance(args[0], (str, bytes)))
+    """Whether `RedLock.extend` was called in the manager style. Text alone is a duration, as in "15m"."""
+    if not args or not isinstance(args[0], (str, bytes)):
+        return "resource" in kwargs
+    if len(args) == 1:
+        return not kwargs.keys() <= {"replace_ttl"}
+    return len(args) > 2 or isinstance(args[1], (str, bytes))
+
+
+def _without_defaults(arguments: dict[str, Any]) -> dict[str, Any]:
+    """The arguments of a constructor, less those of the manager style that equal their defaults."""
+    return {
+        name: value
+        for name, value in arguments.items()
+        if name not in MANAGER_DEFAULTS or value != MANAGER_DEFAULTS[name]
+    }

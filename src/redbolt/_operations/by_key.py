@@ -30,7 +30,7 @@ class ByKey(NamedTuple):
     """Acquires, extends and releases plain keys. It keeps no state.
 
     Attributes:
-        spec: the quorum, the node timeout and the errors.
+        spec: the quorum, the node timeout, the confirmation by replicas and the errors.
         drift_factor: the maximum clock drift, as a fraction of a lease.
         prefix: the beginning of each key.
         renaming_nodes: the nodes whose client may change the names of keys.
@@ -83,7 +83,7 @@ class ByKey(NamedTuple):
         spec = self.spec_for(name, length_ms)
         token = token_bytes(given)
 
-        votes = sender.votes()
+        votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
         yield Round(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, spec, "cannot extend")
@@ -126,7 +126,7 @@ def _get_grant(
     ``attempts`` only ever gets votes. Its type is open because `WaitLoop` gives a lease to waiters that
     accept a hand-off, which this one does not.
     """
-    votes = sender.votes()
+    votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
     attempts.append(votes)
     if (yield Attempt(votes, spec.arguments(None))):
         return votes

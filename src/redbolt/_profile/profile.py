@@ -20,10 +20,21 @@ from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, 
 from redbolt._waiting.table import table_for
 from redbolt.node import Node, with_grace, with_own_names
 
-__all__ = ["Profile", "known", "latest_profile", "profile_for"]
+__all__ = ["DefaultCount", "DefaultDelay", "Profile", "known", "latest_profile", "profile_for"]
+
+
+class DefaultCount(int):
+    """A ``retry_count`` that the user has not chosen."""
+
+
+class DefaultDelay(float):
+    """A ``retry_delay`` that the user has not chosen."""
+
 
 _MOST: Final = 512
-_IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout))
+_IMMUTABLE: Final = frozenset(
+    (type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout, DefaultCount, DefaultDelay)
+)
 
 known: Final[dict[Hashable, Profile]] = {}
 """The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds its templates."""

@@ -85,7 +85,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec, engine = (
-            self._by_key.spec_for(resource, self._checked_ttl(ttl_ms)),
+            self._resource_spec(resource, ttl_ms),
             loop_engine(self._lock_engine),
         )
         return grant(

@@ -1,0 +1,61 @@
+"""Warnings for the options of a lock on a quorum that only one of its two styles can follow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from redbolt._base.log import warn_once
+from redbolt._profile.options import MAX_HANDOFFS
+from redbolt._profile.profile import DefaultCount, DefaultDelay, Profile
+
+__all__ = ["MANAGER_DEFAULTS", "ignored_by_manager", "warn_in_manager_style", "warn_in_named_style"]
+
+MANAGER_DEFAULTS: Final[Mapping[str, Any]] = {
+    "retry_count": DefaultCount(3),
+    "retry_delay": DefaultDelay(0.2),
+}
+"""The options that only the manager style has."""
+
+_ATTEMPTS: Final = "set its attempts with retry_count= and retry_delay="
+_WITH_NAME: Final = "give the RedLock a name, and use a with statement or acquire()"
+_ADVICE: Final = {
+    **dict.fromkeys(("blocking_timeout", "retry", "sleep"), _ATTEMPTS),
+    "blocking": "pass retry_count=1 for a single attempt",
+    "renew": f"call extend() before the lease ends, or {_WITH_NAME}",
+}
+
+
+def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
+    """The options of a profile that ask for something that the manager style does not do.
+
+    ``timeout`` is not among them, since each call replaces it by its ``ttl_ms``.
+    """
+    given = profile.given
+    options = profile.options
+    is_ignored = {
+        "sleep": profile.attributes["sleep"] != 0.1,
+        "renew": given["renew"],
+        "max_hold": given["max_hold"] is not None,
+        "fence": options.fence,
+        "confirm_release": not options.confirm_release,
+        "waiting": options.waiting not in (None, "polling"),
+        "max_handoffs": given["max_handoffs"] not in (0, MAX_HANDOFFS),
+    }
+    return tuple(name for name, ignored in is_ignored.items() if ignored)
+
+
+def warn_in_manager_style(names: Iterable[str]) -> None:
+    """Warn that `RedLock.lock` does not follow these options."""
+    for name in names:
+        warn_once(f"{name} has no effect on RedLock.lock() and unlock(): {_ADVICE.get(name, _WITH_NAME)}")
+
+
+def warn_in_named_style(profile: Profile) -> None:
+    """Warn of the options of the manager style that a lock with a name was given."""
+    for name, default in MANAGER_DEFAULTS.items():
+        if profile.given[name] is not default:
+            warn_once(
+                f"{name} is for RedLock.lock(), and has no effect on acquire() or a with statement: set their"
+                " attempts with retry=redbolt.Retry(count=..., delay=...)"
+            )
