@@ -11,8 +11,8 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.calls import make_calls
+from redbolt._holders.multi import Limits
 from redbolt._holders.multi_blocks import end_blocks, remove_watches
-from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import ReleaseReport
 from redbolt._holders.statements import watched
 from redbolt._lock.multi import MultiBase
@@ -54,11 +54,15 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     starts over. So a block always begins with all locks held. ``max_hold`` counts for each lock from its own
     grant. The attribute ``locks`` has the individual locks, where you can read ``lost``.
 
+    Each lock keeps its options. The end of a ``with`` block logs a failed release instead of raising the
+    error if all locks have ``raise_on_release_error=False``.
+
     Args:
         locks: locks of any classes and on any servers.
-        blocking: whether `acquire` waits while one of them is taken. Default True.
-        blocking_timeout: longest waiting time in seconds for all of them together. None (the default): no
-            limit.
+        blocking: whether `acquire` waits while one of them is taken. Default: True with a
+            ``blocking_timeout``, and otherwise as that lock says.
+        blocking_timeout: longest waiting time in seconds for all of them together. None (the default): each
+            lock has its own limit, if any.
 
     Raises:
         ValueError, TypeError: there is no lock, one is not a lock for threads, or one is named twice.
@@ -89,7 +93,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             _undo_acquire(pairs)
             raise
 
-    def _take_each(self, pairs: Pairs, limits: tuple[bool, float | None]) -> bool:
+    def _take_each(self, pairs: Pairs, limits: Limits) -> bool:
         """Acquire the locks one after the other."""
         locks = self.locks
         calls = self._acquire_calls(
@@ -133,7 +137,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
 
     def _acquire_or_raise(self, blocking: bool | None = None, timeout: float | None = None) -> None:
         if not self.acquire(blocking, timeout):
-            raise self._timeout_error()
+            make_calls(self._timeout_calls(self.locks[0]._current_caller()))
 
     def __enter__(self) -> Self:
         bound = self.locks[0]._lock_steps.exit_of_statement(self)
@@ -151,7 +155,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             else:  # a subclass or a mock has replaced it
                 acquired = self.acquire()
             if not acquired:
-                raise self._timeout_error()
+                make_calls(self._timeout_calls(caller))
 
             for lock, block, lease in blocks:
                 lock._lock_steps.begin_block(lock, block, lease)
@@ -175,7 +179,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             block = lock._lock_steps.end_sole_block(lock, caller)
             if block is None:  # it has to be found by its anchor, or has more to release or to report
                 anchor = anchor_of_block()
-                make_calls(end_blocks(anchor, locks, caller, error, self.release, SyncLock._end_block, ended))
+                make_calls(end_blocks(anchor, locks, caller, error, self, SyncLock._end_block, ended))
                 return
             ended.append(block)
 
@@ -183,7 +187,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             self.release()
         except LockError as problem:
             remove_watches(ended)
-            report_release_error(problem, error)
+            self._report_release_error(problem, error)
         remove_watches(ended)
 
 

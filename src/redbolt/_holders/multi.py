@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._holders.calls import Calls
 from redbolt.errors import LockError
 
-__all__ = ["Group", "Operations", "acquire_all", "release_all"]
+__all__ = ["Group", "Limits", "Operations", "acquire_all", "refused_among", "release_all"]
+
+L = TypeVar("L")
 
 Group: TypeAlias = tuple[int, ...]
+Limits: TypeAlias = tuple[bool | None, float | None]
+"""Whether to wait, and how many seconds at most for all locks. None: as each lock says."""
+
+# The lock at which the last acquire of this thread or task gave up. It cannot be part of the result, since
+# the ``acquire`` of a subclass passes only a bool on.
+_refused: ContextVar[weakref.ref[Any] | None] = ContextVar("redbolt.refused", default=None)
 
 
 class Operations(NamedTuple):
@@ -28,20 +38,21 @@ class Operations(NamedTuple):
         at_once: acquires a group if all of its locks are free; None if that is impossible.
     """
 
-    acquire: Callable[[int, bool, float | None], Any]
+    acquire: Callable[[int, bool | None, float | None], Any]
     release: Callable[[int], Any]
     held: Callable[[int], bool]
     refresh: Callable[[int, int], Any] | None = None
     at_once: Callable[[Group], Any] | None = None
 
 
-def acquire_all(groups: Sequence[Group], locks: Operations, limits: tuple[bool, float | None]) -> Calls:
+def acquire_all(members: Sequence[Any], groups: Sequence[Group], locks: Operations, limits: Limits) -> Calls:
     """Acquire all locks, or none. If one goes to another holder during the wait for the next, start again.
 
     Args:
-        groups: the indexes of the locks, those of one server together.
+        members: the locks.
+        groups: their indexes, those of one server together.
         locks: their operations.
-        limits: whether to wait, and how many seconds at most for all of them.
+        limits: how to wait for them.
 
     Returns:
         Whether the caller holds them.
@@ -60,12 +71,28 @@ def acquire_all(groups: Sequence[Group], locks: Operations, limits: tuple[bool, 
             yield from _undo(taken, locks.release)
             raise
         yield from _undo(taken, locks.release)
-        if not acquired or not blocking or (deadline_ns is not None and now_ns() >= deadline_ns):
+
+        waits = any(lock.blocking for lock in members) if blocking is None else blocking
+        if not acquired or not waits or (deadline_ns is not None and now_ns() >= deadline_ns):
+            missing = (weakref.ref(lock) for index, lock in enumerate(members) if index not in taken)
+            _refused.set(next(missing, None))
             return False
 
 
+def refused_among(members: Sequence[L]) -> L | None:
+    """The lock that the caller's `acquire_all` has just failed to get, if it is known and one of these."""
+    reference = _refused.get()
+    _refused.set(None)
+    refused = None if reference is None else reference()
+    return next((lock for lock in members if lock is refused), None)
+
+
 def _acquire_each(
-    groups: Sequence[Group], locks: Operations, taken: dict[int, int], blocking: bool, deadline_ns: int | None
+    groups: Sequence[Group],
+    locks: Operations,
+    taken: dict[int, int],
+    blocking: bool | None,
+    deadline_ns: int | None,
 ) -> Calls:
     """Acquire one lock after the other, until one stays taken. They are added to ``taken``."""
     for group in groups:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.valkey_errors import PLAIN, Errors
-from redbolt.errors import LockTimeout, quoted
+from redbolt._holders.multi import Limits
+from redbolt._holders.released_at_end import report_release_error
+from redbolt.errors import LockError, LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "waiting_limits"]
 
 
 class _WaitDefaults(Protocol):
-    """A lock or multi-lock, with the options that say how long its acquires wait."""
+    """A lock, with the options that say how long its acquires wait."""
 
     @property
     def blocking(self) -> bool: ...
@@ -26,11 +28,22 @@ class _Member(Protocol):
     """The methods that a multi-lock needs of its locks, on any backend."""
 
     @property
+    def blocking(self) -> bool: ...
+    @property
     def held(self) -> bool: ...
     def left(self) -> float: ...
 
 
+class _DefaultTrue(int):
+    """A default that a signature shows as True, and that differs from a True that the user has passed."""
+
+    def __repr__(self) -> str:
+        return "True"
+
+
 L = TypeVar("L", bound=_Member)
+
+_AS_MEMBERS: Final = cast(bool, _DefaultTrue(1))
 
 
 class MultiLockBase(Generic[L]):
@@ -38,25 +51,29 @@ class MultiLockBase(Generic[L]):
 
     Attributes:
         locks: the locks, in the order in which they are acquired.
-        blocking, blocking_timeout: as for `redbolt.Lock`, for all of them together.
+        blocking_timeout: as for `redbolt.Lock`, for all of them together.
 
     Raises:
         ValueError, TypeError: there is no lock, one is of another module, or one is there twice.
     """
 
-    __slots__ = ("__weakref__", "blocking", "blocking_timeout", "locks")
+    __slots__ = ("__weakref__", "_own_blocking", "blocking_timeout", "locks")
 
     _member_type: type[L]
+    _own_blocking: bool | None  # None if the user has not chosen
 
     @constructor_of("MultiLock")
     def __init__(
         self,
         *locks: L | Iterable[L],
-        blocking: bool = True,
+        blocking: bool = _AS_MEMBERS,
         blocking_timeout: Seconds | None = None,
     ) -> None:
         self._arrange_locks(locks)
-        self.blocking = True if blocking is True else check_bool(blocking, "blocking")
+        if blocking is _AS_MEMBERS:
+            self._own_blocking = None
+        else:
+            self._own_blocking = True if blocking is True else check_bool(blocking, "blocking")
         self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
 
     def _arrange_locks(self, locks: Sequence[L | Iterable[L]]) -> None:
@@ -84,6 +101,13 @@ class MultiLockBase(Generic[L]):
 
         self.locks = tuple(map(by_id.__getitem__, sorted(by_id)))
 
+    def __getstate__(self) -> object:
+        """The state in the form that earlier versions have, so that they can load it."""
+        attributes, slots = cast("tuple[object, dict[str, object]]", super().__getstate__())
+        own = slots.pop("_own_blocking")
+        slots["blocking"] = True if own is None and self.blocking else own
+        return attributes, slots
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {', '.join(map(repr, self.locks))}>"
 
@@ -91,6 +115,21 @@ class MultiLockBase(Generic[L]):
     def _lock_id(lock: Any) -> tuple[Any, ...]:
         """Identifies a lock by its servers and name, in a form that sorts the same in all processes."""
         raise NotImplementedError
+
+    @property
+    def blocking(self) -> bool:
+        """Whether `acquire` waits for each of the locks. You can assign to it."""
+        if self._own_blocking is not None:
+            return self._own_blocking
+        return self.blocking_timeout is not None or all(lock.blocking for lock in self.locks)
+
+    @blocking.setter
+    def blocking(self, blocking: bool) -> None:
+        self._own_blocking = blocking
+
+    @blocking.deleter
+    def blocking(self) -> None:  # `unittest.mock.patch` deletes an attribute before it restores it
+        del self._own_blocking
 
     @property
     def held(self) -> bool:
@@ -103,13 +142,28 @@ class MultiLockBase(Generic[L]):
         """
         return min(float(lock.left()) for lock in self.locks)
 
-    def _not_acquired(self, keys: list[bytes], errors: Errors = PLAIN) -> LockTimeout:
-        """The error of a ``with`` statement that did not get the locks with these keys."""
-        names = ", ".join(map(quoted, keys))
-        return errors.LockTimeout(f"the locks {names} were not acquired together in the time given", keys[0])
+    def _not_acquired(
+        self, keys: list[bytes], refusal: tuple[bytes, LockError] | None = None, errors: Errors = PLAIN
+    ) -> LockTimeout:
+        """The error of a ``with`` statement that did not get the locks with these keys.
 
-    def _wait_limits(self, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
-        return waiting_limits(self, blocking, timeout)
+        ``refusal`` has the key of the lock that stayed taken, and the error that says why.
+        """
+        failure = f"the locks {', '.join(map(quoted, keys))} were not acquired together in the time given"
+        if refusal is None:
+            return errors.LockTimeout(failure, keys[0])
+        key, reason = refusal
+        return errors.LockTimeout(f"{failure}; {reason}", key)
+
+    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
+        """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""
+        report_release_error(problem, error)
+
+    def _wait_limits(self, blocking: bool | None, timeout: Seconds | None) -> Limits:
+        """Check the arguments of one acquire. A time limit for all locks means that each is waited for."""
+        blocking = self._own_blocking if blocking is None else check_bool(blocking, "blocking")
+        limit = self.blocking_timeout if timeout is None else _waiting_time(timeout)
+        return True if blocking is None and limit is not None else blocking, limit
 
 
 def waiting_limits(

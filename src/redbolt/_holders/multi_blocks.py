@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from types import MethodType
-from typing import Any
+from typing import Any, Protocol
 
 from redbolt._holders.any_lease import LeaseT
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block
 from redbolt._holders.callers import Caller, Owned, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import release_all
-from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.statements import watch_block
 from redbolt.errors import LockError
 
 __all__ = ["begin_blocks", "end_blocks", "remove_watches"]
+
+
+class _MultiLock(Protocol):
+    """The methods of a multi-lock that the end of its block calls."""
+
+    def release(self) -> Any: ...
+    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None: ...
 
 
 def begin_blocks(
@@ -33,7 +39,7 @@ def end_blocks(
     locks: Sequence[Owned[LeaseT]],
     caller: Caller,
     error: BaseException | None,
-    release: Callable[[], Any],
+    multi: _MultiLock,
     end_one: Callable[[Any, Block[LeaseT] | None], Any],
     ended: Sequence[Block[LeaseT]] = (),
 ) -> Calls:
@@ -44,7 +50,7 @@ def end_blocks(
         locks: the locks.
         caller: the thread or task that ends them.
         error: the exception of the ``with`` statement's body.
-        release: the multi-lock's method, which a subclass may extend. It is used if the caller still holds
+        multi: the multi-lock. Its ``release``, which a subclass may extend, is used if the caller still holds
             the leases of all blocks.
         end_one: otherwise releases what the block of a lock owns.
         ended: the blocks that the caller has already ended by `end_sole_block`, from the last lock backwards.
@@ -67,12 +73,12 @@ def end_blocks(
 
     try:
         if holds_all:
-            yield release
+            yield multi.release
         else:
             yield from release_all([tuple(sorted(blocks))], None, lambda at: end_one(locks[at], blocks[at]))
     except LockError as problem:
         remove_watches(blocks.values())
-        report_release_error(problem, error)
+        multi._report_release_error(problem, error)
     remove_watches(blocks.values())
 
 

@@ -7,6 +7,7 @@ two callers never wait for each other.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import groupby
@@ -14,24 +15,35 @@ from operator import attrgetter, itemgetter
 from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
+from redbolt._base.log import warn_once
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import Calls
-from redbolt._holders.multi import Group, Operations, acquire_all, release_all
+from redbolt._holders.multi import Group, Limits, Operations, acquire_all, refused_among, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.multi_at_once import release_at_once, take_at_once
+from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import reacquire
 from redbolt._operations.ownership import is_held_by
 from redbolt._operations.queries import is_owner
-from redbolt.errors import LockLost
+from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["MultiBase"]
 
 L = TypeVar("L", bound=LockBase)
 
 _FRESH_NS = 100_000_000  # a grant is fresh for this long, but for at most 1 % of its lease
+_log = logging.getLogger("redbolt")
+_RAISES_FOR_ALL = (
+    "raise_on_release_error=False has no effect in a MultiLock unless all of its locks have it: give it to"
+    " each of them, or catch the error"
+)
+_ONE_NODE_TIMEOUT = (
+    "the locks of a MultiLock differ in node_timeout, but its transaction reads and commits with that of the"
+    " first in MultiLock.locks: give them the same node_timeout"
+)
 
 
 class MultiBase(MultiLockBase[L]):
@@ -89,9 +101,9 @@ class MultiBase(MultiLockBase[L]):
     def _acquire_calls(
         self,
         caller: Caller,
-        limits: tuple[bool, float | None],
+        limits: Limits,
         *,
-        acquire: Callable[[int, bool, float | None], Any],
+        acquire: Callable[[int, bool | None, float | None], Any],
         release: Callable[[int], Any],
     ) -> Calls:
         """Acquire locks that one command has not got; see `Operations`."""
@@ -104,7 +116,7 @@ class MultiBase(MultiLockBase[L]):
 
         at_once = partial(self._at_once, take_at_once, caller) if len(groups) > 1 else None
         operations = Operations(acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once)
-        return acquire_all(groups, operations, limits)
+        return acquire_all(locks, groups, operations, limits)
 
     def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
         """Release locks that one command has not released."""
@@ -133,14 +145,41 @@ class MultiBase(MultiLockBase[L]):
                     "a transaction is one script, so its locks must be on one server, and in a cluster in one"
                     f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"
                 )
-            if lock._lock_profile.spec.confirmation != first._lock_profile.spec.confirmation:
+            profile = lock._lock_profile
+            if profile is first._lock_profile:
+                continue
+            if profile.spec.confirmation != first._lock_profile.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
+            if profile.given["node_timeout"] not in (None, first._lock_profile.given["node_timeout"]):
+                warn_once(_ONE_NODE_TIMEOUT)
 
         return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))
 
-    def _timeout_error(self) -> BaseException:
+    def _timeout_calls(self, caller: Caller) -> Calls:
+        """Raise the LockTimeout of a ``with`` statement, which says who holds the lock that stayed taken."""
+        refusal = None
+        if (refused := refused_among(self.locks)) is not None:
+            engine = caller.sender(refused._lock_engine)
+            try:
+                refused._refused_by_mock(getattr(refused, "acquire", None))
+                yield partial(self._drive_operation, raise_timeout(refused, engine), engine)
+            except LockError as reason:
+                refusal = refused._server_key, reason.with_traceback(None)
+
         errors = errors_for(node for lock in self.locks for node in lock._lock_profile.nodes)
-        return self._not_acquired([lock._server_key for lock in self.locks], errors)
+        raise self._not_acquired([lock._server_key for lock in self.locks], refusal, errors)
+
+    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
+        # One command may release all locks, and its reply does not say which of them was lost.
+        raises = [lock.raise_on_release_error for lock in self.locks]
+        if error is None and not any(raises):
+            names = ", ".join(quoted(lock._server_key) for lock in self.locks)
+            _log.warning("the locks %s were not released cleanly: %s", names, problem)
+            return
+
+        if error is None and not all(raises):
+            warn_once(_RAISES_FOR_ALL)
+        super()._report_release_error(problem, error)
 
 
 def _is_kept(lock: LockBase, caller: Caller) -> bool:

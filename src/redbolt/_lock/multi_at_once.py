@@ -224,22 +224,24 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundFields | 
     """Begin the release of all leases, and return the arguments of the round that deletes their keys. If one
     needs more than that, take it back for the others, and return None. `end_releases` has to follow.
     """
-    if not pairs[0][0]._lock_profile.options.confirm_release:
+    profile = pairs[0][0]._lock_profile
+    if not profile.options.confirm_release:
         return None
 
     keys: list[bytes] = []
     for lock, lease in pairs:
-        if lock._lock_steps.begin_release(lock, lease, sender) is None:
+        is_confirmed = lock._lock_profile is profile or lock._lock_profile.options.confirm_release
+        if not is_confirmed or lock._lock_steps.begin_release(lock, lease, sender) is None:
             for begun_lock, begun_lease in pairs[: len(keys)]:
                 keep_for_retry(begun_lock, begun_lease)
                 begun_lease._cancel_release()
             return None
         keys.append(lease.key)
 
-    lock, lease = pairs[0]
+    lease = pairs[0][1]
     key = lease.key
     arguments = (lease.value, *keys[1:]) + (key,) * (MAX_AT_ONCE - len(keys))
-    return votes, MULTI_RELEASE, key, arguments, 1, lock._lock_profile.spec.node_timeout_ns, -1
+    return votes, MULTI_RELEASE, key, arguments, 1, profile.spec.node_timeout_ns, -1
 
 
 def end_releases(pairs: Pairs, votes: Votes) -> None:

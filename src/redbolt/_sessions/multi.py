@@ -9,11 +9,12 @@ from typing import Any, TypeVar
 from redbolt._base.arguments import Seconds
 from redbolt._holders.blocks import Block
 from redbolt._holders.calls import Calls
-from redbolt._holders.multi import Operations, acquire_all, release_all
+from redbolt._holders.multi import Operations, acquire_all, refused_among, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._sessions.claims import Claim
 from redbolt._sessions.holding import SessionLock
+from redbolt.errors import LockError
 
 __all__ = ["MultiBase"]
 
@@ -40,7 +41,7 @@ class MultiBase(MultiLockBase[L]):
             lambda index: locks[index].held,
         )
         return acquire_all(
-            [tuple(range(len(locks)))], operations, self._wait_limits(blocking, blocking_timeout)
+            locks, [tuple(range(len(locks)))], operations, self._wait_limits(blocking, blocking_timeout)
         )
 
     def _release_calls(self) -> Calls:
@@ -49,9 +50,20 @@ class MultiBase(MultiLockBase[L]):
 
     def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
         if not (yield self.acquire):
-            raise self._not_acquired([lock._server_key for lock in self.locks])
+            refusal = yield from self._refusal_calls()
+            raise self._not_acquired([lock._server_key for lock in self.locks], refusal)
         begin_blocks(anchor, self.locks, self.locks[0]._current_caller(), bound)
         return self
+
+    def _refusal_calls(self) -> Calls:
+        """Ask who holds the lock that stayed taken; see `_not_acquired` for the result."""
+        lock = refused_among(self.locks)
+        if lock is None:
+            return None
+        try:
+            return lock._server_key, lock._timeout_error((yield lock.holder))
+        except LockError as problem:
+            return lock._server_key, problem
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
         def end(lock: SessionLock, block: Block[Claim] | None) -> Any:
@@ -62,4 +74,4 @@ class MultiBase(MultiLockBase[L]):
                 lock._abandon_block(anchor)
             return
 
-        yield from end_blocks(anchor, self.locks, self.locks[0]._current_caller(), error, self.release, end)
+        yield from end_blocks(anchor, self.locks, self.locks[0]._current_caller(), error, self, end)

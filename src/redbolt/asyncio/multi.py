@@ -12,6 +12,7 @@ from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import Caller
 from redbolt._holders.calls import await_calls
+from redbolt._holders.multi import Limits
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._holders.tasks import awaiting
@@ -58,9 +59,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
         """
         return self._acquire_in_task(*awaiting(self.locks[0]), self._wait_limits(blocking, blocking_timeout))
 
-    async def _acquire_in_task(
-        self, caller: Caller, engine: LoopEngine, limits: tuple[bool, float | None]
-    ) -> bool:
+    async def _acquire_in_task(self, caller: Caller, engine: LoopEngine, limits: Limits) -> bool:
         locks = self.locks
         task = caller.source()
         return await run_async(take_at_once(locks, engine, caller), engine) or await await_calls(
@@ -109,7 +108,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
 
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
-            raise self._timeout_error()
+            await await_calls(self._timeout_calls(self.locks[0]._current_caller()))
 
     async def __aenter__(self) -> Self:
         bound = exit_of_statement(self)
@@ -128,4 +127,4 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
                 await lock._exit_block(anchor, error)
             return
         caller = self.locks[0]._current_caller()
-        await await_calls(end_blocks(anchor, self.locks, caller, error, self.release, AsyncLock._end_block))
+        await await_calls(end_blocks(anchor, self.locks, caller, error, self, AsyncLock._end_block))
