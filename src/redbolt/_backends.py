@@ -32,14 +32,17 @@ class Backend:
         """Its lock classes that take servers and a name and support ``with``, by class name."""
         return _redis_task_locks() if for_tasks else _redis_thread_locks()
 
-    def once_type(self, base: Any, schedule: Schedule) -> Any:
-        """A class of locks for one run each. After ``_note_success()``, the release remembers the run."""
+    def once_type(self, base: Any, schedule: Schedule, wait_ns: int = 0) -> Any:
+        """A class of locks for one run each. After ``_note_success()``, the release remembers the run.
+
+        Such a lock needs ``blocking=False``. Its acquire waits for another run for ``wait_ns``.
+        """
 
         class JobLock(base):  # type: ignore[misc]
             _layout_type = OnceLayout
 
             def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-                return OnceLayout(key, nodes, schedule)
+                return OnceLayout(key, nodes, schedule, wait_ns)
 
             def _note_success(self) -> None:
                 self._lock_layout.done = True
@@ -71,10 +74,10 @@ class Sessions(Backend):
         types = self.module(for_tasks).Servers._types
         return {name: types[name] for name in ("Lock", "ReentrantLock", "Semaphore") if name in types}
 
-    def once_type(self, base: Any, schedule: Schedule) -> Any:
+    def once_type(self, base: Any, schedule: Schedule, wait_ns: int = 0) -> Any:
         from redbolt._sessions.jobs import OnceLock
 
-        return type("JobLock", (OnceLock, base), {"_schedule": schedule})
+        return type("JobLock", (OnceLock, base), {"_schedule": schedule, "_wait_ns": wait_ns})
 
     def fence(self, lock: Any) -> Any:
         return lock.fence

@@ -12,6 +12,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
+from redbolt._jobs.options import locked_options
 from redbolt._jobs.skipping import SkippingDecorator
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
@@ -96,7 +97,7 @@ def locked(
         busy: what happens while another caller holds the lock. "wait" (the default): the call waits; if
             ``blocking_timeout`` passes, it raises `LockTimeout`. "raise": `LockTimeout` at once. "skip": the
             function is not called.
-        otherwise: what the call returns if the function was skipped. Default None.
+        otherwise: what the call returns if ``busy="skip"`` has skipped the function. Default None.
         lock_class: another type of lock from `redbolt`, such as `redbolt.ReentrantLock`, or
             `redbolt.Semaphore` with ``permits``. Or your own subclass of such a lock; for an ``async``
             function, it must derive from a lock of `redbolt.asyncio`.
@@ -112,9 +113,7 @@ def locked(
     """
     if busy not in ("wait", "raise", "skip"):
         raise ValueError(f"busy must be 'wait', 'raise' or 'skip', not {busy!r}")
-    source, settings = ServerSource(client), dict(options)
-    if busy != "wait" and "blocking_timeout" not in options:
-        settings["blocking"] = False
+    source, settings = ServerSource(client), locked_options(options, busy, otherwise)
     if timeout is not None:
         settings["timeout"] = timeout
 

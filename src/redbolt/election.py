@@ -7,12 +7,13 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable
+from inspect import iscoroutinefunction
 from types import TracebackType
 from typing import Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.background import Foreground
-from redbolt._base.log import Survivor
+from redbolt._base.log import Survivor, warn_once
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.callers import ANYBODY, calling_thread
@@ -47,6 +48,12 @@ class Leader(LeaderBase):
         **options: Unpack[LeaderKeywords],
     ) -> None:
         self._on_lost = options.get("on_lost")
+        for option, callback in (("on_change", on_change), ("on_lost", self._on_lost)):
+            if iscoroutinefunction(callback):
+                warn_once(
+                    f"leader() never runs an `async def` as {option}: pass a plain function, or use"
+                    " redbolt.asyncio.leader"
+                )
         super().__init__(client, name, on_change, {**options, "on_lost": self._lost})
         self._changed = threading.Event()  # the lease was lost, or given up
         self._leading = threading.Condition()
@@ -267,7 +274,8 @@ def leader(
             ``on_change(True)`` raises, the process steps down. An error of either call is logged, and the
             lock is still released. The first call may come before `leader` has returned.
         **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix`` or ``timeout``
-            with ``renew=True`` for a different lease length.
+            with ``renew=True`` for a different lease length. ``blocking``, ``blocking_timeout`` and
+            ``thread_local`` do not apply; `Leader.wait` takes a limit.
 
     Returns:
         A `Leader`; close it at the end, or use it in a ``with`` statement.

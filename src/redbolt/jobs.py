@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import tzinfo
 from functools import partial
-from typing import Any, Final, TypeVar, Unpack, overload
+from typing import Any, TypeVar, Unpack, overload
 
 from redbolt._backends import backend_of, lock_types_for
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
+from redbolt._jobs.options import once_options, wait_ns_of
 from redbolt._jobs.schedule import schedule_of
 from redbolt._jobs.skipping import SkippingDecorator
 from redbolt._lock.base import LockBase
@@ -25,7 +26,6 @@ __all__ = ["Leader", "job_lock", "leader", "once"]
 
 T = TypeVar("T")
 _log = logging.getLogger("redbolt")
-_SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not renewed
 
 
 @overload
@@ -91,10 +91,14 @@ def once(
     add a run. On Redis, the record of the last run, ``redbolt_once:{name}``, expires about one period after a
     run was missed.
 
-    A call does not wait for a run on another host, although with a quorum it can take half a second to
-    return. If the servers do not answer, it waits for one lease: 30 seconds, or ``at_most`` if that is
-    shorter, or the session timeout on ZooKeeper. After a successful run it tries to record the run while its
-    lease lasts, by default for 20 to 30 seconds from the start of an outage.
+    A call that finds the job running is skipped, although with a quorum it can take half a second to return.
+    With ``blocking_timeout``, it waits that long for the run to end, or for the lock of a dead host to
+    expire. It then counts as a call made at that moment: it runs the job, unless the job has succeeded and is
+    not due again. At the deadline it is skipped. A default of `redbolt.connect` does not turn this on.
+
+    If the servers do not answer, a call waits for one lease: 30 seconds, or ``at_most`` if that is shorter,
+    or the session timeout on ZooKeeper. After a successful run it tries to record the run while its lease
+    lasts, by default for 20 to 30 seconds from the start of an outage.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum. Or a function that
@@ -115,7 +119,8 @@ def once(
         at_most: after this time others may run the job, even if this run has not ended; that is then
             reported by `LockLost`. None (the default): no limit while the process lives.
         otherwise: what the call returns if the job was not run. Default None.
-        **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix``.
+        **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix`` and
+            ``blocking_timeout``. A call that waits polls; on Redis, as ``sleep`` or ``retry`` says.
 
     Raises:
         LockLost: from the decorated function: the job has run, but the lock was lost meanwhile, so it may run
@@ -132,14 +137,14 @@ def once(
         )
     schedule, source = schedule_of(every, cron, tz, at_least), ServerSource(client)
     longest = None if at_most is None else seconds(at_most, "at_most")
+    wait_ns = wait_ns_of(options)
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
-        backend, settings = backend_of(servers), {**options, "blocking": False}
-        if longest is not None:
-            settings["timeout" if backend.is_redis and longest < _SHORT_HOLD else "max_hold"] = longest
+        backend = backend_of(servers)
+        settings = once_options(options, longest, backend.is_redis)
         base = lock_types_for(function, servers)[plain]
         base(servers, "name", **settings)  # its errors name a public class
-        make = backend.once_type(base, schedule)
+        make = backend.once_type(base, schedule, wait_ns)
         make(servers, "name", **settings)  # reject invalid options before the first call
         return partial(make, servers, **settings)  # each run has its own lock
 
@@ -160,11 +165,13 @@ def job_lock(
     servers: Any,
     name: str | bytes,
     every: Seconds | None,
-    options: dict[str, Any],
+    options: Mapping[str, Any],
     *,
     cron: str | None = None,
     tz: str | tzinfo | None = None,
 ) -> tuple[Any, Callable[[], object]]:
     """The lock for one run of a job, and what to call when the job has succeeded."""
-    lock = backend_of(servers).once_type(base, schedule_of(every, cron, tz))(servers, name, **options)
+    backend = backend_of(servers)
+    make = backend.once_type(base, schedule_of(every, cron, tz), wait_ns_of(options))
+    lock = make(servers, name, **once_options(options, None, backend.is_redis))
     return lock, lock._note_success

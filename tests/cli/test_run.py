@@ -296,7 +296,6 @@ def test_what_cannot_work(node: LocalNode) -> None:
         ("job",): "Missing argument 'COMMAND...'",
         ("job", "--ttl", "soon", "--", "true"): "it must be a duration such as '24h'",
         ("job", "--wait", "1s", "--no-wait", "--", "true"): "exclude each other",
-        ("job", "--wait", "1s", "--every", "1h", "--", "true"): "--wait has no effect with --every",
         ("job", "--ttl", "1ms", "--", "true"): "--ttl of 0.001 seconds leaves no validity",
         ("job", "--cron", "daily", "--", "true"): "--cron must have five fields",
         ("job", "--tz", "UTC", "--", "true"): "--tz needs --cron",
@@ -337,3 +336,15 @@ def test_in_a_terminal(node: LocalNode) -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 4
     os.close(terminal)
     eventually(lambda: raw(node, "EXISTS", "job") == 0)
+
+
+@pytest.mark.slow
+def test_a_restarted_job_waits_for_the_lease_of_the_killed_run(node: LocalNode) -> None:
+    job = "backup", "--every", "24h", "--ttl", "3s"
+    with started(*job, "--", "sh", "-c", "echo begun; exec sleep 60") as killed:
+        killed.kill()
+        killed.wait()
+
+    for output in ("ran\n", ""):  # the second call finds the job done, and has nothing to wait for
+        done = redbolt_run(*job, "--wait", "1h", "--", "echo", "ran")
+        assert (done.returncode, done.stdout) == (0, output)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
@@ -165,20 +165,44 @@ def run_plain(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[
 
 @lru_cache
 def _may_run_later(kind: type) -> bool:
-    """Whether an object of this class can be a function's body, or contain it."""
+    """Whether an object of this class can be a function's body, contain it, or stand for its result."""
     managers = AbstractContextManager, AbstractAsyncContextManager
-    return issubclass(kind, (Coroutine, GeneratorType, AsyncGeneratorType, *managers))
+    return issubclass(kind, (Coroutine, GeneratorType, AsyncGeneratorType, *managers)) or _is_future(kind)
+
+
+def _is_future(kind: type) -> bool:
+    """Whether this is a class of futures, as in asyncio and `concurrent.futures`, or Twisted's Deferred."""
+    return hasattr(kind, "add_done_callback") or hasattr(kind, "addCallbacks")
+
+
+def _is_pending(future: Any) -> bool:
+    if hasattr(future, "addCallbacks"):
+        return bool(future.paused or not future.called)
+    return not future.done()
+
+
+def _wraps_coroutine(function: Callable[..., Any]) -> bool:
+    """Whether there is an ``async def`` or a generator function below the decorators of a function."""
+
+    def can_suspend(one: Callable[..., Any]) -> bool:
+        return inspect.iscoroutinefunction(one) or inspect.isgeneratorfunction(one)
+
+    inner = inspect.unwrap(function, stop=can_suspend)
+    return _wraps_coroutine(inner.func) if isinstance(inner, partial) else can_suspend(inner)
 
 
 def _is_still_to_run(function: Callable[..., Any], result: Any) -> bool:
-    """Whether a call has returned a coroutine, or the function's own body as a generator, maybe as that of a
-    context manager: another decorator is in between.
+    """Whether a call has returned a coroutine, or the function's own body as an unfinished future or as a
+    generator, maybe as that of a context manager: another decorator is in between.
     """
     kind: Any = type(result)  # `isinstance` would evaluate a lazy object
     if not _may_run_later(kind):
         return False
     if isinstance(result, Coroutine):
         result.close()  # or Python would warn that nothing awaits it
+        return True
+    if _is_future(kind) and _wraps_coroutine(function) and _is_pending(result):
+        result.cancel()  # or the body would go on without the lock
         return True
     body = getattr(result, "gen", result)
     code = None

@@ -11,6 +11,7 @@ from redbolt._backends import backend_of, servers_of
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.labels import place_label
+from redbolt._jobs.options import leader_options
 from redbolt.errors import LockError, SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -45,8 +46,7 @@ class LeaderBase:
     ) -> None:
         if on_change is not None and not callable(on_change):
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
-        # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
-        options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
+        options = leader_options(options)
         self._backend = backend_of(client)
         if self._backend.is_redis and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY

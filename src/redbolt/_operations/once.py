@@ -7,10 +7,12 @@ import random
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
+from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes, unavailable_error
+from redbolt._holders.reports import while_waiting
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._redis.commands import EXISTS, ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
@@ -72,6 +74,7 @@ class OnceLayout(StringLayout):
 
     Attributes:
         schedule: when the job runs.
+        wait_ns: how long an acquire waits for another run to end.
         began_ns: when the run has begun.
         done: whether it has succeeded.
     """
@@ -83,9 +86,10 @@ class OnceLayout(StringLayout):
     has_transactions = False
     needs_release_reply = True
 
-    def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule) -> None:
+    def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule, wait_ns: int) -> None:
         self._memory = record_key(key)
         self.schedule = schedule
+        self.wait_ns = wait_ns
 
         # A cron schedule gets its period in the acquire, which reads the servers' time.
         self.set_period(schedule if isinstance(schedule, Period) else Period(0, 0, 0))
@@ -111,7 +115,7 @@ class OnceLayout(StringLayout):
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
-def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[None]:
+def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender, is_first: bool) -> Operation[None]:
     """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
     votes = engine.votes()
     spec = lock._lock_spec
@@ -121,16 +125,59 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operatio
 
     times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
     now_ms = times[(len(times) - 1) // 2]
-    layout.schedule.warn_if_far(spec.key, now_ms)
+    if is_first:  # the time that a call has waited is not its scheduler's fault
+        layout.schedule.warn_if_far(spec.key, now_ms)
     layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
 
 
 def acquire_run(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
 ) -> Operation[bool]:
-    """Acquire the lock for one run of a job. Never wait for a holder; wait up to one lease length for servers
-    that are unavailable.
+    """Acquire the lock for one run of a job. Wait for another run only as long as the layout says."""
+    deadline_ns = now_ns() + layout.wait_ns
+    if (yield from _try_despite_outage(lock, layout, engine, acquire, is_first=True)):
+        return True
+    if not layout.wait_ns:
+        return False
+
+    waiting = _wait_for_run(lock, layout, engine, acquire, deadline_ns)
+    return (yield from while_waiting(lock, waiting) if events.wait_observers else waiting)
+
+
+def _wait_for_run(
+    lock: RedisLock,
+    layout: OnceLayout,
+    engine: Sender,
+    acquire: Callable[[], Operation[bool]],
+    deadline_ns: int,
+) -> Operation[bool]:
+    """Try again until the lock is acquired, the job needs no run, or the time is up.
+
+    It polls, because the release of a job wakes nobody, and the queues of waiters know nothing of its record.
     """
+    retry = lock._acquire_options().retry
+    tries = 1
+    while now_ns() < deadline_ns and tries != retry.count:
+        if (yield from _rests(lock, layout, engine)):
+            return False
+        yield Sleep(min(now_ns() + int(retry.pause(tries) * 1e9), deadline_ns))
+
+        tries += 1
+        layout.began_ns = now_ns()
+        if (yield from _try_despite_outage(lock, layout, engine, acquire, is_first=False)):
+            return True
+    return False
+
+
+def _try_despite_outage(
+    lock: RedisLock,
+    layout: OnceLayout,
+    engine: Sender,
+    acquire: Callable[[], Operation[bool]],
+    *,
+    is_first: bool,
+) -> Operation[bool]:
+    """Ask for the run that is due now. Wait up to one lease length for servers that are unavailable."""
     spec = lock._lock_spec
     is_chosen = layout.is_ready
     has_failed = False
@@ -139,7 +186,7 @@ def acquire_run(
     while True:
         try:
             if not is_chosen:
-                yield from _choose_run(lock, layout, engine)
+                yield from _choose_run(lock, layout, engine, is_first)
                 is_chosen = True
             if spec.quorum > 1 or has_failed:
                 return (yield from _contend(lock, layout, engine, acquire))
@@ -159,8 +206,6 @@ def _contend(
     """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
     undone: its host got only some of the servers, or got no answer in time.
     """
-    record = layout.extra[0]
-    rules = layout.extra[1:]
     options = lock._lock_profile.options
 
     for pause in _PAUSES:
@@ -172,12 +217,21 @@ def _contend(
             if options.quorum == 1:  # of several servers, it may be a split vote
                 raise
 
-        votes = engine.votes()
-        yield Round(votes, ONCE_RESTS, record, rules, options.quorum, options.node_timeout_ns)
-        if votes.verdict == GRANTED:
+        if (yield from _rests(lock, layout, engine)):
             return False
         yield _pause(pause)
     return (yield from acquire())
+
+
+def _rests(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[bool]:
+    """Whether a quorum remembers a run that rules out another one now."""
+    record = layout.extra[0]
+    rules = layout.extra[1:]
+    options = lock._lock_profile.options
+
+    votes = engine.votes()
+    yield Round(votes, ONCE_RESTS, record, rules, options.quorum, options.node_timeout_ns)
+    return votes.verdict == GRANTED
 
 
 def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> Operation[Votes]:

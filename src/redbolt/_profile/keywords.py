@@ -146,11 +146,17 @@ class LockedKeywords(RedLockKeywords, _Path, _Schema):
     """Options of `redbolt.locked`."""
 
 
-class OnceKeywords(_Timeout, _Common, _Quorum, _Path, _Schema):
+class _Job(_Timeout, _Common, _Quorum, _Path, _Schema):
+    pass
+
+
+class OnceKeywords(_Job, total=False):
     """Options of `redbolt.once`."""
 
+    blocking_timeout: Seconds | None
 
-class LeaderKeywords(OnceKeywords, _Fence):
+
+class LeaderKeywords(_Job, _Fence):
     """Options of `redbolt.leader`."""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from typing import ClassVar, Final
 
@@ -15,6 +16,7 @@ from redbolt.errors import NodesUnavailable
 __all__ = ["OnceLock"]
 
 _CLEANUP_NS: Final = 2_000_000_000  # after an outage, unanswered attempts may still be in the way
+_PAUSE: Final = 0.5  # seconds at most between two tries of a call that waits
 
 
 class OnceLock(SessionLock):
@@ -23,19 +25,30 @@ class OnceLock(SessionLock):
     """
 
     _schedule: ClassVar[Schedule]
+    _wait_ns: ClassVar[int]  # how long an acquire waits for another run to end
     _period: Period
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
     def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
         """Take the lock, and keep it only if the job may run now."""
+        called_ns = now_ns()
+        until_ns = called_ns + self._wait_ns
+        waited_ns = 0
         yield from self._take_despite_outage(label, deadline_ns, pending)
+
+        # It polls, since ZooKeeper dates a run by the time at which its caller has joined the queue.
+        while pending.granted is None and not pending.cancelled and (left_ns := until_ns - now_ns()) > 0:
+            yield min(random.uniform(0.2, 1) * _PAUSE, left_ns / 1e9)
+            waited_ns = now_ns() - called_ns
+            yield from self._take_despite_outage(label, now_ns(), pending)
+
         grant = pending.granted
         if grant is None:
             return
 
         record, self._began_ms = grant.last_run()
-        self._schedule.warn_if_far(self.name, self._began_ms)
+        self._schedule.warn_if_far(self.name, self._began_ms - waited_ns // 1_000_000)
         self._period = self._schedule.period_at(self._began_ms)
 
         found = re.match(rb"(\d+) (\d+) ?(\d+)?", record)

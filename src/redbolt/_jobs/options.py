@@ -1,0 +1,101 @@
+"""The options that `once`, `locked` and `leader` give their locks, and warnings about those they cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from redbolt._base.arguments import check_bool, seconds
+from redbolt._base.log import warn_once
+
+__all__ = ["leader_options", "locked_options", "once_options", "wait_ns_of"]
+
+_SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not renewed by default
+
+
+def wait_ns_of(options: Mapping[str, Any]) -> int:
+    """How long a call of a job waits for another run."""
+    limit = options.get("blocking_timeout")
+    if limit is None:
+        if options.get("blocking"):
+            warn_once(
+                "once() ignores blocking=True: to wait for a job that is running, pass blocking_timeout"
+            )
+        return 0
+
+    wait_ns = int(seconds(limit, "blocking_timeout", zero=True) * 1e9)
+    if wait_ns and not options.get("blocking", True):
+        warn_once("once() ignores blocking_timeout beside blocking=False: to wait, leave out blocking")
+        return 0
+    return wait_ns
+
+
+def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bool) -> dict[str, Any]:
+    """The options of the lock for one run of a job, which does its own waiting."""
+    settings = {**options, "blocking": False}
+    settings.pop("blocking_timeout", None)
+    if at_most is None:
+        return settings
+
+    max_hold = settings.pop("max_hold", None)
+    if max_hold is not None and seconds(max_hold, "max_hold") < at_most:
+        warn_once("once() ignores max_hold beside at_most, which sets the same limit: pass only at_most")
+    if not is_redis or at_most >= _SHORT_HOLD:
+        return {**settings, "max_hold": at_most}
+
+    timeout = settings.get("timeout")
+    lease = at_most if timeout is None else seconds(timeout, "timeout")
+    renew = settings.get("renew")
+    if renew is not None and check_bool(renew, "renew"):
+        settings["max_hold"] = at_most
+        settings["timeout"] = min(lease, at_most)
+    else:
+        settings["timeout"] = at_most
+    if settings["timeout"] != lease:
+        warn_once(
+            "once() ignores timeout, since at_most is the length of the lease: leave out timeout, or pass a"
+            " shorter one with renew=True"
+        )
+    return settings
+
+
+def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> dict[str, Any]:
+    """The options of the lock of a function under `redbolt.locked`."""
+    if otherwise is not None and busy != "skip":
+        warn_once("locked() ignores otherwise, since it skips no call: pass busy='skip' as well")
+    if busy == "wait":
+        return dict(options)
+
+    if "blocking_timeout" not in options:
+        if options.get("blocking"):
+            warn_once(
+                f"locked() ignores blocking=True beside busy={busy!r}: to wait first, pass blocking_timeout"
+            )
+        return {**options, "blocking": False}
+
+    if options["blocking_timeout"] is None and options.get("blocking", True):
+        warn_once(
+            f"locked() ignores busy={busy!r}, since blocking_timeout=None waits without a limit: leave out"
+            " blocking_timeout, or pass a duration"
+        )
+    return dict(options)
+
+
+def leader_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of a candidate's lock. It waits for as long as it takes, and anybody may read its fence."""
+    if not options.get("blocking", True):
+        warn_once(
+            "leader() ignores blocking=False, since a candidate waits in the background: ask `leads`, which"
+            " does not wait"
+        )
+    if options.get("blocking_timeout") is not None:
+        warn_once(
+            "leader() ignores blocking_timeout, since a candidate waits until it is closed: pass the limit"
+            " to wait()"
+        )
+    if options.get("thread_local"):
+        warn_once(
+            "leader() ignores thread_local=True, since all threads and tasks share the leadership: leave it"
+            " out"
+        )
+    return {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
