@@ -14,11 +14,11 @@ async def callback(*arguments):
 
 
 def locked(url, **options):
-    redbolt.locked(url, "job", **options)(bool)
+    redbolt.locked(url, "job", **options)(lambda: None)
 
 
 def once(url, **options):
-    redbolt.once(url, "job", "24h", **options)(bool)
+    redbolt.once(url, "job", "24h", **options)(lambda: None)
 
 
 def leader(url, **options):
