@@ -87,7 +87,7 @@ class _Run(click.Command):
 @click.option(
     "--wait",
     type=Duration(zero=True),
-    help="Wait at most this long for the lock. Not allowed with a schedule. Default: no limit.",
+    help="Wait at most this long for the lock. Default: no limit; with a schedule, do not wait.",
 )
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
 @click.option(
@@ -129,7 +129,9 @@ def run(
     Put the options before COMMAND: everything after its first word is passed to it.
 
     With a schedule (--every, or --cron, which needs the cron extra), a run that fails does not count. The
-    call never waits for another holder, and waits at most --ttl for servers that do not answer.
+    call is skipped while the job runs elsewhere. With --wait, it waits for that run, or for the lease of one
+    that was killed, and then runs the command unless the job is done. It waits at most --ttl for servers that
+    do not answer.
 
     If the command exits by itself, the lock is released, even if something that it has started still runs. If
     redbolt receives TERM, INT, HUP or QUIT, or a signal kills the command, the lock is held until all the
@@ -145,10 +147,10 @@ def run(
 
     if no_wait and wait is not None:
         raise click.UsageError("--wait and --no-wait exclude each other")
-    is_job = _check_schedule(every, cron, tz, wait)
+    is_job = _check_schedule(every, cron, tz)
     # The lock outlasts --max-hold, so that it is held while the command is ended.
     options: dict[str, Any] = {"timeout": ttl, "max_hold": max_hold and max_hold + ttl}
-    options["blocking"] = not (no_wait or is_job)
+    options["blocking"] = wait is not None or not (no_wait or is_job)
     options |= {"blocking_timeout": wait} if wait is not None else {}
     servers: Any = nodes if len(nodes) > 1 else nodes[0]
     if len(nodes) > 1 and not all(backend_of(node).is_redis for node in nodes):
@@ -182,18 +184,13 @@ def run(
     )
 
 
-def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait: float | None) -> bool:
+def _check_schedule(every: float | None, cron: str | None, tz: str | None) -> bool:
     """Refuse options that conflict. Returns whether there is a schedule."""
     if every is not None and cron is not None:
         raise click.UsageError("--every and --cron exclude each other")
     if tz is not None and cron is None:
         raise click.UsageError("--tz needs --cron")
-    is_job = every is not None or cron is not None
-    if is_job and wait is not None:
-        raise click.UsageError(
-            "--wait has no effect with --every or --cron: a call that finds the job running is skipped"
-        )
-    return is_job
+    return every is not None or cron is not None
 
 
 @cli.command()
