@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
-from redbolt._base.connected import Connected
+from redbolt._base.connected import Connected, warn_of_stock_keep, without_defaults
 from redbolt._profile.keywords import IdempotentKeywords, LeaderKeywords, LockedKeywords, OnceKeywords
 from redbolt.decorator import locked
 from redbolt.idempotency import idempotent
@@ -15,6 +15,9 @@ from redbolt.jobs import once
 __all__ = ["WithDecorators", "distinct_names", "leader_method", "merged_options"]
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+# A job or a leader keeps its lock for as long as it takes, and waits only if its own call says so.
+_NOT_FOR_JOBS: Final = "timeout", "blocking_timeout"
 
 
 def merged_options(servers: Connected, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
@@ -32,25 +35,35 @@ def distinct_names(given: Iterable[Any]) -> list[Any]:
     return list(names.values())
 
 
-def _method(function: F, keywords: type, inherits_timeout: bool = True) -> F:
-    """The function with the servers as its first argument, and their options as its defaults."""
+def _method(function: F, keywords: type, unused: tuple[str, ...] = ()) -> F:
+    """The function with the servers as its first argument, and their options as its defaults, except for the
+    ``unused`` ones and those that the call overrides.
+    """
 
     @wraps(function)
     def method(self: Connected, *arguments: Any, **options: Any) -> Any:
         common = merged_options(self, keywords, {})
         common.pop("timeout", None)
-        if inherits_timeout and "timeout" in self._options and len(arguments) < 2:
+        if "timeout" in self._options and len(arguments) < 2:
             common["timeout"] = self._options["timeout"]
+
+        left_out = list(unused)
         if options.get("busy", "wait") != "wait":  # it is not to wait, unless the call itself says so
-            common.pop("blocking_timeout", None)
-        return function(self, *arguments, **{**common, **options})
+            left_out += "blocking", "blocking_timeout"
+        if options.get("at_most") is not None:
+            left_out.append("max_hold")
+        defaults = {name: value for name, value in common.items() if name not in left_out}
+
+        if function is idempotent and "keep" not in options:
+            warn_of_stock_keep(self)
+        return function(without_defaults(self), *arguments, **{**defaults, **options})
 
     return cast(F, method)
 
 
 def leader_method(function: F) -> F:
-    """`leader` as a method. Like a job, it keeps its lock for as long as it takes."""
-    return _method(function, LeaderKeywords, inherits_timeout=False)
+    """`leader` as a method."""
+    return _method(function, LeaderKeywords, (*_NOT_FOR_JOBS, "thread_local"))
 
 
 class WithDecorators(Connected):
@@ -59,5 +72,5 @@ class WithDecorators(Connected):
     __slots__ = ()
 
     locked = _method(locked, LockedKeywords)
-    once = _method(once, OnceKeywords, inherits_timeout=False)
+    once = _method(once, OnceKeywords, (*_NOT_FOR_JOBS, "waiting", "max_handoffs", "confirm_release"))
     idempotent = _method(idempotent, IdempotentKeywords)

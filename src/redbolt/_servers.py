@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import repeat
 from typing import Any, Generic, TypeVar, Unpack
@@ -16,7 +16,7 @@ import redbolt.reentrant
 import redbolt.semaphore
 import redbolt.stock
 from redbolt._base.arguments import Seconds
-from redbolt._base.connected import one_server
+from redbolt._base.connected import one_server, warn_of_lacking, without_defaults
 from redbolt._base.signatures import lists_options
 from redbolt._connected_calls import WithDecorators, distinct_names, merged_options
 from redbolt._limiter.rules import Quotas
@@ -31,7 +31,7 @@ from redbolt._profile.keywords import (
     StockKeywords,
     UnfencedKeywords,
 )
-from redbolt._profile.options import with_timeout, without_lease
+from redbolt._profile.options import with_timeout
 from redbolt.rate_limiter import Limit
 
 __all__ = ["Servers"]
@@ -78,7 +78,7 @@ class Servers(
     _rate_limiter: Callable[..., RateLimiter]
 
     def __repr__(self) -> str:
-        lock: Any = self.red_lock("name")
+        lock: Any = self.red_lock()
         return f"<Servers {', '.join(node.address for node in lock.nodes)}>"
 
     @lists_options(redbolt.lock.Lock)
@@ -145,20 +145,21 @@ class Servers(
         **options: Unpack[SemaphoreKeywords],
     ) -> Semaphore:
         """Create a `Semaphore`."""
-        return self._semaphore(
-            one_server(self), name, permits, **with_timeout(self._options, timeout, options)
-        )
+        merged = with_timeout(self._options, timeout, options)
+        if "expire_idle" in self._options:
+            merged.setdefault("expire_idle", self._options["expire_idle"])
+        return self._semaphore(one_server(self), name, permits, **merged)
 
     @lists_options(redbolt.plain_semaphore.PlainSemaphore)
     def plain_semaphore(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> PlainSemaphore:
-        """Create a `PlainSemaphore`. Lease options given to `connect` are ignored."""
-        merged: dict[str, Any] = {**without_lease(self._options), **options}
+        """Create a `PlainSemaphore`. It has no lease, and its `acquire` says how long it waits."""
+        merged = self._options_for(self._plain_semaphore, CounterKeywords, options)
         return self._plain_semaphore(one_server(self), name, **merged)
 
     @lists_options(redbolt.latch.CountDownLatch)
     def count_down_latch(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> CountDownLatch:
-        """Create a `CountDownLatch`. Lease options given to `connect` are ignored."""
-        merged: dict[str, Any] = {**without_lease(self._options), **options}
+        """Create a `CountDownLatch`. It has no lease, and its `wait` says how long it waits."""
+        merged = self._options_for(self._count_down_latch, CounterKeywords, options)
         return self._count_down_latch(one_server(self), name, **merged)
 
     @lists_options(redbolt.lock.Lock)
@@ -184,7 +185,8 @@ class Servers(
     @lists_options(redbolt.stock.Stock)
     def stock(self, prefix: str | bytes = "stock:", **options: Unpack[StockKeywords]) -> Stock:
         """Create a `Stock`. The prefix given to `connect` precedes ``prefix``, ``log`` and ``lock``."""
-        return self._stock(self, prefix, **merged_options(self, StockKeywords, options))
+        merged = self._options_for(self._stock, StockKeywords, options)
+        return self._stock(without_defaults(self), prefix, **merged)
 
     @lists_options(redbolt.rate_limiter.RateLimiter)
     def rate_limiter(
@@ -195,10 +197,10 @@ class Servers(
         **options: Unpack[RateLimiterKeywords],
     ) -> RateLimiter:
         """Create a `RateLimiter`."""
-        return self._rate_limiter(
-            one_server(self),
-            name,
-            *limits,
-            quotas=quotas,
-            **merged_options(self, RateLimiterKeywords, options),
-        )
+        merged = self._options_for(self._rate_limiter, RateLimiterKeywords, options)
+        return self._rate_limiter(one_server(self), name, *limits, quotas=quotas, **merged)
+
+    def _options_for(self, kind: Any, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
+        """The options for a class that takes only these keywords."""
+        warn_of_lacking(self, kind)
+        return merged_options(self, keywords, own)

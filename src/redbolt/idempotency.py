@@ -9,6 +9,7 @@ from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.connected import warn_of_stock_keep
 from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
@@ -95,6 +96,8 @@ def idempotent(
             returned in this call, each of these errors has the value as ``result``.
         ValueError, TypeError: an argument is invalid; the function has not run.
     """
+    if keep == "24h":
+        warn_of_stock_keep(client)
     keep_seconds, records = seconds(keep, "keep"), RecordFormat(codec)
 
     def decorate(function: Any) -> Any:

@@ -21,7 +21,7 @@ class Lock(SyncLock):
     node-redlock use the same layout, so their locks and this one exclude one another.
 
     You can assign to ``blocking``, ``blocking_timeout``, ``raise_on_release_error`` and ``retry`` later, and
-    add attributes of your own. Assigning to another option, such as ``prefix``, has no effect; a new
+    add attributes of your own. Assigning to another option, such as ``prefix``, logs a warning; a new
     ``name``, ``timeout``, ``sleep``, ``thread_local``, ``waiting`` or ``fence`` raises AttributeError. A lock
     can be pickled while it is not held.
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, cast
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar, cast
 
 from redbolt._base import process
 from redbolt._base.arguments import (
@@ -14,7 +14,8 @@ from redbolt._base.arguments import (
     lease_ms,
     seconds,
 )
-from redbolt._base.connected import Connected, prefix_for
+from redbolt._base.assignments import GuardsOptions
+from redbolt._base.connected import Connected, prefix_for, warn_of_unused
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
@@ -45,10 +46,22 @@ def token_of(votes: Votes | None) -> str | None:
     return None if votes is None else votes.token.decode()
 
 
-class Keys:
+class Keys(GuardsOptions):
     """Base class of `Locker`."""
 
     _blocks_threads = True
+    _set_up_mark = "_lock_engine"
+    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
+        "blocking": (True, "pass retry_times=1 to acquire()"),
+        "blocking_timeout": (None, "pass it to acquire()"),
+        "retry": (None, "pass retry_times= and retry_delay= to acquire()"),
+        **dict.fromkeys(
+            ("retry_count", "retry_delay"), (None, "pass the tries and their delay to acquire()")
+        ),
+        "renew": (False, "call extend() before the lease ends, or use a Lock"),
+        "replicas": (0, "use a Lock, or RedLock.lock()"),
+        **dict.fromkeys(("quorum", "clock_drift_factor"), (None, "use RedLock.lock()")),
+    }
 
     @constructor_of("Locker")
     def __init__(
@@ -61,6 +74,8 @@ class Keys:
         restart_grace: Seconds | None = None,
     ) -> None:
         if isinstance(client, Connected):
+            given = {"node_timeout": node_timeout, "engine": engine, "restart_grace": restart_grace}
+            warn_of_unused(client, type(self), given)
             prefix = prefix_for(client, prefix)
             client = client._nodes if len(client._nodes) > 1 else client._nodes[0]
 

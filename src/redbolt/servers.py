@@ -11,6 +11,7 @@ from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._clients.urls import several_servers
+from redbolt._connect_options import checked_defaults
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
 from redbolt.election import leader
@@ -68,7 +69,11 @@ def connect(
     that use a majority are available, and methods such as ``lock`` raise ``ValueError``.
 
     You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock
-    then uses its server and prefix, but not options such as ``timeout``.
+    then uses its server and prefix, and logs a warning for each other option that it lacks, such as
+    ``timeout``.
+
+    Type checkers take the result for the factory of Redis. For a database, call `redbolt.sql.connect`, whose
+    locks are known to have ``verify``; for ZooKeeper, `redbolt.zookeeper.connect`.
 
     Args:
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
@@ -76,6 +81,9 @@ def connect(
             `redbolt.sql`.
         **options: default options for everything that the object creates, for example ``prefix="shop:"``. The
             ``prefix`` of a lock replaces this prefix, whereas that of a stock is appended to it.
+
+    Raises:
+        TypeError: no class has such an option. Settings of the server, such as ``db``, belong in the URL.
     """
     if isinstance(servers, Connected):
         nodes: tuple[Any, ...] = servers._nodes
@@ -84,4 +92,4 @@ def connect(
         return cast(Servers, backend.module().connect(servers, **options))
     several = several_servers(servers)
     nodes = (servers,) if several is None else several
-    return Servers(nodes, options)
+    return Servers(nodes, checked_defaults(nodes, options))

@@ -38,7 +38,7 @@ def test_help_shows_the_options_of_the_lock_with_their_defaults(api):
         api.Semaphore: {"fence"},
         api.ReadWriteLock: {"fence"},
         api.leader: {"blocking", "blocking_timeout"},
-        api.once: {"blocking", "blocking_timeout", "fence"},
+        api.once: {"blocking", "fence"},
     }.items():
         assert {name for name, _ in of_lock.items() - defaults(call).items()} == left_out, call
 

@@ -14,7 +14,7 @@ from kazoo.client import KazooClient
 
 import redbolt
 import redbolt.asyncio as aio
-from redbolt import Field, Member, Transaction, zookeeper
+from redbolt import Field, Member, Transaction, sql, zookeeper
 
 URL = "redis://a"
 SPAN = timedelta(seconds=5)
@@ -178,3 +178,7 @@ async def stock_for_tasks(stock: aio.Stock) -> None:
     assert_type(await stock.order("a"), aio.Order | None)
     assert_type(await stock.reservations("chair"), list[redbolt.Order])
     stock.reset_limits()  # type: ignore[unused-coroutine]
+
+
+def factory_for_a_database(url: str) -> None:
+    assert_type(sql.connect(url).lock("order"), sql.Lock)

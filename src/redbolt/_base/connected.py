@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
-__all__ = ["Connected", "one_server", "prefix_for", "schema_for"]
+from redbolt._base.log import warn_once
+from redbolt._base.signatures import library_class, options_of
+
+__all__ = [
+    "Connected", "one_server", "prefix_for", "schema_for", "warn_of_lacking", "warn_of_stock_keep",
+    "warn_of_unused", "without_defaults",
+]  # fmt: skip
+
+_OF_KEYS: Final = "prefix", "schema"  # these reach an object that is given a `Connected` as its server
 
 
 class Connected:
@@ -37,3 +45,46 @@ def prefix_for(client: Any, prefix: Any) -> Any:
 def schema_for(client: Any, schema: str | None) -> str | None:
     """The schema of a lock on a database: its own, else that of a `Connected`."""
     return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema
+
+
+def without_defaults(client: Connected) -> Connected:
+    """The same servers and keys, for an object whose other options are settled."""
+    return Connected(
+        client._nodes, {name: client._options[name] for name in _OF_KEYS if name in client._options}
+    )
+
+
+def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
+    """Warn of each default of a `Connected` that an object lacks because the factory is only its server.
+
+    Args:
+        client: its server.
+        kind: its class.
+        given: its own arguments, which may include defaults.
+    """
+    options = options_of(kind)
+    for name, wanted in client._options.items():
+        if name in _OF_KEYS or name not in options:
+            continue
+        default = options[name]
+        if wanted != default and given.get(name, default) == default:
+            warn_once(
+                f"the {name}= of connect() has no effect on an object that gets the factory as its server:"
+                f" call a method of the factory, such as lock(), or pass {name}= to the object too"
+            )
+    warn_of_lacking(client, kind)
+
+
+def warn_of_lacking(client: Connected, kind: type) -> None:
+    """Warn of each default that affects safety or waiting, and that a class cannot follow. Its attribute
+    ``_lacks_options`` has them, each with the value that asks for nothing and with advice.
+    """
+    for name, (neutral, advice) in getattr(kind, "_lacks_options", {}).items():
+        if client._options.get(name, neutral) != neutral:
+            warn_once(f"the {name}= of connect() has no effect on a {library_class(kind).__name__}: {advice}")
+
+
+def warn_of_stock_keep(client: Any) -> None:
+    """Warn that `redbolt.idempotent` does not follow the ``keep`` of a `Connected`."""
+    if isinstance(client, Connected) and "keep" in client._options:
+        warn_once("the keep= of connect() is that of stocks: pass keep= to idempotent() too")

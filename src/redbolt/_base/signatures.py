@@ -1,15 +1,19 @@
-"""Decorators that make `help` and Python's own errors show a call as users write it.
+"""Makes `help` and Python's own errors show a call as users write it, and reads a class's options from that.
 
-They only set attributes of the function, so they add nothing to the cost of a call.
+The decorators only set attributes of the function, so they add nothing to the cost of a call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import cache
 from inspect import Parameter, signature
 from typing import Any, TypedDict, TypeVar
 
-__all__ = ["NOT_GIVEN", "NoOptions", "checks_required", "constructor_of", "lists_options"]
+__all__ = [
+    "NOT_GIVEN", "NoOptions", "checks_required", "constructor_of", "library_class", "lists_options",
+    "options_of",
+]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -64,3 +68,19 @@ def lists_options(*receivers: Callable[..., Any]) -> Callable[[F], F]:
         return function
 
     return expand
+
+
+def library_class(kind: type) -> type:
+    """The first class of redbolt that a class is, or derives from."""
+    return next(base for base in kind.__mro__ if base.__module__.partition(".")[0] == "redbolt")
+
+
+def options_of(kind: type) -> Mapping[str, Any]:
+    """The named parameters of redbolt's constructor of a class, with their defaults."""
+    return _parameters(library_class(kind).__init__)  # type: ignore[misc]
+
+
+@cache
+def _parameters(constructor: Callable[..., None]) -> Mapping[str, Any]:
+    _, *parameters = signature(constructor).parameters.values()
+    return {one.name: one.default for one in parameters if one.kind is not one.VAR_KEYWORD}

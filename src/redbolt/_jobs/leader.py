@@ -9,6 +9,8 @@ from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.assignments import GuardsOptions
+from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.labels import place_label
 from redbolt._jobs.options import leader_options
@@ -28,7 +30,7 @@ _HEAD_START: Final = 2.0  # seconds that the other candidates get, beyond their 
 _STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a standby may do so for months
 
 
-class LeaderBase:
+class LeaderBase(GuardsOptions):
     """A candidate in a leader election among all processes that use the same name.
 
     Attributes:
@@ -36,6 +38,7 @@ class LeaderBase:
     """
 
     _for_tasks = False
+    _set_up_mark = "_failure"
 
     def __init__(
         self,
@@ -46,8 +49,12 @@ class LeaderBase:
     ) -> None:
         if on_change is not None and not callable(on_change):
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
-        options = leader_options(options)
         self._backend = backend_of(client)
+        if isinstance(client, Connected):  # before its own choices hide what the user has left out
+            given = {**options, "on_lost": vars(self).get("_on_lost", options.get("on_lost"))}
+            warn_of_unused(client, self._backend.lock_types()[servers_of(client)[1]], given)
+            client = without_defaults(client)
+        options = leader_options(options)
         if self._backend.is_redis and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)

@@ -7,10 +7,16 @@ from typing import Any, Final
 
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._base.log import warn_once
+from redbolt._profile.options import MAX_HANDOFFS
 
 __all__ = ["leader_options", "locked_options", "once_options", "wait_ns_of"]
 
 _SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not renewed by default
+_UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {  # with the values that ask for nothing else
+    "waiting": (None, "polling"),
+    "max_handoffs": (MAX_HANDOFFS, 0),
+    "confirm_release": (True,),
+}
 
 
 def wait_ns_of(options: Mapping[str, Any]) -> int:
@@ -32,6 +38,9 @@ def wait_ns_of(options: Mapping[str, Any]) -> int:
 
 def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bool) -> dict[str, Any]:
     """The options of the lock for one run of a job, which does its own waiting."""
+    for name, harmless in _UNUSED_BY_JOBS.items():
+        if options.get(name, harmless[0]) not in harmless:
+            warn_once(f"once() ignores {name}, since a job polls and confirms each run: leave it out")
     settings = {**options, "blocking": False}
     settings.pop("blocking_timeout", None)
     if at_most is None:

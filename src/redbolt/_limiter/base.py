@@ -7,11 +7,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property, wraps
-from typing import Any, Final, Self, TypeVar, Unpack, cast
+from typing import Any, ClassVar, Final, Self, TypeVar, Unpack, cast
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds, seconds_text
+from redbolt._base.assignments import set_directly
 from redbolt._base.clock import now_ns
+from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Operation, Sender, round_from, run, run_async
@@ -44,6 +46,11 @@ class LimiterBase(ScriptBase):
     """The part of a rate limiter that is the same for threads and tasks."""
 
     _is_name_private = True
+    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
+        "replicas": (0, "a failover can lose its latest bookings, so leave a margin in the limit"),
+        "retry": (None, "limit its wait with blocking_timeout="),
+        "restart_grace": (None, "turn on persistence, or leave a margin in the limit"),
+    }
 
     @constructor_of("RateLimiter")
     @lists_options(Lock)
@@ -57,12 +64,15 @@ class LimiterBase(ScriptBase):
     ) -> None:
         if options and not _OPTION_NAMES.issuperset(options):
             raise self._check_keywords(options, _OPTION_NAMES)
-        self._lock = self._lock_type(client, name, 30, **options)
+        if isinstance(client, Connected):
+            warn_of_unused(client, type(self), options)
+            client = without_defaults(client)
+        set_directly(self, "_lock", self._lock_type(client, name, 30, **options))
         check_name(name, limits)
 
         if quotas is None:
             try:
-                self._limiter_rules = known_rules[limits]
+                set_directly(self, "_limiter_rules", known_rules[limits])
                 return
             except (KeyError, TypeError):  # the checks name a limit that has no hash
                 pass

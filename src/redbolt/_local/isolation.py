@@ -9,16 +9,17 @@ import copy
 import gc
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
-from types import SimpleNamespace
-from typing import Any, Final
+from types import SimpleNamespace, TracebackType
+from typing import Any, Final, TypeVar
 
 from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import gives_settings
 from redbolt._clients.sameness import servers_of
 from redbolt._engine import Engine, close_engines, engine_for
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
 from redbolt._local.node import LocalNode
 from redbolt._local.nodes import LocalNodes
 from redbolt._lock.base import LockBase
@@ -33,12 +34,13 @@ from redbolt.node import Node
 
 __all__ = ["isolated_locks"]
 
+F = TypeVar("F", bound=Callable[..., Any])
+
 _ABSENT: Final = object()
 _DATABASES: Final = 64  # one for each node of the largest quorum
 
 
-@contextmanager
-def isolated_locks() -> Iterator[LocalNode]:
+def isolated_locks() -> _Isolation:
     """Send all Redis locks of this process to a new, empty server, which the block gets.
 
         def setUp(self):
@@ -50,6 +52,34 @@ def isolated_locks() -> Iterator[LocalNode]:
 
     A lock that is held when the block begins stays held on its own server. Release it after the block.
     """
+    return _Isolation()
+
+
+class _Isolation(WarnsIfUnentered):
+    """The context manager of `isolated_locks`. It is also a decorator."""
+
+    def __init__(self) -> None:
+        self._block = _isolate()
+        self._when_freed = unentered_warning(
+            "isolated_locks", "the locks still use their own servers", "with isolated_locks()"
+        )
+
+    def __call__(self, function: F) -> F:
+        self._when_freed = NO_WARNING
+        return self._block(function)
+
+    def __enter__(self) -> LocalNode:
+        self._when_freed = NO_WARNING
+        return self._block.__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._block.__exit__(kind, error, traceback)
+
+
+@contextmanager
+def _isolate() -> Iterator[LocalNode]:
     with LocalNodes(config=("--databases", str(_DATABASES))) as nodes:
         redirect = _Redirect(nodes[0].unix_path)  # unlike a port, the path is new in each test
         try:

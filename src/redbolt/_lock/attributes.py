@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Final, NoReturn, Protocol
 
 from redbolt._base.arguments import check_bool, seconds
-from redbolt._base.signatures import NOT_GIVEN
+from redbolt._base.assignments import assign
+from redbolt._base.signatures import NOT_GIVEN, options_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_held_by_anybody
 from redbolt._profile.options import retry_of
@@ -18,6 +19,7 @@ __all__ = [
     "LocalToken",
     "UnsupportedMethod",
     "given_client",
+    "misspelt",
     "reduced",
     "remade",
     "set_attribute",
@@ -31,8 +33,9 @@ _WAITING: Final = "set the longest wait with blocking_timeout=, in seconds"
 _TRIES: Final = "set the attempts with retry=redbolt.Retry(count=..., delay=...)"
 _HINTS: Final = {
     **dict.fromkeys(("ttl", "ttl_ms", "expire", "expires", "expiry", "expiration", "ex", "px"), _LEASE),
-    **dict.fromkeys(("lease", "lease_time", "lock_timeout", "duration"), _LEASE),
+    **dict.fromkeys(("lease", "lease_time", "lock_timeout", "duration", "auto_release_time"), _LEASE),
     **dict.fromkeys(("wait", "wait_time", "wait_timeout", "acquire_timeout", "max_wait"), _WAITING),
+    "context_manager_timeout": _WAITING,
     **dict.fromkeys(
         ("auto_renewal", "auto_renew", "auto_extend", "watchdog"), "turn renewal on with renew=True"
     ),
@@ -42,7 +45,11 @@ _HINTS: Final = {
         ("redis", "redis_client", "connection", "conn", "url", "host"), "pass the server as client="
     ),
     **dict.fromkeys(("masters", "servers", "nodes", "redis_nodes"), "pass the servers as clients="),
-    "block": "choose whether to wait with blocking=",
+    **dict.fromkeys(("block", "context_manager_blocking"), "choose whether to wait with blocking="),
+    **dict.fromkeys(
+        ("clock_drifting_factor", "drift_factor"), "set the drift of a RedLock with clock_drift_factor="
+    ),
+    "id": "pass a token of your own with acquire(token=...), or carry a lock on with resume(token)",
     "strict": COMPAT,
 }
 """Arguments of other lock libraries, and their equivalents here."""
@@ -51,8 +58,16 @@ _FIXED: Final = frozenset(("name", "timeout", "sleep", "thread_local", "engine_c
 _CHANGEABLE: Final = frozenset(("blocking", "blocking_timeout", "raise_on_release_error", "retry"))
 
 
-def unexpected(call: str, names: Iterable[str]) -> TypeError:
-    """The error for arguments that a function does not have."""
+def misspelt(call: str, name: str, known: Iterable[str]) -> TypeError:
+    """The error for an argument that a function does not have, with a known one that resembles it."""
+    from difflib import get_close_matches  # here: only this error needs it
+
+    hints = [f": did you mean {similar}=?" for similar in get_close_matches(name, known, 1, 0.8)]
+    return TypeError(f"{call} got an unexpected keyword argument {name!r}{''.join(hints)}")
+
+
+def unexpected(call: str, names: Iterable[str], known: Iterable[str] = ()) -> TypeError:
+    """The error for arguments that a function does not have, with the option of a lock that is meant."""
     name = next(iter(names))
     hint = _HINTS.get(name)
     if call.endswith("acquire()"):
@@ -60,7 +75,9 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
             hint = _WAITING
         elif hint == _LEASE:
             hint = "set the length of the lease with timeout= when you create the lock"
-    return TypeError(f"{call} got an unexpected keyword argument {name!r}" + (f": {hint}" if hint else ""))
+    if hint is None:
+        return misspelt(call, name, known)
+    return TypeError(f"{call} got an unexpected keyword argument {name!r}: {hint}")
 
 
 def given_client(class_name: str, client: Any, name: object, unknown: dict[str, object]) -> Any:
@@ -134,9 +151,12 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     if name in _FIXED and "_lock_engine" in vars(lock) and value != getattr(lock, name):
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: create another lock")
 
-    if name in _CHANGEABLE and hasattr(lock, "_lock_engine"):  # else a derived class prepares its arguments
-        value = _checked(lock, name, value)
-    object.__setattr__(lock, name, value)
+    if not hasattr(lock, "_lock_engine"):  # a derived class prepares its arguments
+        object.__setattr__(lock, name, value)
+    elif name in _CHANGEABLE:
+        object.__setattr__(lock, name, _checked(lock, name, value))
+    else:
+        assign(lock, name, value, options_of(kind))
 
 
 def _checked(lock: _Configurable, name: str, value: Any) -> object:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, ClassVar, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
-from redbolt._base.connected import Connected, one_server, prefix_for
+from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_unused
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import NOT_GIVEN, NoOptions, checks_required, constructor_of
 from redbolt._clients.valkey_errors import Errors
@@ -147,9 +147,9 @@ class LockBase(ABC):
         # The native constructor sets up a lock whose nodes and options it has seen before.
         if engine == "pure" or not native.set_up_known(known, self, (client,), name, options):
             if isinstance(client, Connected):
-                connected = client
-                client = one_server(connected)
-                options = with_prefix_of(connected, options)
+                self._warn_of_unused(client, options, blocking_timeout, retry, on_lost)
+                options = with_prefix_of(client, options)
+                client = one_server(client)
             nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
             if engine == "pure" or not native.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)
@@ -158,6 +158,21 @@ class LockBase(ABC):
             self._set_own(blocking_timeout, retry, on_lost)
 
     _base_init = __init__
+
+    def _warn_of_unused(
+        self,
+        client: Connected,
+        options: tuple[Any, ...],
+        blocking_timeout: Seconds | None,
+        retry: Retry | None,
+        on_lost: OnLost | None,
+    ) -> None:
+        """Warn of the defaults of a factory that the lock has not got as arguments too."""
+        if client._options:
+            given = dict(zip(self._option_names, options, strict=True))
+            given.update(blocking_timeout=blocking_timeout, retry=retry, on_lost=on_lost)
+            given["expire_idle"] = vars(self).get("_expire_idle", False)
+            warn_of_unused(client, type(self), given)
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
         """Check the arguments of the constructor and set up the lock. Sends nothing."""
@@ -221,7 +236,7 @@ class LockBase(ABC):
         if retry is not None:
             attributes["retry"] = retry_of(retry, self.sleep)
         if on_lost is not None:
-            attributes["_on_lost"] = check_on_lost(on_lost)
+            attributes["_on_lost"] = check_on_lost(on_lost, self._blocks_threads)
             if self._reentry_name is not None:
                 attributes["_lease_terms"] = Terms(*self._lease_terms)
 
@@ -335,7 +350,9 @@ class LockBase(ABC):
         there is no lease. The lock must have been created with ``fence=True``.
         """
         if not self._lock_profile.options.fence:
-            raise AttributeError(f"this {type(self).__name__} has no fence: create it with fence=True")
+            is_plain = self._lock_profile.is_plain
+            advice = "create it with fence=True" if is_plain else "use a FencedLock, or Lock(fence=True)"
+            raise AttributeError(f"this {type(self).__name__} has no fence: {advice}")
         lease = self.lease
         return None if lease is None else lease.fence
 

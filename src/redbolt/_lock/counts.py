@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
 from redbolt._base.arguments import Seconds, whole
+from redbolt._base.assignments import GuardsOptions
 from redbolt._base.clock import now_ns
+from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of
 from redbolt._engine.drivers import Operation, Sender
 from redbolt._lock.base import LockBase
@@ -29,10 +34,18 @@ _LEASE = 30.0
 """Nobody holds such a lock, so its lease only limits how long a wait outlasts an outage of the server."""
 
 
-class CounterBase:
+class CounterBase(GuardsOptions):
     """An object that is only a number on the server: its constructor, and the lock that waits for it."""
 
     _lock_type: type[LockBase]
+    _set_up_mark = "_lock"
+    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
+        "blocking": (True, "pass blocking=False to acquire(), or timeout=0 to wait()"),
+        "blocking_timeout": (None, "pass it to acquire(), or as the timeout of wait()"),
+        "retry": (None, "pass blocking_timeout= to acquire(), or a timeout to wait()"),
+        "replicas": (0, "a failover can lose its latest changes; a Semaphore waits for replicas"),
+        "restart_grace": (None, "let the server persist each write"),
+    }
 
     @constructor_of("PlainSemaphore/CountDownLatch")
     def __init__(
@@ -46,16 +59,14 @@ class CounterBase:
         engine: EngineName | None = None,
         waiting: WaitingMethod | None = None,
     ) -> None:
-        self._lock = self._lock_type(
-            client,
-            name,
-            _LEASE,
-            sleep,
-            prefix=prefix,
-            node_timeout=node_timeout,
-            engine=engine,
-            waiting=waiting,
-        )
+        options: dict[str, Any] = {
+            "sleep": sleep, "prefix": prefix, "node_timeout": node_timeout, "engine": engine,
+            "waiting": waiting,
+        }  # fmt: skip
+        if isinstance(client, Connected):
+            warn_of_unused(client, type(self), options)
+            client = without_defaults(client)
+        self._lock = self._lock_type(client, name, _LEASE, **options)
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, Unpack
+from typing import Any, ClassVar, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._base.signatures import constructor_of, lists_options
@@ -90,6 +91,10 @@ class PermitLock(LockBase):
     permits: int
     _expire_idle: bool
     _layout_type = PermitLayout
+    _shown_options = ("permits",)
+    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
+        "fence": (False, "use a FencedLock, or a Lock with fence=True")
+    }
 
     @lists_options(LockBase)
     @constructor_of("Semaphore")

@@ -111,6 +111,7 @@ class QuorumLock(LockBase):
 
         if not native.set_up_known(known, self, clients, name, options):
             if isinstance(clients, Connected):
+                self._warn_of_unused(clients, options, blocking_timeout, retry, on_lost)
                 options = with_prefix_of(clients, options)
                 clients = clients._nodes
             self._set_up(as_nodes(clients, self._blocks_threads), name, options)

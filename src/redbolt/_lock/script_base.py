@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from redbolt._base.assignments import GuardsOptions
+from redbolt._base.signatures import options_of
+from redbolt._lock.attributes import misspelt
 from redbolt._lock.base import LockBase
 
 __all__ = ["ScriptBase"]
 
 
-class ScriptBase:
+class ScriptBase(GuardsOptions):
     """Keeps the server and the options in a lock that is never acquired. So they are checked, pickled and
     redirected in tests like those of any lock.
     """
@@ -18,10 +21,17 @@ class ScriptBase:
     _lock_type: ClassVar[type[LockBase]]
     _is_name_private: ClassVar[bool] = False  # see `redbolt._base.events.Span`
     _lock: LockBase
+    _set_up_mark = "_lock"
+
+    def _follow_option(self, name: str, value: Any) -> bool:
+        is_changeable = name in ("blocking", "blocking_timeout") and name in options_of(type(self))
+        if is_changeable:
+            setattr(self._lock, name, value)
+        return is_changeable
 
     def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
         unknown = min(options.keys() - known)
-        return TypeError(f"{type(self).__name__}() got an unexpected keyword argument {unknown!r}")
+        return misspelt(f"{type(self).__name__}()", unknown, options_of(type(self)))
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)

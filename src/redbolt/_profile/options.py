@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from inspect import iscoroutinefunction
 from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
@@ -17,6 +18,7 @@ from redbolt._base.arguments import (
     milliseconds,
     seconds,
 )
+from redbolt._base.log import warn_once
 from redbolt._clients.valkey_errors import Errors, errors_for
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.packing import pack_command
@@ -29,8 +31,8 @@ from redbolt.retry import Retry
 
 __all__ = [
     "DRIFT_FACTOR", "MAX_HANDOFFS", "NEVER", "REDLOCK_LIMIT", "AcquireOptions", "DefaultTimeout",
-    "LockOptions", "ReplicaOptions", "check_node_timeout", "check_on_lost", "node_limit", "polling",
-    "retry_of", "waiting_of_several", "with_timeout", "without_lease",
+    "LockOptions", "ReplicaOptions", "check_callback", "check_node_timeout", "check_on_lost", "node_limit",
+    "polling", "retry_of", "waiting_of_several", "with_timeout",
 ]  # fmt: skip
 
 
@@ -48,10 +50,7 @@ _LONGEST_DIALED_MS: Final = 3000  # TLS, redis-py's handshake and finding a prim
 _MAX_REPLICAS: Final = 1000
 _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
-_OF_LOCKS: Final = frozenset((
-    "timeout", "blocking", "blocking_timeout", "thread_local", "raise_on_release_error", "retry",
-    "max_handoffs", "local_queue", "renew", "max_hold", "on_lost", "restart_grace", "confirm_release",
-))  # fmt: skip
+_OF_OTHER_CLASSES: Final = frozenset(("keep", "log", "lock", "expire_idle"))  # of a stock, or a semaphore
 
 
 def node_limit(node: Node) -> float:
@@ -82,12 +81,22 @@ def retry_of(retry: Any, sleep: float) -> Retry:
     return retry
 
 
-def check_on_lost(on_lost: OnLost) -> OnLost:
+def check_on_lost(on_lost: OnLost, blocks_threads: bool) -> OnLost:
     """Check the callback for a lost lease."""
-    if not callable(on_lost):
-        raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+    check_callback(on_lost, blocks_threads)
     _check_agent()
     return on_lost
+
+
+def check_callback(on_lost: object, blocks_threads: bool) -> None:
+    """Check that a lock for threads, or else for tasks, can call an ``on_lost``."""
+    if not callable(on_lost):
+        raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+    if blocks_threads and (iscoroutinefunction(on_lost) or iscoroutinefunction(type(on_lost).__call__)):
+        warn_once(
+            "on_lost is an `async def`, which a lock for threads never runs: pass a plain function, or use a"
+            " lock of redbolt.asyncio"
+        )
 
 
 def _check_agent() -> None:
@@ -118,6 +127,8 @@ def with_timeout(
 ) -> dict[str, Any]:
     """The options of one lock: those that all have in common, unless it has others."""
     own = {} if timeout is None else {"timeout": timeout}
+    if not _OF_OTHER_CLASSES.isdisjoint(common):
+        common = {name: value for name, value in common.items() if name not in _OF_OTHER_CLASSES}
     return {**common, **own, **options}
 
 
@@ -128,13 +139,6 @@ def waiting_of_several(
     options = {name: common[name] for name in ("blocking", "blocking_timeout") if name in common}
     given = {"blocking": blocking, "blocking_timeout": blocking_timeout}
     return options | {name: value for name, value in given.items() if value is not None}
-
-
-def without_lease(common: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that all locks have in common, for an object that nobody holds: a latch or a plain
-    semaphore.
-    """
-    return {name: value for name, value in common.items() if name not in _OF_LOCKS}
 
 
 class AcquireOptions(NamedTuple):

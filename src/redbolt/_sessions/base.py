@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
+from redbolt._base.assignments import GuardsOptions
 from redbolt._base.clock import now_ns
 from redbolt._base.former_names import with_former_names, without_former_names
 from redbolt._base.tokens import read_label
@@ -14,6 +15,7 @@ from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.labels import Holder
 from redbolt._holders.multi_base import waiting_limits
+from redbolt._profile.options import check_callback
 from redbolt._sessions.backend import PendingAcquire, SessionBackend, SessionGrant
 from redbolt._sessions.claims import Claim
 from redbolt.errors import LockTimeout, quoted
@@ -25,7 +27,7 @@ _NOT_PICKLED = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_ree
 _ONLY_ON_REDIS = {"adopt", "lease", "nodes", "set_permits", "waiting"}
 
 
-class SessionBase:
+class SessionBase(GuardsOptions):
     """A lock that is kept alive for as long as its process holds it, without the calls that wait.
 
     Attributes:
@@ -39,6 +41,8 @@ class SessionBase:
     _lifetime_hint: ClassVar[str]  # explains why there is no such method as {what}
     _own_options: ClassVar[str] = ""
     _is_reentrant: ClassVar[bool] = False
+    _set_up_mark = "_reentry_name"
+    _shown_options = "name", "permits"
     _can_verify: ClassVar[bool] = False  # so a transaction around it may be safe
     # Pickles of earlier versions lack these.
     _token_label = b""
@@ -65,8 +69,8 @@ class SessionBase:
                 f"a lock on {self._product_name} has no option {', '.join(unknown)}; it has timeout,"
                 f" blocking, blocking_timeout, prefix, {self._own_options}thread_local, max_hold and on_lost"
             )
-        if on_lost is not None and not callable(on_lost):
-            raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+        if on_lost is not None:
+            check_callback(on_lost, blocks_threads=not hasattr(type(self), "__aenter__"))
         if not check_bool(thread_local, "thread_local") and self._is_reentrant:
             raise ValueError("thread_local must be True for a reentrant lock, which belongs to its caller")
 
@@ -81,6 +85,13 @@ class SessionBase:
         self._on_lost = on_lost
         self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
         self._hold_nothing()
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_duration = name in ("timeout", "blocking_timeout") and isinstance(value, (str, timedelta))
+        super().__setattr__(name, seconds(value, name, zero=name != "timeout") if is_duration else value)
+
+    def _follow_option(self, name: str, value: Any) -> bool:
+        return name in ("timeout", "blocking", "blocking_timeout")  # each acquire reads them
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: value for name, value in vars(self).items() if name not in _NOT_PICKLED}

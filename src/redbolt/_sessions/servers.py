@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, ClassVar, Generic, TypeVar, Unpack, cast
 
 from redbolt._base.arguments import Seconds
-from redbolt._base.signatures import lists_options
+from redbolt._base.assignments import GuardsOptions
+from redbolt._base.signatures import lists_options, options_of
 from redbolt._connected_calls import WithDecorators, distinct_names, leader_method
 from redbolt._profile.keywords import SessionMemberKeywords
 from redbolt._profile.options import waiting_of_several, with_timeout
@@ -30,7 +31,7 @@ _ON_REDIS = frozenset(
 )
 
 
-class SessionServers(WithDecorators, Generic[_Multi]):
+class SessionServers(GuardsOptions, WithDecorators, Generic[_Multi]):
     """Creates locks on the same servers. ``_types`` has their classes by name."""
 
     _types: ClassVar[dict[str, Any]]
@@ -40,6 +41,12 @@ class SessionServers(WithDecorators, Generic[_Multi]):
 
     def __init__(self, url: Any, options: Mapping[str, Any]) -> None:
         super().__init__((url,), options)
+
+    def _is_set_up(self) -> bool:
+        return True
+
+    def _guarded_names(self) -> Container[str]:
+        return options_of(self._types["Lock"])
 
     def __getstate__(self) -> dict[str, Any]:
         return {"_url": self._nodes[0], "_options": self._options}

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property
-from typing import Any, Final, TypeAlias, Unpack
+from typing import Any, ClassVar, Final, TypeAlias, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
-from redbolt._base.connected import prefix_for
+from redbolt._base.assignments import set_directly
+from redbolt._base.connected import Connected, prefix_for, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._holders.labels import place_label
 from redbolt._lock.base import LockBase
@@ -25,6 +27,12 @@ _OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
 class StockBase(ScriptBase):
     """The part of a stock that is the same for threads and tasks."""
 
+    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
+        "blocking": (True, "to keep it from waiting for the lock of an article, pass blocking_timeout=0"),
+        "retry": (None, "limit its wait for the lock of an article with blocking_timeout="),
+        "restart_grace": (None, "let the server persist each write"),
+    }
+
     @constructor_of("Stock")
     @lists_options(LockBase)
     def __init__(
@@ -41,13 +49,18 @@ class StockBase(ScriptBase):
         name = prefix + "*" if type(prefix) is str else _encoded(prefix, "prefix") + b"*"
         if options and not _OPTION_NAMES.issuperset(options):
             raise self._check_keywords(options, _OPTION_NAMES)
-        self._lock = own = self._lock_type(client, name, 30, **options)
+        if isinstance(client, Connected):
+            warn_of_unused(client, type(self), {**options, "keep": keep, "log": log, "lock": lock})
+            client = without_defaults(client)
+        own = self._lock_type(client, name, 30, **options)
 
         arguments = prefix, keep, log, lock
         try:
-            self._stock_profile = own._lock_profile.stocks[arguments]
+            profile = own._lock_profile.stocks[arguments]
         except (KeyError, TypeError):  # the checks name an argument that has no hash
-            self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
+            profile = new_profile(own, prefix_for(client, ""), arguments)
+        set_directly(self, "_lock", own)
+        set_directly(self, "_stock_profile", profile)
 
     def __getstate__(self) -> _State:
         """Return the attributes that 0.1.0 has, so that either version can load the other's pickles."""

@@ -9,7 +9,8 @@ from urllib.parse import unquote_to_bytes
 from kazoo.client import KazooClient
 
 from redbolt._base.arguments import Seconds, key_bytes
-from redbolt._base.connected import Connected, one_server, prefix_for
+from redbolt._base.assignments import GuardsOptions
+from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_unused
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._lock.permits import check_permits
 from redbolt._profile.keywords import ZooKeeperKeywords
@@ -60,6 +61,8 @@ class ZooKeeperBase(SessionBase):
         timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperKeywords],
     ) -> None:
+        if isinstance(servers, Connected):
+            warn_of_unused(servers, type(self), {**options, "timeout": timeout})
         prefix, path = prefix_for(servers, options.get("prefix", "")), options.get("path")
         self._hosts, above, self._login, self._session_settings, default = read_address(one_server(servers))
         folder = folder_of(ROOT, key_bytes(prefix, name)) if path is None else _check_path(path)
@@ -110,12 +113,12 @@ class PermitsBase(ZooKeeperBase):
         timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperKeywords],
     ) -> None:
-        super().__init__(servers, name, timeout, **options)
         self.permits = check_permits(permits)
+        super().__init__(servers, name, timeout, **options)
         self._rule = Rule("permit", frozenset({"permit"}), self.permits)
 
 
-class ReadWriteBase(Generic[L]):
+class ReadWriteBase(GuardsOptions, Generic[L]):
     """A lock that many readers or one writer may hold.
 
     Attributes:
@@ -123,6 +126,7 @@ class ReadWriteBase(Generic[L]):
     """
 
     _side_type: type[L]
+    _set_up_mark = "write"
 
     @lists_options(ZooKeeperBase)
     @constructor_of("ReadWriteLock")

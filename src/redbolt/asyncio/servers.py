@@ -11,6 +11,7 @@ from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._clients.urls import several_servers
+from redbolt._connect_options import checked_defaults
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
 from redbolt.asyncio.election import leader
@@ -78,4 +79,4 @@ def connect(
         return cast(Servers, backend.module(for_tasks=True).connect(servers, **options))
     several = several_servers(servers)
     nodes = (servers,) if several is None else several
-    return Servers(nodes, options)
+    return Servers(nodes, checked_defaults(nodes, options))

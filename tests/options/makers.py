@@ -1,0 +1,230 @@
+"""Finds the public classes, factory methods and decorators, calls them, and reads their settings."""
+
+import asyncio
+import importlib
+import inspect
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from datetime import tzinfo
+from functools import cached_property, partial
+from unittest import mock
+
+import redbolt
+import redbolt.asyncio
+from redbolt._base.background import Foreground
+from redbolt._base.redirects import redirects
+from redbolt._jobs.leader import LeaderBase
+from redbolt._lock.base import LockBase
+from redbolt._sessions.base import SessionBase
+from redbolt.locker import Keys
+
+MODULES = [
+    importlib.import_module(f"redbolt{api}{backend}")
+    for api in ("", ".asyncio")
+    for backend in ("", ".sql", ".zookeeper")
+]
+_SERVER = {"client", "clients", "database", "servers"}
+_REQUIRED = {"name": "order", "permits": 2, "limits": "5/s", "names": "order"}
+_NO_EXIT_HANDLERS = mock.Mock()
+
+
+@dataclass(frozen=True)
+class Maker:
+    """A class or function of a module, or a method of what the module's `connect` returns."""
+
+    module: object
+    name: str
+    backend: str
+    is_method: bool = False
+
+    def __str__(self):
+        return f"{self.module.__name__}{'.connect()' if self.is_method else ''}.{self.name}-{self.backend}"
+
+    @property
+    def kind(self):
+        """The same for a class and the method that creates it."""
+        return self.name.replace("_", "").lower()
+
+    @property
+    def function(self):
+        return None if self.is_method else getattr(self.module, self.name)
+
+    @cached_property
+    def options(self):
+        parameters = parameters_of(self._documented)
+        return [one.name for one in parameters if one.default is not one.empty and one.name != "name"]
+
+    @cached_property
+    def _documented(self):
+        if not self.is_method:
+            return self.function
+        address = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[self.backend]
+        return getattr(self.module.connect(f"{address}://127.0.0.1:1"), self.name)
+
+    def __call__(self, server, options):
+        """Call it. A method belongs to ``server``; the others take that as their first argument."""
+        function = getattr(server, self.name) if self.is_method else partial(self.function, server)
+        schedule = {"every": 60} if self.name == "once" and "cron" not in options else {}
+        return function(*self._required, **{**schedule, **options})
+
+    @cached_property
+    def _required(self):
+        return [_REQUIRED[one.name] for one in parameters_of(self._documented) if one.name in _REQUIRED]
+
+
+def parameters_of(function):
+    return list(inspect.signature(function).parameters.values())
+
+
+def backend_of(module):
+    last = module.__name__.rpartition(".")[2]
+    return last if last in ("sql", "zookeeper") else "redis"
+
+
+def public_callables():
+    """Each class and function of the modules that has a parameter with a default."""
+    for module in MODULES:
+        for name in module.__all__:
+            member = getattr(module, name)
+            is_builtin = isinstance(member, type) and issubclass(member, (BaseException, dict))
+            if not is_builtin and any(one.default is not one.empty for one in parameters_of(member)):
+                yield module, name, member
+
+
+def takes_server(function):
+    return parameters_of(function)[0].name in _SERVER
+
+
+def makers():
+    for module, name, member in public_callables():
+        if name != "connect" and takes_server(member):
+            yield Maker(module, name, backend_of(module))
+            if name in ("locked", "once", "leader"):
+                yield from (Maker(module, name, backend) for backend in ("sql", "zookeeper"))
+
+    for module in MODULES:
+        address = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[backend_of(module)]
+        factory = type(module.connect(f"{address}://127.0.0.1:1"))
+        for name, _ in inspect.getmembers(factory, inspect.isfunction):
+            is_refused = name == "idempotent" and backend_of(module) != "redis"
+            if not name.startswith("_") and not is_refused:
+                yield Maker(module, name, backend_of(module), is_method=True)
+
+
+class _StoppedError(Exception):
+    pass
+
+
+def _do_nothing(thread):
+    pass
+
+
+def _stop(lock, **options):
+    """Stands in for the transaction of `forget_result`, which would wait for the server."""
+    raise _StoppedError
+
+
+class Made:
+    """What a call returns, and the locks that it has created. A decorator is applied to a function."""
+
+    def __init__(self, call, for_tasks):
+        self.locks = []
+        hold_nothing = SessionBase._hold_nothing
+
+        def set_up(lock):
+            self.locks.append(lock)
+            hold_nothing(lock)
+
+        redirects.append(self.locks.append)
+        with ExitStack() as stack:
+            stack.callback(redirects.remove, self.locks.append)
+            stack.enter_context(mock.patch.object(SessionBase, "_hold_nothing", set_up))
+            stack.enter_context(mock.patch.object(Foreground, "start", _do_nothing))
+            stack.enter_context(mock.patch("redbolt.election.atexit", _NO_EXIT_HANDLERS))
+            for api in (redbolt, redbolt.asyncio):
+                stack.enter_context(mock.patch.object(api.Lock, "transaction", _stop))
+            self.result = asyncio.run(self._in_task(call)) if for_tasks else self._in_thread(call)
+
+    def _in_thread(self, call):
+        with suppress(_StoppedError):
+            result = call()
+            return result(_function) if inspect.isfunction(result) else result
+
+    async def _in_task(self, call):
+        with suppress(_StoppedError):
+            result = call()
+            if inspect.isawaitable(result):
+                return await result
+            return result(_coroutine_function) if inspect.isfunction(result) else result
+
+    @property
+    def settings(self):
+        return [_of_lock(lock) for lock in self.locks], _of_result(self.result)
+
+
+def _function(order=1):
+    pass
+
+
+async def _coroutine_function(order=1):
+    pass
+
+
+def _of_lock(lock):
+    """What the calls of a lock read. The arguments that it keeps for pickles do not count."""
+    if isinstance(lock, Keys):
+        return lock._by_key.spec_for("key", 1000), _of_engine(lock)
+
+    on_lost = getattr(lock._on_lost, "__qualname__", None)
+    keeper = getattr(lock, "_lock_layout", lock)
+    job = _enclosed(
+        [getattr(keeper, name, None) for name in ("_schedule", "_wait_ns", "schedule", "wait_ns")], set()
+    )
+    shared = type(lock).__name__, job, lock._server_key, lock.blocking, lock.blocking_timeout, on_lost
+    if isinstance(lock, LockBase):
+        extra = lock._lock_layout.extra, getattr(lock._lock_layout, "after_release", None)
+        by_key = getattr(lock, "_manager_retry", None)
+        own = lock._lock_profile.options, lock.retry, lock.raise_on_release_error
+        return *shared, *own, *extra, by_key, _of_engine(lock)
+
+    place = [vars(lock).get(name) for name in ("_address", "_folder", "_rule")]
+    return *shared, lock.timeout, lock._is_per_caller, lock._max_hold, *place
+
+
+def _of_engine(lock):
+    return lock.engine_choice.name, [node.restart_grace for node in lock._lock_engine.nodes]
+
+
+def _of_result(result):
+    """The settings that are not those of a lock."""
+    if inspect.isfunction(result):
+        return _enclosed(result, set())
+    if isinstance(result, LeaderBase):
+        return result._on_change, getattr(result, "_on_lost", None)
+    if hasattr(result, "_stock_profile"):
+        return result._stock_profile.settings
+    if hasattr(result, "_limiter_rules"):
+        return result._limiter_rules
+    if hasattr(result, "locks"):
+        return result.blocking, result.blocking_timeout
+    return None
+
+
+def _enclosed(value, seen):
+    """The plain values that a decorated function has at hand when it is called."""
+    if isinstance(value, (str, bytes, int, float, tzinfo, type(None))):
+        return value
+    if id(value) in seen or isinstance(value, (LockBase, SessionBase, partial, dict)):
+        return None  # the options of its locks are read from those locks
+    seen.add(id(value))
+
+    if inspect.isfunction(value) and value.__closure__:
+        parts = [cell.cell_contents for cell in value.__closure__ if cell != type(cell)()]
+    elif isinstance(value, (tuple, list)):
+        parts = value
+    elif type(value).__module__.startswith("redbolt.") and not callable(value):
+        names = [*getattr(value, "__slots__", ()), *getattr(value, "__dict__", ())]
+        parts = [getattr(value, name, None) for name in names]
+    else:
+        return getattr(value, "__qualname__", None) or getattr(value, "key", type(value).__name__)
+    return [_enclosed(part, seen) for part in parts]

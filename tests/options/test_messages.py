@@ -1,0 +1,150 @@
+"""What a program is told about an option that has no effect, and what it is spared."""
+
+import logging
+import pickle
+from unittest import mock
+
+import pytest
+
+import redbolt
+import redbolt.sql
+from redbolt._base.log import warn_once
+from redbolt.local import isolated_locks
+
+URL = "redis://127.0.0.1:1"  # no test here sends anything
+
+
+@pytest.fixture
+def warnings(caplog):
+    caplog.set_level(logging.WARNING, "redbolt")
+    warn_once.cache_clear()
+    yield caplog
+    warn_once.cache_clear()
+
+
+@pytest.mark.parametrize("api", [redbolt, redbolt.asyncio])
+@pytest.mark.parametrize(
+    ("option", "value", "hint"),
+    [
+        ("db", 3, "into the URL"),
+        ("ssl", True, "into the URL"),
+        ("password", "secret", "into the URL"),
+        ("replica", 1, "did you mean replicas="),
+        ("ttl", 5, "timeout="),
+    ],
+)
+def test_connect_refuses_what_no_class_has(api, option, value, hint):
+    with pytest.raises(TypeError, match=f"'{option}'.*{hint}"):
+        api.connect(URL, **{option: value})
+
+
+@pytest.mark.parametrize("options", [{"decode_responses": True}, {"db": 0}, {"ssl": False}])
+def test_connect_warns_of_a_keyword_that_moves_no_lock(warnings, options):
+    for _ in range(2):
+        lock = redbolt.connect(URL, **options).lock("order")
+
+    assert lock.nodes == redbolt.Lock(URL, "order").nodes
+    assert [message.split()[0] for message in warnings.messages] == list(options)
+
+
+def test_a_factory_with_the_defaults_of_several_classes_serves_each(warnings):
+    factory = redbolt.connect(URL, timeout=7, keep=60, expire_idle=True, max_handoffs=3, prefix="shop:")
+
+    assert factory.lock("order").timeout == 7
+    assert factory.semaphore("exports", 2)._expire_idle
+    assert factory.stock()._stock_profile.settings.keep_ms == 60_000
+    assert redbolt.Lock(factory, "order", 7, max_handoffs=3).timeout == 7
+    factory.count_down_latch("ready")
+    factory.once("report", every=60)(print)
+    repr(redbolt.connect([URL], retry_count=5))
+
+    assert not warnings.messages
+
+
+def test_a_job_does_not_wait_because_of_a_factory(node, engine_kind):
+    factory = redbolt.connect(node.url, blocking_timeout=3600, engine=engine_kind)
+
+    @factory.once("report", every=60, otherwise="skipped")
+    def report(is_outer):
+        return report(False) if is_outer else "ran twice"
+
+    assert report(True) == "skipped"
+
+
+def test_an_assignment_to_a_limiter_keeps_it_from_waiting(node, engine_kind):
+    limiter = redbolt.RateLimiter(node.url, "api", "1/h", engine=engine_kind)
+    limiter.blocking = False
+
+    assert [bool(limiter.acquire()) for _ in range(2)] == [True, False]
+
+
+def test_attributes_keep_showing_what_the_object_acts_on(warnings):
+    semaphore = redbolt.Semaphore(URL, "exports", 2)
+    lock = redbolt.sql.Lock("postgresql://127.0.0.1:1/shop", "order")
+    semaphore.permits = 5
+    lock.name = "invoice"
+
+    assert (semaphore.permits, lock.name) == (2, "order")
+    assert len(warnings.messages) == 2
+
+
+@pytest.mark.parametrize("base", [redbolt.Lock, redbolt.Stock, redbolt.CountDownLatch, redbolt.sql.Lock])
+def test_a_subclass_keeps_an_attribute_of_its_own(warnings, base):
+    class Labelled(base):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.prefix = "label"
+
+    labelled = Labelled("postgresql://127.0.0.1:1/shop" if base is redbolt.sql.Lock else URL, "order")
+    labelled.prefix += "s"
+    labelled.note = "anything"
+
+    assert labelled.prefix == "labels"
+    assert not warnings.messages
+
+
+def test_mocks_and_pickles_give_no_warning(warnings):
+    for one in (redbolt.Lock(URL, "order"), redbolt.Locker(URL, prefix="shop:"), redbolt.Stock(URL)):
+        with mock.patch.object(one, "release", return_value=True):
+            assert one.release()
+        pickle.loads(pickle.dumps(one))
+
+    assert not warnings.messages
+
+
+@pytest.mark.parametrize(
+    ("api", "url", "is_told"),
+    [
+        (redbolt, URL, True),
+        (redbolt.asyncio, URL, False),
+        (redbolt, "postgresql://127.0.0.1:1/shop", True),
+        (redbolt.asyncio, "postgresql://127.0.0.1:1/shop", False),
+    ],
+)
+def test_only_a_task_can_run_a_coroutine_as_on_lost(warnings, api, url, is_told):
+    async def on_lost(lease, reason):
+        pass
+
+    api.connect(url).lock("order", on_lost=on_lost)
+
+    assert ("async def" in warnings.text) == is_told
+
+
+def test_isolation_that_is_never_entered_is_reported(warnings):
+    isolated_locks()
+
+    assert "with isolated_locks()" in warnings.text
+
+
+@pytest.mark.parametrize(
+    ("option", "hint"),
+    [("clock_drifting_factor", "clock_drift_factor="), ("auto_release_time", "timeout="), ("id", "token=")],
+)
+def test_hints_for_the_options_of_other_libraries(option, hint):
+    with pytest.raises(TypeError, match=hint):
+        redbolt.RedLock([URL], "order", **{option: 1})
+
+
+def test_the_advice_for_a_missing_fence_works():
+    with pytest.raises(AttributeError, match="FencedLock"):
+        _ = redbolt.Semaphore(URL, "exports", 2).fence
