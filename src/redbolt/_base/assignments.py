@@ -52,7 +52,7 @@ def assign(target: object, name: str, value: object, options: Container[str]) ->
     """Set an attribute that changes nothing about an object. If it has the name of one of its ``options``,
     log a warning, unless a derived class uses that name for itself.
     """
-    kind = type(target)
+    kind: type = type(target)
     if name not in options or _is_used_by_subclass(kind, name):
         object.__setattr__(target, name, value)
         return
