@@ -100,6 +100,9 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
             set_fault(r, conn.node, LATE_UNDO)
             return
     cdef bint done = request_pack(r, variant)
+    if r.ahead.length and not rb_load64(&node.full_ns):  # at a full node, other callers need the connection
+        conn_queue_ignored(conn, r.ahead.bytes, r.ahead.length, reply_slot.due_ns)
+    r.ahead.length = 0
     if r.asking:
         conn_ask(conn, reply_slot.due_ns)
     if done and r.companion_count:
@@ -116,15 +119,20 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
         set_fault(r, conn.node, b"too many unanswered commands")
 
 
-cdef void conn_ask(Connection* conn, int64_t due_ns) noexcept nogil:
+cdef inline void conn_ask(Connection* conn, int64_t due_ns) noexcept nogil:
     """Queue the command that goes before one for a slot that is migrating to the node. The mutex is held."""
+    conn_queue_ignored(conn, ASKING, strlen(ASKING), due_ns)
+
+
+cdef void conn_queue_ignored(Connection* conn, const char* data, size_t length, int64_t due_ns) noexcept nogil:
+    """Queue a command whose reply does not matter. It is sent with the next one. The mutex is held."""
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.command = COMPANION
     reply_slot.due_ns = due_ns
     reply_slot.sent_ns = rb_now_ns()
-    if conn_add(conn, strlen(ASKING), &reply_slot):
-        conn_queue(conn, ASKING, strlen(ASKING))
+    if conn_add(conn, length, &reply_slot):
+        conn_queue(conn, data, length)
 
 
 cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* reply_slot, bint defers) noexcept nogil:

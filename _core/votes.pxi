@@ -15,13 +15,14 @@ cdef class Votes:
     cdef uint8_t[MAX_NODES] vote
     cdef char* causes
     cdef public bint asking             # see `redbolt._engine.Votes`
+    cdef public bytes ahead             # likewise
     cdef bytes companions               # packed commands that go along with the next request, or None
     cdef int companion_count, least
     cdef Text reply_texts               # the replies to them; see `add_reply`
     cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
 
     def __cinit__(self):
-        self.token = b""
+        self.token = self.ahead = b""
 
     def __dealloc__(self):
         free(self.causes)
@@ -66,6 +67,9 @@ cdef class Votes:
     cdef void accompany(self, Request* r) noexcept:
         """Send the companions with this request."""
         r.asking = self.asking
+        if self.ahead:
+            r.ahead.bytes = self.ahead
+            r.ahead.length = PyBytes_GET_SIZE(self.ahead)
         if self.companions is not None:
             r.companions.bytes = self.companions
             r.companions.length = PyBytes_GET_SIZE(self.companions)

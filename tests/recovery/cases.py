@@ -86,6 +86,10 @@ def why_not(case):
         return "the servers announce their own addresses, so no route can withhold a reply"
     if case.moment == "awaits_reply" and issubclass(call, Once):
         return "the end of a job takes several requests"
+    if case.moment == "waits_at_door" and (case.call not in ("Lock", "Transaction") or case.way == "tasks"):
+        return "only a thread makes an attempt ahead, for a Lock and its transactions"
+    if case.moment == "waits_at_door" and (case.site != "redis" or fault.spares_connections):
+        return "no route can withhold the reply, or the fault does not touch it"
     if case.moment == "forks" and (case.way != "threads" or fault.spares_connections):
         return "the child has no event loop, or never had a connection to be spared"
     is_renewed_on_database = case.site in DATABASES and case.moment == "holds"

@@ -7,6 +7,8 @@ import time
 
 from tests.recovery.calls import LEASE
 from tests.support.clients import eventually
+from tests.support.doors import Front
+from tests.support.time_checks import Late
 
 NAME = "{shop}:order"
 RENEWAL = LEASE / 3
@@ -104,7 +106,39 @@ def waits_in_vain(trial):
     trial.watcher.leave(holder)
 
 
+def waits_at_door(trial):
+    """The server has granted an attempt ahead, and the fault strikes before the reply arrives."""
+    [route] = trial.site.routes
+    with Front(trial.site.watcher_urls[0], NAME) as front:
+        for turn in range(20):  # until the lock is hot
+            front.line_up()
+            use = trial.subject.start(NAME, wait=25)
+            if front.await_waiter() and turn > 1:
+                break
+            front.release("holder")
+            front.release("successor")
+            trial.subject.finish(use)
+        else:
+            raise Late("the waiter has never asked for a door")
+
+        pops = front.pops()
+        front.release("holder")
+        eventually(lambda: front.pops() > pops, 10, "the attempt is at the server")
+        route.withhold_replies(True)
+        front.release("successor")
+
+    trial.begin_fault()
+    route.withhold_replies(False)
+    trial.await_normal()
+    if not trial.subject.wait_for(lambda: use.entered, 1 + trial.slack):
+        raise Late("the waiter is kept out by its own attempt")
+    trial.subject.finish(use)
+
+
 MOMENTS = {
     moment.__name__: moment
-    for moment in (quiet, forks, burst, holds, releases, repeats_release, awaits_reply, waits, waits_in_vain)
-}
+    for moment in (
+        quiet, forks, burst, holds, releases, repeats_release, awaits_reply, waits, waits_in_vain,
+        waits_at_door,
+    )
+}  # fmt: skip

@@ -256,6 +256,14 @@ class Commands:
     do_zscore = do_hget
     do_zcard = do_hlen
 
+    def do_bzpopmin(self, key: bytes, seconds: bytes) -> Reply:
+        """The server has done the waiting."""
+        for member in self._ranked(key)[:1]:
+            score = self.do_zscore(key, member)
+            self.do_zrem(key, member)
+            return [key, member, score]
+        return None
+
     def do_zcount(self, key: bytes, least: bytes, most: bytes) -> Reply:
         return len(self._between(key, least, most))
 

@@ -2,6 +2,7 @@
 
 The sales, conditions and faults are those of `tests.simulation.transactions`. In addition, messages to
 waiters are late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock.
+In every other run the waiters make attempts ahead, as threads do.
 
 -   While the lease of a block is valid, the key has its token, and does not expire before the lease does.
 -   No block begins on a reservation.
@@ -15,9 +16,14 @@ import asyncio
 import types
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from unittest import mock
 
-from redbolt._waiting.server_queue import keys_of_queue
+from redbolt._engine.drivers import LockSpec
+from redbolt._operations import hot_turn
+from redbolt._waiting.doors import Doors
+from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue
 from redbolt.asyncio import Lock
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -30,6 +36,7 @@ from .world import MS, Violation
 __all__ = ["play_hot_lock"]
 
 QUEUE = keys_of_queue(NAME)
+DOORS = keys_of_doors(NAME)
 FOREIGN = b"foreign"
 FATES = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
 """What happens to a message, and how often."""
@@ -56,6 +63,15 @@ def set_event() -> asyncio.Event:
     event = asyncio.Event()
     event.set()
     return event
+
+
+def with_doors(is_on: bool) -> AbstractContextManager[object]:
+    """Let tasks make attempts ahead, whatever their leases and timeouts."""
+
+    def doors_for(spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool) -> Doors:
+        return Doors(spec, keys)
+
+    return mock.patch.object(hot_turn, "doors_for", doors_for) if is_on else nullcontext()
 
 
 class HotLock(Ledger):
@@ -91,7 +107,7 @@ class HotLock(Ledger):
                 raise Violation(f"{lease} is valid for {excess:.4f} s longer than its key")
         if now < self.foreign_until_ns and token != FOREIGN:
             raise Violation(f"a client without a queue holds the lock, and the key has {token!r}")
-        if any(self.client(b"PTTL", key) == -1 for key in QUEUE):
+        if any(self.client(b"PTTL", key) == -1 for key in QUEUE + DOORS):
             raise Violation("a key of the queue does not expire")
 
     # ---- clients ----
@@ -168,8 +184,10 @@ class HotLock(Ledger):
     async def finish(self, clients: int) -> None:
         await asyncio.sleep(3)  # the last faults end
         await super().finish(clients)
+        self.seen.update({f"doors {state}": count for state, count in self.server.pops.items()})
 
 
 def play_hot_lock(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     """Play one seed; see `tests.simulation.play.play`."""
-    return HotLock(seed, events).result(seed, mutant)
+    with with_doors(seed % 2 == 1):
+        return HotLock(seed, events).result(seed, mutant)

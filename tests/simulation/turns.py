@@ -25,7 +25,7 @@ from redbolt.asyncio import Lock, RedLock
 from redbolt.node import Node
 
 from .data import Commands, Failure
-from .hot_lock import FOREIGN, NAME, QUEUE, only_while, set_event
+from .hot_lock import FOREIGN, NAME, QUEUE, only_while, set_event, with_doors
 from .scene import LIMIT, Outcome, Simulation
 from .sockets import Socket
 from .world import MS, Server, Violation
@@ -62,6 +62,7 @@ class Turns(Simulation):
         self.fault = faults[seed % 7] if seed % 7 < len(faults) else self.no_fault
         self.absent = range(rng.choice((1, 1, 30)) if self.fault == self.lose_waiters else 0)
         self.living = range(len(self.absent), len(self.absent) + rng.choice((2, 2, 3, 6)))
+        self.has_doors = seed % 4 == 3  # each process then has one task, whose connection is its own
         self.ways = ["queue"] * self.living.stop
         self.outsiders = rng.choice((0, 1, 1, 1, len(self.living)))
         for client in rng.sample(self.living, self.outsiders):
@@ -180,7 +181,7 @@ class Turns(Simulation):
         for client in (*self.absent, *self.living):
             if rng.random() < 0.5:
                 world.distances_ns.update({PORTS * (client + 1) + one.port: FAR_NS for one in self.servers})
-            for _ in range(rng.choice((1, 1, 2))):
+            for _ in range(1 if self.has_doors else rng.choice((1, 1, 2))):
                 tasks.append(asyncio.ensure_future(only_while(self.awake[client], self.take_turns(client))))
             await asyncio.sleep(0.01)
         await asyncio.sleep(1 + rng.random())
@@ -203,6 +204,7 @@ class Turns(Simulation):
             if self.seen["grants"] > MOST_GRANTS:
                 raise Violation(f"the turn of process {self.owner} does not end")
         self.over = True
+        self.seen.update({f"doors {state}": count for state, count in self.servers[0].pops.items()})
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
@@ -211,4 +213,6 @@ class Turns(Simulation):
 
 def play_turns(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     """Play one seed; see `tests.simulation.play.play`."""
-    return Turns(seed, events).result(seed, mutant)
+    turns = Turns(seed, events)
+    with with_doors(turns.has_doors):
+        return turns.result(seed, mutant)

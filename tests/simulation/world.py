@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from . import lua
 from .data import NEVER_MS, Commands, Failure, Reply, packed
@@ -19,6 +19,7 @@ __all__ = ["MS", "Server", "Violation", "World"]
 
 MS: Final = 1_000_000
 _LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
+_TICK: Final = 0.1  # seconds by which an idle server ends a blocking command late
 _RECEIPT: Final = b"redisson_unlock_latch:"  # such a key belongs to one release
 
 
@@ -28,6 +29,13 @@ def _push(*parts: Reply) -> bytes:
 
 class Violation(AssertionError):
     """A condition that must always hold does not hold."""
+
+
+class _Pop(NamedTuple):
+    """A blocking pop, and the packets that wait behind it, each with the time at which it was sent."""
+
+    argv: list[bytes]
+    packets: list[tuple[bytes, int]]
 
 
 class World:
@@ -98,6 +106,7 @@ class Server:
         on_create: called with each connection that creates a key, before it gets its reply.
         on_publish: called with each subscriber, the message, and a function that sends it.
         forgot_ns: when it last lost its data.
+        pops: how many blocking pops have ended at a door that was "opened", and at one that was "shut".
     """
 
     def __init__(self, world: World, port: int, rate: float, native: bool) -> None:
@@ -110,6 +119,7 @@ class Server:
         self.born_ns = -1_000_000 * MS
         self.forgot_ns = -1
         self.commands = 0
+        self.pops: Counter[str] = Counter()
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[Socket | None, bytes, int], object] = lambda peer, token, sent_ns: None
@@ -120,6 +130,7 @@ class Server:
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back
         self._readers: dict[bytes, dict[Socket, None]] = {}
+        self._blocked: dict[Socket, _Pop] = {}
         world.servers[port] = self
 
     # ---- faults ----
@@ -246,6 +257,10 @@ class Server:
 
     def _execute(self, peer: Socket, data: bytes, sent_ns: int) -> None:
         """Run complete commands, and send all replies in one message."""
+        if peer in self._blocked:
+            self._blocked[peer].packets.append((data, sent_ns))
+            return
+
         parts = data.split(b"\r\n")
         at, last, answer = 0, len(parts) - 1, b""
         while at < last:
@@ -253,8 +268,32 @@ class Server:
             argv = parts[at + 2 : at + 2 * words + 1 : 2]
             at += 2 * words + 1
             self.commands += 1
+            if argv[0] == b"BZPOPMIN" and self.get(argv[1]) is None:
+                pop = self._blocked[peer] = _Pop(argv, [(b"\r\n".join(parts[at:]), sent_ns)])
+                length_ns = int((float(argv[2]) + self.world.rng.random() * _TICK) * 1e9)
+                self.world.at(self.world.now + length_ns, partial(self._end_pop, peer, pop))
+                break
             answer += self._run(peer, argv, sent_ns)
         peer.send_down(answer)
+
+        for other, pop in list(self._blocked.items()):
+            if self.get(pop.argv[1]) is not None:
+                self._end_pop(other, pop)
+
+    def _end_pop(self, peer: Socket, pop: _Pop) -> None:
+        """Answer a blocking pop, and execute what has waited behind it, unless the connection has ended."""
+        if self._blocked.get(peer) is not pop:
+            return
+        if self.paused:
+            self.world.at(self.world.now + 10 * MS, partial(self._end_pop, peer, pop))
+            return
+
+        del self._blocked[peer]
+        if peer in self.connections:
+            self.pops["opened" if self.get(pop.argv[1]) else "shut"] += 1
+            peer.send_down(self._run(peer, pop.argv, 0))
+            for data, sent_ns in pop.packets:
+                self._execute(peer, data, sent_ns)
 
     def _run(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
         name, commands = argv[0], Commands(self, peer, sent_ns)

@@ -262,7 +262,13 @@ class Votes(Protocol):
 
     The attribute ``asking`` is False unless a `SlotEngine` sets it. Then the command follows an
     ``ASKING``, because its slot is migrating to the node.
+
+    Attributes:
+        ahead: empty, or a packed command that is sent once, before the first copy of an attempt on one node.
+            It may block, and its reply is ignored. It is left out while the node is full; see rule 20.
     """
+
+    ahead: bytes
 
     @property
     def verdict(self) -> int:

@@ -98,6 +98,7 @@ class SlotEngine:
         """
         if votes.verdict != UNDECIDED:
             return None
+        votes.ahead = b""
         until_ns = started_ns + limit_ns
         [(vote, text)] = votes.outcomes()
         found = re.search(REDIRECTION, text) if vote == FAULT else None

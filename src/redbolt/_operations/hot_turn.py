@@ -1,5 +1,7 @@
 """The fast path for a lock that other processes wait for: join their queue, and claim the reservation.
 
+Only here does a thread make an attempt ahead; see `redbolt._waiting.doors`.
+
 The fast path is the beginning of `redbolt._waiting.wait_loop.WaitLoop`. The rows "hot Lock" and "hot
 transaction" of the meter need it: a worker wakes with cold caches, so all code that it touches is slow. In
 any other case a `WaitLoop` takes over, with the same waiter and the same ticket.
@@ -23,11 +25,13 @@ from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.late_grants import hold_if_valid
 from redbolt._operations.leases import label_of
 from redbolt._operations.lock_object import RedisLock
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._waiting.doors import Doors, doors_for
 from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
 from redbolt._waiting.server_queue import (
     BEHIND,
     FIRST,
+    NEXT,
     RESERVED,
     Ticket,
     TicketTemplate,
@@ -54,10 +58,11 @@ class TicketCache:
     Attributes:
         profile: the profile of the locks for which the cache was made.
         template: the ticket's fixed arguments; None if these locks cannot use the fast path.
+        doors: None unless their waiters can make attempts ahead.
         new_token: makes tokens with the label of the last caller.
     """
 
-    __slots__ = ("new_token", "profile", "template")
+    __slots__ = ("doors", "new_token", "profile", "template")
 
     def __init__(self, lock: RedisLock, queue: Queue) -> None:
         profile = self.profile = lock._lock_profile
@@ -66,7 +71,10 @@ class TicketCache:
             spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
         )
         can_use_fast_path = joins and not why_no_queue(queue.engine, spec.key)
-        self.template = TicketTemplate(queue, spec) if can_use_fast_path else None
+        template = self.template = TicketTemplate(queue, spec) if can_use_fast_path else None
+        self.doors = None
+        if template is not None and template.is_reservable:
+            self.doors = doors_for(spec, template.doors, has_own_connection=lock._blocks_threads)
         self.new_token = partial(lock._lock_steps.new_token, b"")
 
 
@@ -151,7 +159,9 @@ def _wait_in_queues(
             waiter.listener = weakref.ref(listener)
             if len(queue.loop_monitors.senders) > 1:
                 until_ns = min(until_ns, queue.loop_monitors.check(queue, waiter, engine, now))
-            failed = yield from _join_and_try(acquisition, queue, waiter, ticket, listener, until_ns)
+            failed = yield from _join_and_try(
+                acquisition, queue, waiter, ticket, listener, cache.doors, until_ns
+            )
 
         if not lease.value:
             return (yield from general_path(acquisition, QueuePlace(waiter, ticket, listener, failed)))
@@ -168,60 +178,93 @@ def _wait_in_queues(
 
 
 def _join_and_try(
-    acquisition: Acquisition, queue: Queue, waiter: Waiter, ticket: Ticket, listener: Listener, until_ns: int
+    acquisition: Acquisition,
+    queue: Queue,
+    waiter: Waiter,
+    ticket: Ticket,
+    listener: Listener,
+    doors: Doors | None,
+    until_ns: int,
 ) -> Operation[Votes | None]:
     """Join the server's queue, wait for one message, and make one attempt. Return early on any other event,
     and at ``until_ns``.
 
     Returns:
-        The votes of the request that has failed, if one has. After a grant, the lease has its value.
+        The votes of the request that has failed, if one has; a refused attempt ahead does not count. After a
+        grant, the lease has its value.
     """
     engine = acquisition.engine
     now = now_ns()
     replied_ns = listener.dispatcher.replied_ns[ticket.node]
-    join = ticket.join(engine, listener.dispatcher.mailbox, replied_ns != 0, False, now)
+    wants_door = doors is not None and doors.are_usable(now, until_ns)
+    join = ticket.join(engine, listener.dispatcher.mailbox, replied_ns != 0, False, now, wants_door)
     yield join
     if not ticket.apply_reply(queue, join.votes):
         return join.votes
 
     # The exchange is prepared before the wait: once the lock is reserved, all processes wait for such work.
-    spec = waiter.spec
     piggyback = waiter.piggyback
     votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
     label_expires = int(time()) + 1.0  # a token's label tells in which second the lock was acquired
-    attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
+    token = waiter.new_token()
 
+    door = b""
     if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
         yield Wait(listener, min(ticket.confirm_ns, until_ns))
-        _read_message(queue, ticket, listener)
+        door = _read_messages(queue, ticket, listener)
+    if not (door and doors is not None and doors.are_usable(now_ns(), until_ns)):
+        doors = None
 
     if ticket.state is FIRST and ticket.try_ns < until_ns:
         yield Wait(waiter.wake_event, ticket.try_ns)
         is_its_turn = now_ns() >= ticket.try_ns
     else:
-        is_its_turn = ticket.state is RESERVED
+        is_its_turn = doors is not None or ticket.state is RESERVED
     # A hand-off and a fork take the waiter out of the queue.
     is_first = queue.known_first is waiter and waiter in queue.waiters
     if not is_its_turn or listener.events or waiter.dismissed or not is_first:
         return None
 
-    if ticket.state is FIRST:
-        attempt = Attempt(votes, spec.arguments(waiter.new_token()))
-    elif time() >= label_expires:
-        attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
+    if time() >= label_expires:
+        token = waiter.new_token()
+    if doors is not None:
+        votes.ahead = doors.pops[door]
+        arguments = ticket.exchange(token, doors.exchanging)
+    else:
+        arguments = waiter.spec.arguments(token) if ticket.state is FIRST else ticket.exchange(token)
+    return (yield from _try(acquisition, queue, waiter, ticket, Attempt(votes, arguments), doors))
+
+
+def _try(
+    acquisition: Acquisition,
+    queue: Queue,
+    waiter: Waiter,
+    ticket: Ticket,
+    attempt: Attempt,
+    doors: Doors | None,
+) -> Operation[Votes | None]:
+    """Make the attempt of `_join_and_try`. With ``doors``, it is an attempt ahead."""
+    engine = acquisition.engine
+    votes = attempt.votes
     queue.tries += 1
     try:
         if (yield attempt):
-            if piggyback is not None:
-                piggyback.receive(votes.token, votes)
+            if waiter.piggyback is not None:
+                waiter.piggyback.receive(votes.token, votes)
             hold_if_valid(acquisition.lock, acquisition.lease, votes)
             ticket.hold(engine, queue)
+            if doors is not None:
+                doors.refusals = 0
             return None
     except BaseException:
         if votes.verdict == GRANTED:
-            spec.undo(engine, votes.token, votes.maybe_written)
+            waiter.spec.undo(engine, votes.token, votes.maybe_written)
         raise
 
+    if doors is not None:
+        doors.note_refusal(votes.ended_ns)
+        if votes.verdict == REFUSED:  # it keeps its place, and a message will announce its turn
+            return None
     if ticket.state is FIRST:
         ticket.note_refusal()
     else:
@@ -229,9 +272,18 @@ def _join_and_try(
     return votes
 
 
-def _read_message(queue: Queue, ticket: Ticket, listener: Listener) -> None:
-    """Apply the listener's next event to the ticket, if that event is a message from the queue's script."""
+def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
+    """Apply the listener's next events to the ticket, up to the first advice of the queue's script.
+
+    Returns:
+        The number of a door, if the ticket is next and its turn has not come yet; else empty.
+    """
     events = listener.events
-    if events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
-        is_reserved = words[1] == b"reserved"  # that needs no clock
-        ticket.apply_advice(queue, words[1], words[2], 0 if is_reserved else now_ns())
+    door = b""
+    while events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
+        if words[1] != NEXT:
+            is_reserved = words[1] == b"reserved"  # that needs no clock
+            ticket.apply_advice(queue, words[1], words[2], 0 if is_reserved else now_ns())
+            return b""
+        door = b"1" if words[2] == b"1" else b"0"
+    return door

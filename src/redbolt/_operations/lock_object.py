@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from redbolt._base.arguments import Seconds
 from redbolt._clients.valkey_errors import Errors
@@ -31,6 +31,7 @@ class RedisLock(Owned, Protocol):
         _token_label: a label that replaces the caller's name and line of code in tokens; empty for none.
     """
 
+    _blocks_threads: ClassVar[bool]
     _server_key: bytes
     _lock_engine: Engine
     _lock_profile: Profile

@@ -424,6 +424,8 @@ class Connection(Opening):
         server.
         """
         size = len(data)
+        if request.ahead:
+            self.put_ahead(request)
         if request.asking:
             self.ask_first(request)
         proof = request.command.proofs[variant]
@@ -450,10 +452,20 @@ class Connection(Opening):
 
     def ask_first(self, request: Request) -> None:
         """Queue the command that goes before one for a slot that is migrating to the node."""
+        self._put_ignored(request, _ASKING)
+
+    def put_ahead(self, request: Request) -> None:
+        """Queue the command at which an attempt waits, unless other callers may need this connection."""
+        data = request.ahead
+        request.ahead = b""
+        if not self.node.sharing.full_ns:
+            self._put_ignored(request, data)
+
+    def _put_ignored(self, request: Request, data: bytes) -> None:
         ignored = Ignored(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
         ignored.begun_ns, ignored.due_ns = request.begun_ns, request.due_ns
         self.unanswered.append((ignored, 0, 0))
-        self.out += _ASKING
+        self.out += data
 
     def expect_companions(self, request: Request, companions: Companions) -> bytes:
         """Queue the pending replies to the companions of a request, and return what to send."""

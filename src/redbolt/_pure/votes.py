@@ -17,6 +17,7 @@ class Votes:
     verdict = UNDECIDED
     token = b""
     asking = False
+    ahead = b""
     started_ns = ended_ns = valid_until_ns = 0
     _request: Request | None = None
 
@@ -24,6 +25,8 @@ class Votes:
         """Fill the votes by this request."""
         self._request = request
         request.asking = self.asking
+        if self.ahead:
+            request.ahead = self.ahead
         if self.along is not None:
             request.companions = Companions(*self.along, self.nodes)
 

@@ -308,7 +308,8 @@ REENTRANT_RESTORE = _attempt("reentrant restore", script("reentrant_acquire", 1,
 
 # Arguments: 1 ticket, 2 and 3 the keys of the queue. Like deletes, they do no harm at any time.
 QUEUE_QUIT = _delete("queue quit", script("queue", b"quit", 1, keys=(2, 3)))
-QUEUE_LEAVE = _delete("queue leave", script("queue", b"leave", 1, keys=(2, 3)))
+# The same arguments, 4 and 5 the keys of its doors.
+QUEUE_LEAVE = _delete("queue leave", script("queue", b"leave", 1, keys=(2, 3, 4, 5)))
 # Arguments: 1 ticket, 2 and 3 the keys of the queue, 4 arrival, 5 place, 6 the ms for which that lasts.
 QUEUE_JOIN = _attempt(
     "queue join", script("queue", b"join", 1, 4, 5, 6, keys=(2, 3)), undo=QUEUE_QUIT, decoder=Decoder.TEXT

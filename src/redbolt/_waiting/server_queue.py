@@ -34,10 +34,12 @@ __all__ = [
     "BEHIND",
     "BEHIND_MS",
     "FIRST",
+    "NEXT",
     "RESERVED",
     "Ticket",
     "TicketState",
     "TicketTemplate",
+    "keys_of_doors",
     "keys_of_queue",
     "refuse_queue",
     "refused_engines",
@@ -66,12 +68,18 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
     return tickets, tickets + b":sleepers"
 
 
+def keys_of_doors(key: bytes) -> tuple[bytes, bytes]:
+    """Return the keys of the two doors of a lock's queue; see `redbolt._waiting.doors`."""
+    tickets = keys_of_queue(key)[0]
+    return tickets + b":door0", tickets + b":door1"
+
+
 @lru_cache(maxsize=64)
-def _place(mailbox: bytes, terms: bytes, life_ms: int) -> tuple[bytes, bytes]:
+def _place(mailbox: bytes, terms: bytes, wants_door: bool, life_ms: int) -> tuple[bytes, bytes]:
     """Format a place and its lifetime as arguments of the script, which fills in the deadline. The cache is
     for the row "hot Lock" of the meter.
     """
-    return b"%b %%d %b" % (mailbox, terms), b"%d" % life_ms
+    return b"%b %%d %b%b" % (mailbox, terms, b"w" if wants_door else b""), b"%d" % life_ms
 
 
 def why_no_queue(engine: Engine, key: bytes) -> str:
@@ -107,40 +115,51 @@ BEHIND: Final = TicketState.BEHIND
 FIRST: Final = TicketState.FIRST
 RESERVED: Final = TicketState.RESERVED
 
+NEXT: Final = b"next"
+"""The word of a message that invites an attempt ahead. It changes no state, and a waiter may ignore it."""
+
 
 class TicketTemplate:
     """The arguments that all tickets for one lock have in common.
 
     Attributes:
         spec, key: the lock and its key.
-        keys: the keys of the lock's queue.
+        keys, doors: the keys of the lock's queue, and those of its doors.
+        is_reservable: whether the key is reserved for a ticket when its turn comes.
         has_label: whether a ticket names its caller.
-        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared.
+        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared
+            or opens doors.
         joining, exchanging: the settings of a join, and of the exchange of a reservation.
         leaving: the packed command that gives up a place, without its last argument, the ticket.
     """
 
-    __slots__ = ("exchanging", "has_label", "joining", "key", "keys", "leaving", "spec", "terms")
+    __slots__ = (
+        "doors", "exchanging", "has_label", "is_reservable", "joining", "key", "keys", "leaving", "spec",
+        "terms",
+    )  # fmt: skip
 
     def __init__(self, queue: Queue, spec: LockSpec) -> None:
         self.spec = spec
         self.key = spec.key
         self.keys = keys_of_queue(spec.key)
+        self.doors = keys_of_doors(spec.key)
         self.has_label = spec.redis_type == "string" and not queue.is_shared
         self.joining = Settings(_JOIN_VALID_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
         self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
 
         nodes = queue.engine.nodes
         is_plain = spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
-        is_reservable = is_plain and len(nodes) == 1 and nodes[0].restart_grace is None
-        reserved_ms = min(_RESERVED_MS, spec.lease_ms) if is_reservable else 0
-        self.terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
+        self.is_reservable = is_plain and len(nodes) == 1 and nodes[0].restart_grace is None
+        if self.is_reservable:
+            self.terms = b"%d o" % min(_RESERVED_MS, spec.lease_ms)
+        else:
+            self.terms = b"0 s" if queue.is_shared else b"0 "
 
         call, script, key_count = QUEUE_LEAVE.variants[0][:3]
         assert isinstance(call, bytes)
         assert isinstance(script, bytes)
         assert isinstance(key_count, bytes)
-        leaving = pack_command((call, script, key_count, spec.key, *self.keys, b"leave", b""))
+        leaving = pack_command((call, script, key_count, spec.key, *self.keys, *self.doors, b"leave", b""))
         self.leaving = leaving.removesuffix(b"$0\r\n\r\n")
 
 
@@ -185,7 +204,15 @@ class Ticket(Piggyback):
         # The release is prepared now: while the lock is held, all other processes wait for such work.
         self.commands = b"%b$%d\r\n%b\r\n" % (template.leaving, len(value), value)
 
-    def join(self, engine: Sender, mailbox: bytes, is_known: bool, is_refused: bool, now: int) -> Attempt:
+    def join(
+        self,
+        engine: Sender,
+        mailbox: bytes,
+        is_known: bool,
+        is_refused: bool,
+        now: int,
+        wants_door: bool = False,
+    ) -> Attempt:
         """Build the request that joins the queue, or confirms the ticket's place.
 
         Args:
@@ -194,6 +221,7 @@ class Ticket(Piggyback):
             is_known: whether the user is known to have the rights for the queue.
             is_refused: whether the lock is known to be taken. If not, a free lock needs no place.
             now: the clock.
+            wants_door: whether the waiter would make an attempt ahead.
         """
         template = self._template
         pause_ms, life_ms = BEHIND_MS if self.state is BEHIND else _FIRST_MS
@@ -202,7 +230,7 @@ class Ticket(Piggyback):
         self.is_listed = True
 
         arrival = self.arrival or (b"" if is_refused else b"?")
-        place, life = _place(mailbox, template.terms, life_ms)
+        place, life = _place(mailbox, template.terms, wants_door, life_ms)
         tickets, places = template.keys
         extra = tickets, places, arrival if is_known else b"!" + arrival, place, life
         arguments = template.key, self.value, template.joining, extra
@@ -216,9 +244,9 @@ class Ticket(Piggyback):
         self.apply_advice(queue, words[0], words[1], votes.ended_ns, words[2])
         return True
 
-    def exchange(self, token: bytes) -> Arguments:
+    def exchange(self, token: bytes, settings: Settings | None = None) -> Arguments:
         """Return the arguments of the attempt that exchanges the ticket's reservation for a full lease."""
-        return self._template.key, token, self._template.exchanging, (self.value,)
+        return self._template.key, token, settings or self._template.exchanging, (self.value,)
 
     def note_failed_join(self, may_be_listed: bool) -> None:
         """Record that the script has not answered a `join` with an advice."""
@@ -307,4 +335,6 @@ class Ticket(Piggyback):
             self._send(queue.engine, QUEUE_LEAVE)
 
     def _send(self, engine: Sender, command: Command) -> None:
-        engine.undo(self._template.key, self.value, 1 << self.node, command, self._template.keys)
+        template = self._template
+        keys = template.keys + template.doors if command is QUEUE_LEAVE else template.keys
+        engine.undo(template.key, self.value, 1 << self.node, command, keys)

@@ -24,7 +24,7 @@ from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._redis.timeouts import longest_ns
 from redbolt._waiting.outage import one_line
 from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
-from redbolt._waiting.server_queue import Ticket, TicketState, TicketTemplate
+from redbolt._waiting.server_queue import NEXT, Ticket, TicketState, TicketTemplate
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch, growing_pause_ns
@@ -401,7 +401,7 @@ class WaitLoop:
             what, index, _, value = watch.listener.events.pop(0)
             if what != MESSAGE:
                 watch.handle_event(self._ticket, what, index, value, now)
-            elif self._ticket is not None and len(words := value.split(b" ")) > 2:
+            elif self._ticket is not None and len(words := value.split(b" ")) > 2 and words[1] != NEXT:
                 state = self._ticket.apply_advice(self._queue, words[1], words[2], now)
                 self._owes_try = state is TicketState.FIRST
                 if state in _AT_FRONT:

@@ -16,7 +16,7 @@ from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import HOT_NS, Method, Queue
-from redbolt._waiting.server_queue import keys_of_queue, why_no_queue
+from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue, why_no_queue
 
 __all__ = ["has_yielded", "let_others_go_first"]
 
@@ -62,6 +62,6 @@ def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -
         return False
 
     votes = engine.votes()
-    arguments = new_token(b":::"), *keys_of_queue(key)
+    arguments = new_token(b":::"), *keys_of_queue(key), *keys_of_doors(key)
     yield Round(votes, QUEUE_LEAVE, key, arguments, len(engine.nodes), timeout_ns, 1 << node)
     return votes.deleted > 0

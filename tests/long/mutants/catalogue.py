@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 __all__ = ["MUTANTS", "Change", "Mutant"]
 
+AHEAD = "tests/waiting/server_queue/test_attempt_ahead.py"
 BLOCKS = "tests/lock/test_blocks.py"
 CLOCK = "tests/lock/test_clock.py"
 DIFFERENTIAL = "tests/compat/differential/test_chosen_cases.py"
@@ -622,6 +623,45 @@ MUTANTS = (
         "a sentinel that knows too few others is believed",
         Change("src/redbolt/_clients/sentinel.py", "self._check_other_sentinels(known[self.name])", "pass"),
         tests=("tests/clients/test_sentinel.py::test_min_other_sentinels_is_honoured",),
+    ),
+    Mutant(
+        "the validity of an attempt ahead counts from the reply",
+        native=(
+            Change(
+                ENGINE,
+                "    votes.valid_until_ns = r.started_ns + r.valid_ns\n",
+                "    votes.valid_until_ns = (r.ended_ns if MUTATED and votes.ahead else r.started_ns)"
+                " + r.valid_ns\n",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE,
+                "validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if lease_ms",
+                "validity_end_ns(votes.ended_ns if votes.ahead else votes.started_ns, lease_ms,"
+                " settings.drift_ns) if lease_ms",
+            ),
+        ),
+        tests=(f"{AHEAD}::test_validity_counts_from_before_the_wait",),
+    ),
+    Mutant(
+        "an attempt ahead is not undone",
+        native=(
+            Change(
+                ROUND,
+                "                if (r.reached & ~r.behind) >> i & 1:\n",
+                "                if (r.reached & ~r.behind) >> i & 1 and not (MUTATED and r.ahead.bytes):\n",
+            ),
+        ),
+        pure=(
+            Change(
+                PURE,
+                "            return votes.verdict == GRANTED\n        except BaseException:\n",
+                "            return votes.verdict == GRANTED\n        except BaseException:\n"
+                "            if votes.ahead:\n                raise\n",
+            ),
+        ),
+        tests=(f"{AHEAD}::test_an_interrupted_attempt_is_undone",),
     ),
     _both(
         "a fractional quantity is rounded down",

@@ -66,7 +66,7 @@ def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
         raw(valkey, "DEL", *rival.keys)
         assert "Ticket.leave" in names
         counts.append(len(names))
-    assert min(counts) <= 47, " ".join(names)
+    assert min(counts) <= 49, " ".join(names)
 
 
 @pytest.mark.parametrize("writes", [True, False])

@@ -4,6 +4,8 @@
 -- KEYS[2]  a sorted set of the tickets, by arrival
 -- KEYS[3]  a hash with the place of each ticket, and the turn. A newcomer adds the empty field "expires", which
 --          shows later ones that the hash has an expiry.
+-- KEYS[4], KEYS[5]  leave: the two doors; see redbolt._waiting.doors. A door is open while its sorted set has a member.
+--          The turns use them alternately, so that a late waiter's member is not taken by the one behind it.
 -- ARGV[1]  the action:
 --            leave  give up the place, and serve the next waiter
 --            quit   as `leave`, and a reservation for the ticket is deleted
@@ -18,7 +20,8 @@
 -- Times are in microseconds, unless a name ends in _ms.
 -- A place is "mailbox deadline reserved_ms ": the channel on which the waiter listens, when the place lapses unless it
 -- is confirmed, and for how long the key is reserved for the ticket, or 0. An "s" follows if the key is a number of
--- free permits. The script of d879968 reads places too.
+-- free permits, an "o" if the ticket's leave opens doors, and "ow" if its waiter would also wait at one. The script of
+-- d879968 reads places too.
 -- The turn is "remaining since ends ticket": how many turns remain until a free one, when the last free one was, when
 -- this one ends, and whose it is.
 -- An advice is a word and a time. A message in a mailbox is the ticket and an advice. The words are:
@@ -28,6 +31,7 @@
 --   behind    join again after that time at the latest
 --   again     join again
 --   free      try without a place
+--   next      wait at the door with this number, and then exchange. Only a waiter with "ow" gets this message.
 --
 -- Every waiter of a hot lock waits for the fast paths of leave and join, and the row "server: hot Lock" of the
 -- instruction meter counts them. For their sake:
@@ -39,6 +43,7 @@ if not redis.setresp then
   return redis.error_reply('NOQUEUE it cannot send notifications')
 end
 
+local try_lua = pcall
 local call, pcall, format, match = redis.call, redis.pcall, string.format, string.match
 local lock, tickets, places, action, ticket = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2]
 local MAX_CHARS_32_BITS = 11
@@ -54,7 +59,8 @@ if action ~= 'join' then
   call('zrem', tickets, ticket)
   call('hdel', places, ticket)
 
-  successor = call('zrange', tickets, '0', '0')[1]
+  local front = call('zrange', tickets, '0', '1')
+  successor = front[1]
   if not successor then
     call('del', places)
     return 0
@@ -66,13 +72,32 @@ if action ~= 'join' then
   stored_turn = call('hget', places, 'turn') or ''
 
   -- Reserve the free lock for a waiter with a valid place, whose turn has not begun and is not a free one.
-  local mailbox, deadline, reserved_ms = match(successor_place, '^(redbolt_mailbox:%x+) (%d+) ([1-9]%d*) $')
+  local mailbox, deadline, reserved_ms, uses = match(successor_place, '^(redbolt_mailbox:%x+) (%d+) ([1-9]%d*) (o?w?)$')
   local remaining, since = match(stored_turn, '^([1-9]%d*)( %d+ )')
   local is_due = mailbox and remaining and deadline - now >= 0 and not string.find(stored_turn, successor, 1, true)
   local ends = is_due and format('%d', now + reserved_ms * 1000)
   if ends and #ends > MAX_CHARS_32_BITS and call('set', lock, successor, 'NX', 'PX', reserved_ms) then
     if pcall('publish', mailbox, successor .. ' reserved 0') ~= 0 then
       call('hset', places, 'turn', format('%d', remaining - 1) .. since .. ends .. ' ' .. successor)
+      if uses == '' or action == 'quit' then
+        return 1
+      end
+
+      local is_odd = remaining % 2 == 1
+      local door, next_door = KEYS[is_odd and 5 or 4], KEYS[is_odd and 4 or 5]
+      if uses == 'ow' then
+        call('zadd', door, '0', '')
+        call('pexpire', door, reserved_ms)
+      end
+
+      -- The successor's leave will open the other door, unless a free turn follows.
+      local next_place = front[2] and remaining ~= '1' and call('hget', places, front[2])
+      local next_mailbox = next_place and match(next_place, '^(redbolt_mailbox:%x+) %d+ %d+ ow$')
+      local may = redis.acl_check_cmd
+      if next_mailbox and (not may or select(2, try_lua(may, 'bzpopmin', next_door, '0')) == true) then
+        call('del', next_door)
+        pcall('publish', next_mailbox, front[2] .. (is_odd and ' next 0' or ' next 1'))
+      end
       return 1
     end
     call('del', lock)

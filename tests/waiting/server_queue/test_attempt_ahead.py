@@ -1,0 +1,334 @@
+"""The next waiter's attempt waits at the server. See `redbolt._waiting.doors`."""
+
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+import redis
+
+import redbolt
+from redbolt._base.clock import now_ns
+from redbolt._waiting import doors
+from redbolt.local import LocalCluster, LocalSentinels
+from tests.support.actors import Actors
+from tests.support.clients import eventually, raw
+from tests.support.doors import Front
+from tests.support.requests import InBackground
+from tests.support.round_trips import Network
+
+NAME = "order"
+pytestmark = pytest.mark.usefixtures("only_messages", "stays_hot")
+
+
+@pytest.fixture
+def stays_hot(monkeypatch):
+    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._operations.hot_turn.STALE_NS", 60_000_000_000)
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """An attempt waits at its door until the test opens that."""
+    monkeypatch.setattr(doors, "_POP_SECONDS", b"20")
+    monkeypatch.setattr(doors, "_ALLOWANCE_NS", 20_000_000_000)
+
+
+@pytest.fixture
+def front(node):
+    redbolt.close()  # the queues of earlier tests remember their doors
+    raw(node, "CONFIG", "RESETSTAT")
+    with Front(node.url, NAME) as made:
+        yield made
+
+
+def take_turn(front, acquire, **line):
+    """Start an acquire, and move the queue on until that is next. Returns its thread."""
+    front.line_up(**line)
+    waiter = InBackground(acquire)
+    front.await_waiter()
+    front.release("holder")
+    return waiter
+
+
+def hot_lock(front, url, engine_kind, **options):
+    """A lock that has been in the queue, and so takes its next turn on the fast path."""
+    lock = redbolt.Lock(url, NAME, engine=engine_kind, thread_local=False, **options)
+    for _ in range(2):  # the server also shows which commands it has
+        waiter = take_turn(front, lock.acquire, terms="600 ")
+        front.release("successor")
+        assert waiter.result()
+        lock.release()
+        eventually(lambda: not front.client.exists(front.tickets))
+    return lock
+
+
+def at_door(front, lock):
+    waiter = take_turn(front, lock.acquire)
+    eventually(front.blocked, what="the attempt waits at the door")
+    return waiter
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("turns_left", [10, 11])
+def test_a_release_opens_the_door(node, front, engine_kind, turns_left):
+    lock = hot_lock(front, node.url, engine_kind)
+    front.client.zadd(front.doors[0], {"left over": 0})
+    front.client.zadd(front.doors[1], {"left over": 0})
+    waiter = take_turn(front, lock.acquire, turns_left=turns_left)
+    eventually(front.blocked)
+    assert not lock.held
+
+    front.release("successor")
+
+    assert waiter.result()
+    assert front.client.get(NAME) == lock.lease.token
+    assert front.client.pttl(NAME) > 15_000
+    lock.release()
+
+
+def test_a_door_that_nobody_uses_expires(front):
+    front.line_up(terms="600 ow")
+    front.release("holder")
+
+    assert sorted(0 < front.client.pttl(door) <= 600 for door in front.doors) == [False, True]
+
+
+@pytest.mark.usefixtures("patient")
+def test_validity_counts_from_before_the_wait(node, front, engine_kind):
+    lock = hot_lock(front, node.url, engine_kind, timeout=100)
+    waiter = at_door(front, lock)
+    sent_before_ns = now_ns()
+    eventually(lambda: now_ns() > sent_before_ns + 20_000_000)
+    front.release("successor")
+    assert waiter.result()
+
+    waited = (now_ns() - sent_before_ns) / 1e9
+    assert lock.left() <= 100 - 1.002 - waited  # less the drift
+    lock.release()
+
+
+@pytest.mark.usefixtures("patient")
+def test_an_interrupted_attempt_is_undone(node, front, engine_kind):
+    lock = hot_lock(front, node.url, engine_kind)
+
+    def interrupt():
+        front.await_waiter()
+        front.release("holder")
+        eventually(front.blocked)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    front.line_up()
+    interrupter = InBackground(interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        lock.acquire()
+    interrupter.result()
+    front.release("successor")
+
+    eventually(lambda: not front.client.exists(NAME, front.tickets), what="the grant was undone")
+    assert not lock.held
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_connection_that_ends_at_the_door_is_granted_nothing(node, front, engine_kind):
+    lock = hot_lock(front, node.url, engine_kind)
+    waiter = at_door(front, lock)
+    [blocked] = [client for client in front.client.client_list() if "b" in client["flags"]]
+    front.client.client_kill_filter(_id=blocked["id"])
+    front.release("successor")
+
+    assert waiter.result()
+    assert front.client.get(NAME) == lock.lease.token
+    lock.release()
+
+
+@pytest.mark.parametrize("hz", [10, 1])
+def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
+    node, front, engine_kind, hz, caplog, monkeypatch
+):
+    monkeypatch.setattr(doors, "_PAUSES_MS", [60_000])
+    lock = hot_lock(front, node.url, engine_kind)
+    with ExitStack() as stack:
+        stack.callback(front.client.config_set, "hz", 10)
+        front.client.config_set("hz", hz)
+        waiter = take_turn(front, lock.acquire)
+        eventually(lambda: lock._wait_queue.ticket_cache.doors.refusals, what="it was refused")
+    front.release("successor")
+    assert waiter.result()
+    lock.release()
+
+    waiter = take_turn(front, lock.acquire)
+    front.release("successor")
+    assert waiter.result()
+    lock.release()
+    assert front.pops() == 1
+    assert not caplog.records
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(
+    ("options", "line"),
+    [
+        pytest.param({}, {"terms": "600 "}, id="behind an earlier version"),
+        pytest.param({}, {"turns_left": 1}, id="before a free turn"),
+        pytest.param({"timeout": 2.9}, {}, id="short lease"),
+        pytest.param({"node_timeout": 0.9}, {}, id="short node timeout"),
+        pytest.param({"blocking_timeout": 15}, {}, id="deadline within the wait"),
+    ],
+)
+def test_no_attempt_ahead(node, front, engine_kind, options, line):
+    lock = hot_lock(front, node.url, engine_kind, **options)
+    waiter = take_turn(front, lock.acquire, **line)
+    front.release("successor")
+
+    assert waiter.result()
+    lock.release()
+    assert front.pops() == 0
+
+
+def test_a_task_does_not_block_the_connection_of_its_loop(node, front, engine_kind):
+    with ExitStack() as stack:
+        actors = Actors("tasks", engine_kind)
+        stack.callback(actors.close)
+        lock = redbolt.asyncio.Lock(node.url, NAME, engine=engine_kind, thread_local=False)
+        for _ in range(2):
+            front.line_up()
+            waiter = InBackground(lambda: actors.do(lock.acquire))
+            assert not front.await_waiter()
+            front.release("holder")
+            front.release("successor")
+            assert waiter.result()
+            actors.do(lock.release)
+            eventually(lambda: not front.client.exists(front.tickets))
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_kind):
+    rights = "on", ">secret", f"~{NAME}", "~redbolt_queue:*", "&redbolt_mailbox:*", "+@all", "-bzpopmin"
+    url = node.url.replace("://", "://plain:secret@")
+    with ExitStack() as stack:
+        raw(node, "ACL", "SETUSER", "plain", *rights)
+        stack.callback(raw, node, "ACL", "DELUSER", "plain")
+        releaser = stack.enter_context(redis.Redis.from_url(url))
+        lock = hot_lock(front, url, engine_kind)
+        front.line_up()
+        waiter = InBackground(lock.acquire)
+        assert front.await_waiter()
+        front.release("holder", releaser)
+        front.release("successor", releaser)
+
+        assert waiter.result()
+        lock.release()
+        assert front.pops() == 0
+
+
+@pytest.mark.usefixtures("patient")
+def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
+    lock = hot_lock(front, node.url, engine_kind)
+    other = redbolt.Lock(node.url, "other", engine=engine_kind, thread_local=False)
+    waiter = at_door(front, lock)  # it occupies the connection, so that another call asks for a new one
+    with ExitStack() as stack:
+        stack.callback(
+            front.client.config_set, "maxclients", front.client.config_get("maxclients")["maxclients"]
+        )
+        front.client.config_set("maxclients", 1)
+        refused = InBackground(lambda: other.acquire() and other.release())
+        eventually(lambda: front.client.info("stats")["rejected_connections"])
+        front.release("successor")
+        assert waiter.result()
+        with suppress(redbolt.NodesUnavailable):
+            refused.result()
+        lock.release()
+        eventually(lambda: not front.client.exists(front.tickets))
+
+        waiter = take_turn(front, lock.acquire)
+        eventually(lambda: lock._wait_queue.ticket_cache.doors.refusals, what="it was refused at once")
+        front.release("successor")
+        assert waiter.result()
+        lock.release()
+    assert front.pops() == 1
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(("form", "round_trips"), [("lock", 3), ("transaction", 1)])
+def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
+    """From the first command of one holder to that of the next, all requests follow one another. So those
+    that the two send in that time are its round trips.
+    """
+    redbolt.close()
+    raw(valkey, "SET", "stock", 100)
+    entered = {name: threading.Event() for name in ("first", "second")}
+    may_sell = {name: threading.Event() for name in entered}
+
+    def sell(name):
+        lock = redbolt.Lock(f"{url}?client_name={name}", NAME, engine=engine_kind)
+        with lock if form == "lock" else lock.transaction("stock") as tx:
+            entered[name].set()
+            assert may_sell[name].wait(20)
+            if form == "lock":
+                client.set("stock", int(client.get("stock")) - 1)
+            else:
+                tx["stock"] = int(tx["stock"]) - 1
+
+    def join(name, tickets):
+        sale = pool.submit(sell, name)
+        eventually(lambda: front.client.zcard(front.tickets) == tickets)
+        eventually(lambda: len(front.client.pubsub_channels()) >= tickets - 1)
+        return sale
+
+    with Network() as network, Front(valkey.url, NAME) as front, ThreadPoolExecutor(2) as pool:
+        url = f"redis://127.0.0.1:{network.port_for(valkey.host, valkey.port)}"
+        with redis.Redis.from_url(url) as client:
+            for is_warm in (False, False, True):
+                for event in (*entered.values(), *may_sell.values()):
+                    event.clear()
+                front.line_up()
+                sales = join("first", 3), join("second", 4)
+                front.release("holder")
+                front.release("successor")
+                assert entered["first"].wait(20)
+                if is_warm:
+                    eventually(front.blocked, what="the second one waits at the door")
+
+                with network.counting() as count:
+                    may_sell["first"].set()
+                    assert entered["second"].wait(20)
+                may_sell["second"].set()
+                for sale in sales:
+                    sale.result(20)
+                eventually(lambda: not front.client.exists(front.tickets))
+
+    assert len(count.sent) == round_trips, count.sent
+    assert raw(valkey, "GET", "stock") == b"94"
+
+
+@pytest.mark.parametrize("kind", [LocalCluster, LocalSentinels])
+def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
+    sold, is_done = [], threading.Event()
+
+    def sell(number):
+        separator = "&" if "?" in servers.url else "?"
+        lock = redbolt.Lock(f"{servers.url}{separator}client_name=worker{number}", NAME, engine=engine_kind)
+        while not is_done.is_set():
+            with lock:
+                before = len(sold)
+                assert lock.owned()
+                sold.append(before)
+
+    def doors_passed():
+        calls = [raw(node, "INFO", "commandstats").get("cmdstat_bzpopmin", {}) for node in nodes]
+        return sum(one.get("calls", 0) for one in calls)
+
+    with kind() as servers, ThreadPoolExecutor(5) as pool:
+        nodes = list(servers) if kind is LocalCluster else [servers.primary]
+        workers = [pool.submit(sell, number) for number in range(5)]
+        try:
+            eventually(lambda: doors_passed() > 100 or any(worker.done() for worker in workers), 60)
+        finally:
+            is_done.set()
+        for worker in workers:
+            worker.result()
+        redbolt.close()
+
+    assert sold == list(range(len(sold)))
