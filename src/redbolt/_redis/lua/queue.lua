@@ -35,7 +35,7 @@
 --
 -- Every waiter of a hot lock waits for the fast paths of leave and join, and the row "server: hot Lock" of the
 -- instruction meter counts them. For their sake:
--- - They come first, and use no function of this script: a run allocates each function whose definition it passes.
+-- - They come first, and use only one function of this script: a run allocates each function whose definition it passes.
 --   What they cannot finish goes on under the general rules, with what they have read.
 -- - A time is written with "%d", because "%.0f" is much slower. On some servers "%d" has only 32 bits, which shows in
 --   the length of its result.
@@ -49,9 +49,21 @@ local lock, tickets, places, action, ticket = KEYS[1], KEYS[2], KEYS[3], ARGV[1]
 local MAX_CHARS_32_BITS = 11
 local now  -- the server's clock, once it has been read
 
+-- Tell a waiter to wait at the door that the next leave opens, unless that leave begins a free turn. `remaining` is that
+-- of the turn which has just begun.
+local function invite(waiter, remaining)
+  local place = waiter and remaining > 0 and call('hget', places, waiter)
+  local mailbox = place and match(place, '^(redbolt_mailbox:%x+) %d+ %d+ ow$')
+  local door, may = KEYS[4 + remaining % 2], redis.acl_check_cmd
+  if mailbox and (not may or select(2, try_lua(may, 'bzpopmin', door, '0')) == true) then
+    call('del', door)
+    pcall('publish', mailbox, waiter .. (remaining % 2 == 0 and ' next 0' or ' next 1'))
+  end
+end
+
 -- ---- leave: the fast path ----
 
-local successor, successor_place, stored_turn
+local successor, second, successor_place, stored_turn
 if action ~= 'join' then
   if action == 'quit' and call('type', lock).ok == 'string' and call('get', lock) == ticket then
     call('del', lock)
@@ -60,7 +72,7 @@ if action ~= 'join' then
   call('hdel', places, ticket)
 
   local front = call('zrange', tickets, '0', '1')
-  successor = front[1]
+  successor, second = front[1], front[2]
   if not successor then
     call('del', places)
     return 0
@@ -82,22 +94,12 @@ if action ~= 'join' then
       if uses == '' or action == 'quit' then
         return 1
       end
-
-      local is_odd = remaining % 2 == 1
-      local door, next_door = KEYS[is_odd and 5 or 4], KEYS[is_odd and 4 or 5]
       if uses == 'ow' then
+        local door = KEYS[4 + remaining % 2]
         call('zadd', door, '0', '')
         call('pexpire', door, reserved_ms)
       end
-
-      -- The successor's leave will open the other door, unless a free turn follows.
-      local next_place = front[2] and remaining ~= '1' and call('hget', places, front[2])
-      local next_mailbox = next_place and match(next_place, '^(redbolt_mailbox:%x+) %d+ %d+ ow$')
-      local may = redis.acl_check_cmd
-      if next_mailbox and (not may or select(2, try_lua(may, 'bzpopmin', next_door, '0')) == true) then
-        call('del', next_door)
-        pcall('publish', next_mailbox, front[2] .. (is_odd and ' next 0' or ' next 1'))
-      end
+      invite(second, remaining - 1)
       return 1
     end
     call('del', lock)
@@ -261,11 +263,19 @@ end
 -- ---- the rest of a leave ----
 
 if action ~= 'join' then
-  if advance(successor, false, successor_place, stored_turn) then
-    return 1
+  local first, advice = advance(successor, false, successor_place, stored_turn)
+  if not first then
+    call('del', places)
+    return 0
   end
-  call('del', places)
-  return 0
+
+  -- An attempt ahead can outlast a short free turn that this leave has begun.
+  local SHORT_PAUSE = 20000
+  local pause = first == successor and action == 'leave' and match(stored_turn, '^0 ') and match(advice, '^first (%d+)')
+  if pause and tonumber(pause) < SHORT_PAUSE and match(successor_place, ' ow?$') then
+    invite(second, tonumber(match(call('hget', places, 'turn'), '^%d+')))
+  end
+  return 1
 end
 
 -- ---- the rest of a join ----
