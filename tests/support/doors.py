@@ -28,10 +28,11 @@ class Front:
         self._mailbox.close()
         self.client.close()
 
-    def line_up(self, turns_left=10, terms="600 o"):
+    def line_up(self, turns_left=10, zeros="0"):
+        """``zeros`` are those of their places; see ``queue.lua``."""
         now = self.client.time()[0] * 10**6
-        place = f"{MAILBOX} {now + 10**8} {terms}"
-        turn = f"{turns_left} {now} {now + 10**8} holder"
+        place = f"{MAILBOX} {zeros}{now + 10**8} 600 "
+        turn = f"{turns_left} {now + 10**8} {now + 10**8} holder"
         self.client.set(self.name, "holder", px=60_000)
         self.client.zadd(self.tickets, {"holder": 1, "successor": 2})
         self.client.hset(self.places, mapping={"holder": place, "successor": place, "turn": turn})
@@ -46,7 +47,7 @@ class Front:
             return self.client.hget(self.places, third[0]).split() if third else [None]
 
         eventually(lambda: place()[0] in self.client.pubsub_channels(), 20, "a waiter has joined")
-        return place()[-1] == b"ow"
+        return place()[1].startswith(b"00")
 
     def release(self, ticket, client=None):
         keys = self.name, self.tickets, self.places, *self.doors

@@ -79,7 +79,7 @@ def _place(mailbox: bytes, terms: bytes, wants_door: bool, life_ms: int) -> tupl
     """Format a place and its lifetime as arguments of the script, which fills in the deadline. The cache is
     for the row "hot Lock" of the meter.
     """
-    return b"%b %%d %b%b" % (mailbox, terms, b"w" if wants_door else b""), b"%d" % life_ms
+    return b"%b %b%%d %b" % (mailbox, b"00" if wants_door else b"0", terms), b"%d" % life_ms
 
 
 def why_no_queue(engine: Engine, key: bytes) -> str:
@@ -127,8 +127,7 @@ class TicketTemplate:
         keys, doors: the keys of the lock's queue, and those of its doors.
         is_reservable: whether the key is reserved for a ticket when its turn comes.
         has_label: whether a ticket names its caller.
-        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared
-            or opens doors.
+        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared.
         joining, exchanging: the settings of a join, and of the exchange of a reservation.
         leaving: the packed command that gives up a place, without its last argument, the ticket.
     """
@@ -150,10 +149,8 @@ class TicketTemplate:
         nodes = queue.engine.nodes
         is_plain = spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
         self.is_reservable = is_plain and len(nodes) == 1 and nodes[0].restart_grace is None
-        if self.is_reservable:
-            self.terms = b"%d o" % min(_RESERVED_MS, spec.lease_ms)
-        else:
-            self.terms = b"0 s" if queue.is_shared else b"0 "
+        reserved_ms = min(_RESERVED_MS, spec.lease_ms) if self.is_reservable else 0
+        self.terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
 
         call, script, key_count = QUEUE_LEAVE.variants[0][:3]
         assert isinstance(call, bytes)

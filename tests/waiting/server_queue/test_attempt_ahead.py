@@ -56,7 +56,7 @@ def hot_lock(front, url, engine_kind, **options):
     """A lock that has been in the queue, and so takes its next turn on the fast path."""
     lock = redbolt.Lock(url, NAME, engine=engine_kind, thread_local=False, **options)
     for _ in range(2):  # the server also shows which commands it has
-        waiter = take_turn(front, lock.acquire, terms="600 ")
+        waiter = take_turn(front, lock.acquire, zeros="")
         front.release("successor")
         assert waiter.result()
         lock.release()
@@ -88,8 +88,21 @@ def test_a_release_opens_the_door(node, front, engine_kind, turns_left):
     lock.release()
 
 
+@pytest.mark.usefixtures("patient")
+def test_it_waits_through_a_short_free_turn(node, front, engine_kind):
+    lock = hot_lock(front, node.url, engine_kind)
+    waiter = take_turn(front, lock.acquire, turns_left=0)
+    eventually(front.blocked)
+    assert not front.client.exists(NAME)
+
+    front.release("successor")
+
+    assert waiter.result()
+    lock.release()
+
+
 def test_a_door_that_nobody_uses_expires(front):
-    front.line_up(terms="600 ow")
+    front.line_up(zeros="00")
     front.release("holder")
 
     assert sorted(0 < front.client.pttl(door) <= 600 for door in front.doors) == [False, True]
@@ -170,7 +183,7 @@ def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        pytest.param({}, {"terms": "600 "}, id="behind an earlier version"),
+        pytest.param({}, {"zeros": ""}, id="behind an earlier version"),
         pytest.param({}, {"turns_left": 1}, id="before a free turn"),
         pytest.param({"timeout": 2.9}, {}, id="short lease"),
         pytest.param({"node_timeout": 0.9}, {}, id="short node timeout"),

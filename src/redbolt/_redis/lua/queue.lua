@@ -20,8 +20,8 @@
 -- Times are in microseconds, unless a name ends in _ms.
 -- A place is "mailbox deadline reserved_ms ": the channel on which the waiter listens, when the place lapses unless it
 -- is confirmed, and for how long the key is reserved for the ticket, or 0. An "s" follows if the key is a number of
--- free permits, an "o" if the ticket's leave opens doors, and "ow" if its waiter would also wait at one. The script of
--- d879968 reads places too.
+-- free permits. The script of d879968 reads places too. A zero before the deadline says that the ticket's leave opens
+-- doors, and two that its waiter would also wait at one. Earlier scripts read such a place on their fast path.
 -- The turn is "remaining since ends ticket": how many turns remain until a free one, when the last free one was, when
 -- this one ends, and whose it is.
 -- An advice is a word and a time. A message in a mailbox is the ticket and an advice. The words are:
@@ -31,7 +31,7 @@
 --   behind    join again after that time at the latest
 --   again     join again
 --   free      try without a place
---   next      wait at the door with this number, and then exchange. Only a waiter with "ow" gets this message.
+--   next      wait at the door with this number, and then exchange. Only a waiter that would do so gets it.
 --
 -- Every waiter of a hot lock waits for the fast paths of leave and join, and the row "server: hot Lock" of the
 -- instruction meter counts them. For their sake:
@@ -53,7 +53,7 @@ local now  -- the server's clock, once it has been read
 -- of the turn which has just begun.
 local function invite(waiter, remaining)
   local place = waiter and remaining > 0 and call('hget', places, waiter)
-  local mailbox = place and match(place, '^(redbolt_mailbox:%x+) %d+ %d+ ow$')
+  local mailbox = place and match(place, '^(redbolt_mailbox:%x+) 00')
   local door, may = KEYS[4 + remaining % 2], redis.acl_check_cmd
   if mailbox and (not may or select(2, try_lua(may, 'bzpopmin', door, '0')) == true) then
     call('del', door)
@@ -84,17 +84,18 @@ if action ~= 'join' then
   stored_turn = call('hget', places, 'turn') or ''
 
   -- Reserve the free lock for a waiter with a valid place, whose turn has not begun and is not a free one.
-  local mailbox, deadline, reserved_ms, uses = match(successor_place, '^(redbolt_mailbox:%x+) (%d+) ([1-9]%d*) (o?w?)$')
+  local mailbox, deadline, reserved_ms = match(successor_place, '^(redbolt_mailbox:%x+) (%d+) ([1-9]%d*) $')
   local remaining, since = match(stored_turn, '^([1-9]%d*)( %d+ )')
   local is_due = mailbox and remaining and deadline - now >= 0 and not string.find(stored_turn, successor, 1, true)
   local ends = is_due and format('%d', now + reserved_ms * 1000)
   if ends and #ends > MAX_CHARS_32_BITS and call('set', lock, successor, 'NX', 'PX', reserved_ms) then
     if pcall('publish', mailbox, successor .. ' reserved 0') ~= 0 then
       call('hset', places, 'turn', format('%d', remaining - 1) .. since .. ends .. ' ' .. successor)
-      if uses == '' or action == 'quit' then
+      local zeros = match(deadline, '^0*')
+      if zeros == '' or action == 'quit' then
         return 1
       end
-      if uses == 'ow' then
+      if zeros == '00' then
         local door = KEYS[4 + remaining % 2]
         call('zadd', door, '0', '')
         call('pexpire', door, reserved_ms)
@@ -272,7 +273,7 @@ if action ~= 'join' then
   -- An attempt ahead can outlast a short free turn that this leave has begun.
   local SHORT_PAUSE = 20000
   local pause = first == successor and action == 'leave' and match(stored_turn, '^0 ') and match(advice, '^first (%d+)')
-  if pause and tonumber(pause) < SHORT_PAUSE and match(successor_place, ' ow?$') then
+  if pause and tonumber(pause) < SHORT_PAUSE and match(successor_place, '^%S+ 0') then
     invite(second, tonumber(match(call('hget', places, 'turn'), '^%d+')))
   end
   return 1
