@@ -206,7 +206,7 @@ def _join_and_try(
     piggyback = waiter.piggyback
     votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
     label_expires = int(time()) + 1.0  # a token's label tells in which second the lock was acquired
-    token = waiter.new_token()
+    attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
 
     door = b""
     if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
@@ -225,14 +225,14 @@ def _join_and_try(
     if not is_its_turn or listener.events or waiter.dismissed or not is_first:
         return None
 
-    if time() >= label_expires:
-        token = waiter.new_token()
     if doors is not None:
         votes.ahead = doors.pops[door]
-        arguments = ticket.exchange(token, doors.exchanging)
-    else:
-        arguments = waiter.spec.arguments(token) if ticket.state is FIRST else ticket.exchange(token)
-    return (yield from _try(acquisition, queue, waiter, ticket, Attempt(votes, arguments), doors))
+        attempt = Attempt(votes, ticket.exchange(waiter.new_token(), doors.exchanging))
+    elif ticket.state is FIRST:
+        attempt = Attempt(votes, waiter.spec.arguments(waiter.new_token()))
+    elif time() >= label_expires:
+        attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
+    return (yield from _try(acquisition, queue, waiter, ticket, attempt, doors))
 
 
 def _try(

@@ -34,6 +34,7 @@ LEAST = {
     "cancelled": 5,
     "cancelled-late": 2,
     "messages to waiters": 20,
+    "attempts ahead": 20,
     "paused in a block": 4,
     "paused in a plain block": 1,
     "paused in an update": 1,

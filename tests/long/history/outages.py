@@ -33,6 +33,7 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.8, 1.5  # seconds
 ABANDONED = 10.0  # seconds without a new holder; a third of the default lease
 PROXY_ERRORS = ("ERR Connection timed out", "ERR Connection reset by peer", "upstream failure", "ERR gateway")
 """What twemproxy and Envoy say, and a text that redbolt does not know."""
+_COUNTED = {"messages to waiters": "publish", "attempts ahead": "bzpopmin"}
 _TOKEN_AND_TTL = "return {redis.call('GET', KEYS[1]), redis.call('PTTL', KEYS[1])}"
 
 
@@ -98,16 +99,17 @@ class Outages(Trouble):
 
     def _cause_and_check(self, name: str, fault: Callable[..., object], at: int, seconds: float) -> None:
         node = self._nodes[at]
-        published = self._published(node)
+        counted = {what: self._calls(node, command) for what, command in _COUNTED.items()}
         fault(at, seconds)
         before = raw(node, "MGET", LOCK, NUMBER)
         if before[0] and not _holds_within(ABANDONED, lambda: raw(node, "MGET", LOCK, NUMBER) != before):
             self.wrong.append(f"after the fault {name!r}, the lock stays taken by {before[0]!r}")
             raw(node, "DEL", LOCK)
-        self.seen["messages to waiters"] += max(0, self._published(node) - published)  # restarts reset it
+        for what, command in _COUNTED.items():
+            self.seen[what] += max(0, self._calls(node, command) - counted[what])  # restarts reset it
 
-    def _published(self, node: LocalNode) -> int:
-        return int(raw(node, "INFO", "commandstats").get("cmdstat_publish", {}).get("calls", 0))
+    def _calls(self, node: LocalNode, command: str) -> int:
+        return int(raw(node, "INFO", "commandstats").get(f"cmdstat_{command}", {}).get("calls", 0))
 
     # ---- holders ----
 
@@ -144,7 +146,7 @@ class Outages(Trouble):
             place = self._rng.randrange(len(self._workers))
             worker = self._workers[place]
             worker.send_signal(signal.SIGSTOP)
-            time.sleep(0.1)  # what it has sent arrives
+            time.sleep(0.3)  # what it has sent arrives, and an attempt ahead ends
             token, left_ms = raw(self._nodes[at], "EVAL", _TOKEN_AND_TTL, 1, LOCK)
             others = [b":%d:" % other.pid for other in self._workers if other is not worker]
             if left_ms < 1000 or any(pid in token for pid in others):

@@ -56,6 +56,7 @@ CASES = {
     "outside, behind a loop": Case(("queue", "far tracking")),
     "in the queue, behind a loop": Case(("tracking", "far queue")),
     "outside, beside a queue": Case(("queue", "queue", "far without rights")),
+    "with attempts ahead": Case(("queue", "queue", "queue", "queue", "far queue")),
     "after a stall": Case(("queue", "queue", "far queue"), "stalled", 1.0),
     "a killed waiter": Case(("queue", "queue"), "killed", 1.0),
     "thirty frozen waiters": Case(("queue", "queue"), "frozen", 3.0, 30),

@@ -156,7 +156,7 @@ def test_a_connection_that_ends_at_the_door_is_granted_nothing(node, front, engi
     lock.release()
 
 
-@pytest.mark.parametrize("hz", [10, 1])
+@pytest.mark.parametrize("hz", [10, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
     node, front, engine_kind, hz, caplog, monkeypatch
 ):
@@ -316,6 +316,7 @@ def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
     assert raw(valkey, "GET", "stock") == b"94"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [LocalCluster, LocalSentinels])
 def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
     sold, is_done = [], threading.Event()
