@@ -629,9 +629,9 @@ MUTANTS = (
         native=(
             Change(
                 ENGINE,
-                "    votes.valid_until_ns = r.started_ns + r.valid_ns\n",
-                "    votes.valid_until_ns = (r.ended_ns if MUTATED and votes.ahead else r.started_ns)"
-                " + r.valid_ns\n",
+                "        run_request(r)\n    votes.valid_until_ns",
+                "        run_request(r)\n    if MUTATED and votes.ahead:\n        r.started_ns = r.ended_ns\n"
+                "    votes.valid_until_ns",
             ),
         ),
         pure=(
