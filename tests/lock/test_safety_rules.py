@@ -288,8 +288,9 @@ def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
         assert (undos[0].connection, undos[0].argv[-2:]) == (0, (KEY, TOKEN))
 
 
-def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock):
+def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock, monkeypatch):
     """The attempt may have been executed, and only its reply lost."""
+    monkeypatch.setattr("redbolt._pure.pool._LONGEST_RETIRE_NS", 10**18)  # or the moved clock could close it
     abandoned, may_end = threading.Event(), threading.Event()
     unanswered = [steps.expect("SET"), steps.expect("EVAL"), steps.expect_end()]
     script = [*unanswered, steps.tell(abandoned), steps.wait(may_end), steps.hang_up()]
