@@ -297,14 +297,14 @@ def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of
     with ScriptedNode(script, answer=by_name(PING=PONG, SET=OK)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock)
-        eventually(lambda: node.received("EVAL"))  # or the node may read its repetition first
+        eventually(lambda: node.received("EVAL"))
         clock(20 * LONG * SLACK)
         eventually(abandoned.is_set)
         eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)
         undone_on = [one.connection for one in node.received("EVAL") if TOKEN in one.argv]
         may_end.set()
-    assert undone_on[0] == 0
-    assert undone_on[-1] > 0
+    assert 0 in undone_on  # the node reads two connections in any order
+    assert max(undone_on) > 0
 
 
 def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
