@@ -7,15 +7,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Container
 from functools import lru_cache
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 from redbolt._base.log import warn_once
 from redbolt._base.signatures import library_class, options_of
 
-__all__ = ["GuardsOptions", "assign", "set_directly"]
-
-set_directly: Final = object.__setattr__
-"""Sets an attribute without a Python call, for the rows "new Stock" and "new name" of the meter."""
+__all__ = ["GuardsOptions", "assign"]
 
 
 class GuardsOptions:

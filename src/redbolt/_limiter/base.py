@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Final, Self, TypeVar, Unpack, cast
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds, seconds_text
-from redbolt._base.assignments import set_directly
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
@@ -67,12 +66,13 @@ class LimiterBase(ScriptBase):
         if isinstance(client, Connected):
             warn_of_unused(client, type(self), options)
             client = without_defaults(client)
-        set_directly(self, "_lock", self._lock_type(client, name, 30, **options))
+        attributes = self.__dict__  # `__setattr__` would slow down the row "new name" of the meter
+        attributes["_lock"] = self._lock_type(client, name, 30, **options)
         check_name(name, limits)
 
         if quotas is None:
             try:
-                set_directly(self, "_limiter_rules", known_rules[limits])
+                attributes["_limiter_rules"] = known_rules[limits]
                 return
             except (KeyError, TypeError):  # the checks name a limit that has no hash
                 pass

@@ -7,7 +7,6 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, TypeAlias, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
-from redbolt._base.assignments import set_directly
 from redbolt._base.connected import Connected, prefix_for, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._holders.labels import place_label
@@ -59,8 +58,9 @@ class StockBase(ScriptBase):
             profile = own._lock_profile.stocks[arguments]
         except (KeyError, TypeError):  # the checks name an argument that has no hash
             profile = new_profile(own, prefix_for(client, ""), arguments)
-        set_directly(self, "_lock", own)
-        set_directly(self, "_stock_profile", profile)
+        attributes = self.__dict__  # `__setattr__` would slow down the row "new Stock" of the meter
+        attributes["_lock"] = own
+        attributes["_stock_profile"] = profile
 
     def __getstate__(self) -> _State:
         """Return the attributes that 0.1.0 has, so that either version can load the other's pickles."""
