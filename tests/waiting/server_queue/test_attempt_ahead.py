@@ -1,9 +1,11 @@
 """The next waiter's attempt waits at the server. See `redbolt._waiting.doors`."""
 
 import signal
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from subprocess import PIPE, Popen
 
 import pytest
 import redis
@@ -346,3 +348,60 @@ def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
         redbolt.close()
 
     assert sold == list(range(len(sold)))
+
+
+WAITER = """
+import sys, redbolt
+from redbolt._operations import hot_turn
+from redbolt._waiting import doors, queue, server_queue
+
+doors._POP_SECONDS, doors._ALLOWANCE_NS, server_queue.BEHIND_MS = b"20", 20 * 10**9, (60_000, 120_000)
+queue.HOT_NS = hot_turn.STALE_NS = 60 * 10**9
+for _ in sys.stdin:
+    with redbolt.Lock(sys.argv[1], sys.argv[2], engine=sys.argv[3]):
+        pass
+    print(flush=True)
+"""
+
+
+@pytest.fixture
+def process_at_door(valkey, engine_kind):
+    """Another process, whose attempt waits at the server, and the front of the queue."""
+    command = [sys.executable, "-c", WAITER, valkey.url, NAME, engine_kind]
+    with Front(valkey.url, NAME) as front, Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
+        try:
+            for zeros in ("", "", "0"):
+                front.line_up(zeros=zeros)
+                print(file=process.stdin, flush=True)
+                front.await_waiter()
+                front.release("holder")
+                if not zeros:
+                    front.release("successor")
+                    process.stdout.readline()
+                    eventually(lambda: not front.client.exists(front.tickets))
+            eventually(front.blocked)
+            yield process, front
+        finally:
+            process.kill()
+
+
+def test_a_waiter_that_freezes_at_the_door_is_a_frozen_holder(process_at_door):
+    process, front = process_at_door
+    process.send_signal(signal.SIGSTOP)
+    front.release("successor")
+
+    eventually(lambda: 1000 < front.client.pttl(NAME) <= 30_000, what="it has one lease")
+    assert b":%d:" % process.pid in front.client.get(NAME)
+
+    process.send_signal(signal.SIGCONT)
+    assert process.stdout.readline()
+    assert not front.client.exists(NAME)
+
+
+def test_a_waiter_that_is_killed_at_the_door_gets_nothing(process_at_door):
+    process, front = process_at_door
+    process.kill()
+    eventually(lambda: not front.blocked() and len(front.client.pubsub_channels()) == 1)
+    front.release("successor")
+
+    assert not front.client.exists(NAME)
