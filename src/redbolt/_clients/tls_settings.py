@@ -32,7 +32,7 @@ class TlsSettings(NamedTuple):
         verifies: whether the server's certificate is checked.
         checks_name: whether it has to be for the host of the node.
         least_version: the number of the oldest version permitted; 0: any.
-        verify_flags: the rules for certificates, as in ``ssl.VerifyFlags``.
+        own_flags: the `verify_flags`, if they are not those of Python's default context; else None.
     """
 
     ca_file: bytes | None
@@ -47,7 +47,16 @@ class TlsSettings(NamedTuple):
     verifies: bool
     checks_name: bool
     least_version: int
-    verify_flags: int
+    own_flags: int | None = None
+
+    @property
+    def verify_flags(self) -> int:
+        """The rules for certificates, as in ``ssl.VerifyFlags``."""
+        return int(python_rules().verify_flags) if self.own_flags is None else self.own_flags
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave out the last field if possible, since versions before 0.5.0 do not have it."""
+        return TlsSettings, self[:-1] if self.own_flags is None else self[:]
 
     @classmethod
     def of(cls, connection: Any, names: set[str]) -> TlsSettings | None:
@@ -80,7 +89,7 @@ class TlsSettings(NamedTuple):
             verifies=connection.cert_reqs != ssl.CERT_NONE,
             checks_name=bool(connection.check_hostname),
             least_version=0 if least == ssl.TLSVersion.MINIMUM_SUPPORTED else int(least),
-            verify_flags=flags,
+            own_flags=None if flags == rules.verify_flags else flags,
         )
 
 
