@@ -271,11 +271,11 @@ def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
     assert valid_until_ns <= sent_ns + LONG * SECOND
 
 
-def time_out_an_attempt(engine, node, clock):
+def time_out_an_attempt(engine, node, clock, limit=LONG):
     """Move the clock past the time limit of an attempt, once the node has received it."""
-    attempting = InBackground(lambda: attempt(engine, lease=100 * LONG * SLACK, limit=LONG))
+    attempting = InBackground(lambda: attempt(engine, lease=100 * LONG * SLACK, limit=limit))
     eventually(lambda: node.received("SET"))
-    clock(LONG * SLACK)
+    clock(limit * SLACK)
     assert attempting.result().verdict == UNDECIDED
 
 
@@ -288,17 +288,16 @@ def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
         assert (undos[0].connection, undos[0].argv[-2:]) == (0, (KEY, TOKEN))
 
 
-def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock, monkeypatch):
+def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock):
     """The attempt may have been executed, and only its reply lost."""
-    monkeypatch.setattr("redbolt._pure.pool._LONGEST_RETIRE_NS", 10**18)  # or the moved clock could close it
     abandoned, may_end = threading.Event(), threading.Event()
     unanswered = [steps.expect("SET"), steps.expect("EVAL"), steps.expect_end()]
     script = [*unanswered, steps.tell(abandoned), steps.wait(may_end), steps.hang_up()]
     with ScriptedNode(script, answer=by_name(PING=PONG, SET=OK)) as node:
         engine = engine_of(node.url)
-        time_out_an_attempt(engine, node, clock)
+        time_out_an_attempt(engine, node, clock, limit=10)
         eventually(lambda: node.received("EVAL"))
-        clock(20 * LONG * SLACK)
+        clock(20 * SLACK)  # after 30 s the engine closes the connection, which also repeats the undo
         eventually(abandoned.is_set)
         eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)
         undone_on = [one.connection for one in node.received("EVAL") if TOKEN in one.argv]
