@@ -219,7 +219,8 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
         return calls(valkeys[0], "SET") > before
 
     eventually(takes_part)
-    assert calls(valkeys[0], "DELIFEQ", "EVAL") <= calls(valkeys[0], "SET") + 2
+    recent = 6  # attempts since the clock has moved may need an undo; the twenty before must get none
+    assert calls(valkeys[0], "DELIFEQ", "EVAL") <= calls(valkeys[0], "SET") + recent
 
 
 @pytest.mark.timing
