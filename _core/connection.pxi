@@ -19,7 +19,7 @@ cdef enum:
     HANDSHAKE_TRACKING = -5     # an error is remembered, and ends the connection
     SUBSCRIPTION = -6           # answered by a push, or by an error
     HANDSHAKE_UPTIME = -7       # the reply is a number of seconds; any other reply ends the connection
-    COMPANION = -8              # a command that was sent along with a request; any reply will do
+    COMPANION = -8              # a companion of a request; any reply will do
     TLS_ROOM = 4096             # for what TLS adds to a command, and for its handshake
 
 cdef int64_t HELD_NS = 50_000_000

@@ -105,8 +105,8 @@ cdef struct RenewedLease:       # a lease that the agent renews
     int failures                # since the last renewal
     int64_t retry_ns
     uint64_t request            # number of the request that runs or ran last
-    int64_t round_started_ns
-    int64_t round_ends_ns       # votes count until then
+    int64_t request_started_ns
+    int64_t request_ends_ns       # votes count until then
     int64_t ttl_ms              # the TTL that this request sets
     int running                 # the request has no verdict yet
     int granted
@@ -338,7 +338,7 @@ cdef struct Engine_:
     pthread_mutex_t mutex
     int nodes
     NodeState** node
-    int64_t round_ns            # how long recent rounds with an adaptive timeout took, 0: there was none (atomic)
+    int64_t request_ns            # how long recent requests with an adaptive timeout took, 0: there was none (atomic)
     int[MAX_NODES] order       # the order in which nodes are written to
     ConnectionSet* idle
     int loops                   # loop connections in use, without key trackers
@@ -390,7 +390,7 @@ cdef struct Request:
     int command
     int args
     Bytes arg[MAX_ARGS]        # 0: the key, 1: the token or first argument
-    Bytes companions            # further commands, which are sent right behind it
+    Bytes companions            # packed commands that are sent right behind it
     int companion_count
     int least                   # the last companion says how many replicas have the write; that many have to
     Text replies                # to the companions; see `add_reply`

@@ -203,7 +203,7 @@ cdef class Engine:
         r.asked = <uint64_t>nodes
         return 0
 
-    def round(
+    def request(
         self,
         votes,
         command,
@@ -215,7 +215,7 @@ cdef class Engine:
     ):
         """Send ``command`` to the nodes and count their votes."""
         if delegate is not None:
-            return delegate(self.nodes).round(votes, command, key, args, quorum, node_timeout_ns, maybe_written)
+            return delegate(self.nodes).request(votes, command, key, args, quorum, node_timeout_ns, maybe_written)
         self.ask(<Votes?>votes, command.index, key, args, quorum, node_timeout_ns, maybe_written)
 
     cdef int ask(

@@ -128,7 +128,7 @@ cdef class LoopConnections:
             self.finish()
         return future
 
-    def round(
+    def request(
         self,
         Votes votes not None,
         command,
@@ -138,7 +138,7 @@ cdef class LoopConnections:
         int64_t node_timeout_ns,
         int64_t maybe_written=-1,
     ):
-        """Like `Engine.round`."""
+        """Like `Engine.request`."""
         cdef LoopRequest* c
         self.begin()
         self.thread = PyThread_get_thread_ident()

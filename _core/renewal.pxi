@@ -104,8 +104,8 @@ cdef void plan(Engine_* e, RenewedLease* k) noexcept nogil:
         due = max(k.retry_ns if k.failures else usually_due_ns(k), from_ns)
         if not k.failures:
             slack = min(k.lease_ms * MS // 20, min(MAX_SLACK_NS, due - from_ns))
-    if k.running or (k.open and due > k.round_ends_ns):  # nodes that have not replied by then are unresponsive
-        due = k.round_ends_ns
+    if k.running or (k.open and due > k.request_ends_ns):  # nodes that have not replied by then are unresponsive
+        due = k.request_ends_ns
         slack = 0
     if due >= end:
         due = end
@@ -150,8 +150,8 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
         k.paused = 0
     elif what == NOTE:
         c = capped_validity(k, a, c)
-        if k.sent and k.round_started_ns > a:  # a renewal came after it
-            c = min(c, validity_end_ns(k.round_started_ns, k.ttl_ms, k.drift_ns))
+        if k.sent and k.request_started_ns > a:  # a renewal came after it
+            c = min(c, validity_end_ns(k.request_started_ns, k.ttl_ms, k.drift_ns))
         rb_store64(&k.started_ns, a)
         rb_store64(&k.length_ms, b)
         rb_store64(&k.valid_until_ns, c)
@@ -371,7 +371,7 @@ cdef class Renewal:
         cdef int64_t ends_ns
         if not self.is_ours() or not rb_load64(<int64_t*>&self.k.open):
             return False
-        ends_ns = rb_load64(&self.k.round_ends_ns)
+        ends_ns = rb_load64(&self.k.request_ends_ns)
         if not is_over(self.k):  # the agent clears `open` once it has noted the unresponsive nodes
             ends_ns += LATE_NS
         return rb_now_ns() < ends_ns

@@ -2,14 +2,14 @@
 
 cdef inline bint is_outdated(const RenewedLease* k) noexcept nogil:
     """Whether the holder itself has set the key's TTL since this request began."""
-    return k.started_ns > k.round_started_ns
+    return k.started_ns > k.request_started_ns
 
 
 cdef bint may_be_sent(const RenewedLease* k, int64_t now) noexcept nogil:
     """Whether the renewal may still be sent to a node that was not ready when the request began."""
     if is_over(k) or is_outdated(k) or not (k.running or k.granted):
         return False
-    return now < k.round_ends_ns and now < too_late_ns(k)
+    return now < k.request_ends_ns and now < too_late_ns(k)
 
 
 cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept nogil:
@@ -25,8 +25,8 @@ cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept n
     memset(&text, 0, sizeof(text))
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.tag = k.tag
-    reply_slot.sent_ns = k.round_started_ns
-    reply_slot.due_ns = k.round_started_ns + k.node_timeout_ns
+    reply_slot.sent_ns = k.request_started_ns
+    reply_slot.due_ns = k.request_started_ns + k.node_timeout_ns
     reply_slot.command = <int8_t>k.command
     reply_slot.variant = <uint8_t>variant
     reply_slot.request = k.request
@@ -87,9 +87,9 @@ cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil
     cdef int i
     cdef bint opened
     k.request = rb_next(&last_request_number)
-    k.round_started_ns = now
+    k.request_started_ns = now
     k.ttl_ms = renewed_life_ms(now, k.lease_ms, k.drift_ns, k.until_ns)
-    rb_store64(&k.round_ends_ns, min(now + k.node_timeout_ns, too_late_ns(k)))
+    rb_store64(&k.request_ends_ns, min(now + k.node_timeout_ns, too_late_ns(k)))
     k.running = 1
     k.granted = 0
     k.yes = k.no = k.restored = k.sent = k.waiting = 0
@@ -123,7 +123,7 @@ cdef void restore_token(Engine_* e, RenewedLease* k) noexcept nogil:
     cdef PendingReply reply_slot
     cdef Connection* conn
     cdef int64_t now = rb_now_ns()
-    cdef int64_t ttl_ms = (k.round_started_ns + k.ttl_ms * MS - now) // MS
+    cdef int64_t ttl_ms = (k.request_started_ns + k.ttl_ms * MS - now) // MS
     cdef uint64_t nodes = k.no & ~k.restored
     cdef int i, variant
     k.restored |= nodes
@@ -191,7 +191,7 @@ cdef void count_voted(Engine_* e) noexcept nogil:
             count_renewal_votes(e, k)
         if k.granted and not is_over(k) and k.no & ~k.restored:
             restore_token(e, k)
-        if not k.open and not k.running and k.due_ns == k.round_ends_ns:
+        if not k.open and not k.running and k.due_ns == k.request_ends_ns:
             plan(e, k)  # no reply is outstanding
 
 
@@ -208,8 +208,8 @@ cdef void count_renewal_votes(Engine_* e, RenewedLease* k) noexcept nogil:
 
 cdef void renewal_granted(Engine_* e, RenewedLease* k) noexcept nogil:
     cdef int64_t now = rb_now_ns()
-    cdef int64_t valid_until_ns = validity_end_ns(k.round_started_ns, k.ttl_ms, k.drift_ns)
-    valid_until_ns = capped_validity(k, k.round_started_ns, valid_until_ns)
+    cdef int64_t valid_until_ns = validity_end_ns(k.request_started_ns, k.ttl_ms, k.drift_ns)
+    valid_until_ns = capped_validity(k, k.request_started_ns, valid_until_ns)
     if now >= k.valid_until_ns or now >= valid_until_ns:
         lose(e, k, why_over(k))
         return
@@ -218,7 +218,7 @@ cdef void renewal_granted(Engine_* e, RenewedLease* k) noexcept nogil:
     k.failures = 0
     rb_add(&k.renewed, 1)
     if not is_outdated(k):
-        rb_store64(&k.started_ns, k.round_started_ns)
+        rb_store64(&k.started_ns, k.request_started_ns)
         rb_store64(&k.length_ms, k.ttl_ms)
         rb_store64(&k.valid_until_ns, valid_until_ns)
     plan(e, k)
@@ -256,7 +256,7 @@ cdef void time_is_over(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
     """The time of the request is over, and at least one node has not replied."""
     cdef char[CAUSE] cause
     cdef int i
-    for i in range(e.nodes if now >= k.round_started_ns + k.node_timeout_ns else 0):
+    for i in range(e.nodes if now >= k.request_started_ns + k.node_timeout_ns else 0):
         if k.open & bit_of(i):
             snprintf(
                 cause, sizeof(cause), b"no %s within %lld ms",

@@ -198,7 +198,7 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
         now = rb_now_ns()
         if now >= too_late_ns(k):
             lose(e, k, why_over(k))
-        elif k.open and now >= k.round_ends_ns:
+        elif k.open and now >= k.request_ends_ns:
             time_is_over(e, k, now)
         elif not is_due(e, k, now):
             continue

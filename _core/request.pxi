@@ -461,7 +461,7 @@ cdef void finish_request(Request* r) noexcept nogil:
                 node_is_unresponsive(e.node[i], cause)
     count_votes(r)
     if r.measured:
-        measure_round(r)
+        measure_request(r)
     if r.verdict == WAITING:
         r.verdict = UNDECIDED
     for i in range(e.nodes):

@@ -168,7 +168,7 @@ cdef inline bint is_as_granted(renewal) noexcept:
     if type(renewal) is not Renewal:
         return renewal is None
     cdef RenewedLease* k = (<Renewal>renewal).k
-    return not rb_load64(&k.round_started_ns) and rb_now_ns() < rb_load64(&k.valid_until_ns)
+    return not rb_load64(&k.request_started_ns) and rb_now_ns() < rb_load64(&k.valid_until_ns)
 
 
 cdef bint has_method(lock, name, original) except -1:
@@ -313,7 +313,7 @@ cdef class Steps:
         listed = self.queues.get(get(lease, L._queue_key)) if self.queues else None
         return None if listed is None else listed()
 
-    cdef object first_token(self, lock, lease, sender, piggyback):
+    cdef object first_token(self, lock, lease, sender, companions):
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), get(lease, L.key)
@@ -330,38 +330,38 @@ cdef class Steps:
             return False
         if layout is not None and not layout.is_ready:
             return False
-        if piggyback is not None and key not in self.leases:
+        if companions is not None and key not in self.leases:
             put(lease, L.generation, process_generation())
             put(lease, L._is_busy, True)
             self.leases[key] = PyWeakref_NewRef(lease, None)
-        elif piggyback is not None and python.is_busy(lease):
+        elif companions is not None and python.is_busy(lease):
             return False
         if self.has_options or (layout is not None and layout.reads):
-            put(lease, L._votes, python.votes_for(lock, sender, piggyback))
-        elif piggyback is not None or delegate is not None:
-            put(lease, L._votes, sender.votes() if piggyback is None else sender.votes(piggyback.commands, piggyback.count))
+            put(lease, L._votes, python.votes_for(lock, sender, companions))
+        elif companions is not None or delegate is not None:
+            put(lease, L._votes, sender.votes() if companions is None else sender.votes(companions.commands, companions.count))
         else:
             put(lease, L._votes, Votes.__new__(Votes))
         if get(lease, L._label):
             return fresh_token(get(lease, L._label))
         return layout.new_token() if layout.makes_tokens else None
 
-    def first_attempt(self, lock, lease, sender, piggyback=None):
-        token = self.first_token(lock, lease, sender, piggyback)
+    def first_attempt(self, lock, lease, sender, companions=None):
+        token = self.first_token(lock, lease, sender, companions)
         if token is False:
             return None
         extra = () if self.is_plain else self.layout_of(lock).extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
-    cpdef acquire_lease(self, lock, lease, options=None, piggyback=None):
+    cpdef acquire_lease(self, lock, lease, options=None, companions=None):
         if has_observers() or (options is not None and options.token is not None):
-            return steps.acquire_lease(lock, lease, options, piggyback)
-        return self.try_first(lock, lease, piggyback) or steps.continue_acquire(lock, lease, options, piggyback)
+            return steps.acquire_lease(lock, lease, options, companions)
+        return self.try_first(lock, lease, companions) or steps.continue_acquire(lock, lease, options, companions)
 
-    cpdef bint try_first(self, lock, lease, piggyback=None) except -1:
+    cpdef bint try_first(self, lock, lease, companions=None) except -1:
         cdef Request r
         engine = get(checked(lease, Lease), L._engine)
-        token = self.first_token(lock, lease, engine, piggyback)
+        token = self.first_token(lock, lease, engine, companions)
         if token is False:
             return False
         votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else self.layout_of(lock).extra
@@ -371,18 +371,18 @@ cdef class Steps:
             run_try(&r, <Votes?>votes, key, token, self.limits, extra)
         else:
             engine.attempt(votes, key, token, self.settings, extra)
-        return self.after_attempt(lock, lease, piggyback)
+        return self.after_attempt(lock, lease, companions)
 
-    cpdef bint after_attempt(self, lock, lease, piggyback=None) except -1:
+    cpdef bint after_attempt(self, lock, lease, companions=None) except -1:
         votes = get(checked(lease, Lease), L._votes)
-        if type(votes) is not Votes or (piggyback is not None and (<Votes>votes).verdict != GRANTED):
-            return python.after_attempt(lock, lease, piggyback)
+        if type(votes) is not Votes or (companions is not None and (<Votes>votes).verdict != GRANTED):
+            return python.after_attempt(lock, lease, companions)
         if (<Votes>votes).verdict != GRANTED or rb_now_ns() >= (<Votes>votes).valid_until_ns:
             return False  # see `redbolt._operations.late_grants`
         self.hold(lock, lease, votes)
-        if piggyback is not None:
+        if companions is not None:
             put(lease, L._is_busy, False)
-            piggyback.token, piggyback.votes = (<Votes>votes).token, votes
+            companions.token, companions.votes = (<Votes>votes).token, votes
         return get(lease, L.fence_agreed)
 
     cpdef hold(self, lock, lease, grant):

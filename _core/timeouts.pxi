@@ -3,8 +3,8 @@
 cdef enum:
     MAX_HEADROOM_MS = 3000
     PATIENCE_MS = 1000
-    ROUNDS_CONNECTED = 5
-    ROUNDS_CONNECTING = 12
+    REQUESTS_CONNECTED = 5
+    REQUESTS_CONNECTING = 12
 
 
 cdef inline bint is_adaptive(int64_t timeout_ns) noexcept nogil:
@@ -29,10 +29,10 @@ cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogi
 
 cdef int64_t timeout_for(Engine_* e, ConnectionSet* cs, int64_t timeout_ns, int64_t now) noexcept nogil:
     """The fixed timeout for nodes that a command can do without, if it is sent on these connections now."""
-    cdef int64_t wanted_ns, most_ns = longest_ns(timeout_ns), round_ns = rb_load64(&e.round_ns)
-    if most_ns == timeout_ns or not round_ns:
+    cdef int64_t wanted_ns, most_ns = longest_ns(timeout_ns), request_ns = rb_load64(&e.request_ns)
+    if most_ns == timeout_ns or not request_ns:
         return most_ns
-    wanted_ns = ROUNDS_CONNECTED * round_ns if is_connected(e, cs, now) else most_ns // 4 + ROUNDS_CONNECTING * round_ns
+    wanted_ns = REQUESTS_CONNECTED * request_ns if is_connected(e, cs, now) else most_ns // 4 + REQUESTS_CONNECTING * request_ns
     return min(max(timeout_ns, wanted_ns), most_ns) // MS * MS
 
 
@@ -71,10 +71,10 @@ cdef inline bint hurry(Request* r, int64_t* due_ns) noexcept nogil:
     return True
 
 
-cdef void measure_round(const Request* r) noexcept nogil:
-    """Learn from a round that a majority has answered, or that has run out of time."""
+cdef void measure_request(const Request* r) noexcept nogil:
+    """Learn from a request that a majority has answered, or that has run out of time."""
     cdef Engine_* e = r.engine
     cdef int64_t took_ns = r.ended_ns - r.started_ns
     if 2 * (r.yes + r.no) > e.nodes or took_ns >= r.node_timeout_ns:
         took_ns = min(took_ns, r.node_timeout_ns)
-        rb_store64(&e.round_ns, max(took_ns, (3 * rb_load64(&e.round_ns) + took_ns) // 4))
+        rb_store64(&e.request_ns, max(took_ns, (3 * rb_load64(&e.request_ns) + took_ns) // 4))

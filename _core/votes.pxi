@@ -16,7 +16,7 @@ cdef class Votes:
     cdef char* causes
     cdef public bint asking             # see `redbolt._engine.Votes`
     cdef public bytes ahead             # likewise
-    cdef bytes companions               # packed commands that go along with the next request, or None
+    cdef bytes companions               # packed, for the next request, or None
     cdef int companion_count, least
     cdef Text reply_texts               # the replies to them; see `add_reply`
     cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
@@ -43,7 +43,7 @@ cdef class Votes:
         return events
 
     def replies(self):
-        """For each node, the replies to the further commands."""
+        """For each node, the replies to the companions."""
         cdef const char* at = self.reply_texts.bytes
         cdef const char* end = at + self.reply_texts.length
         cdef uint32_t length
@@ -114,5 +114,5 @@ cdef class Votes:
         if r.interrupted:
             rb_raise()
         if r.forked:
-            raise RuntimeError("the process was forked by a signal handler in the middle of a round")
+            raise RuntimeError("the process was forked by a signal handler in the middle of a request")
         return 0

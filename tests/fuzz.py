@@ -139,7 +139,7 @@ def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[in
     if command.tries:
         engine.attempt(votes, KEY, TOKEN, Settings(10_000, 1, 0, LIMIT_NS, command), ARGS[command])
     else:
-        engine.round(votes, command, KEY, ARGS[command], 1, LIMIT_NS)
+        engine.request(votes, command, KEY, ARGS[command], 1, LIMIT_NS)
     return votes.outcomes()[0]
 
 

@@ -40,7 +40,7 @@ class _Instant:
         votes.valid_until_ns = validity_end_ns(votes.started_ns, 10_000, 102_000_000)
         return True
 
-    def round(self, votes: _Votes, *arguments: object, **limits: int) -> int:
+    def request(self, votes: _Votes, *arguments: object, **limits: int) -> int:
         return GRANTED
 
     def close(self) -> None:

@@ -86,7 +86,7 @@ def test_round(benchmark: Any, kind: str, command: Command, data: bytes, vote: i
 
         def ask() -> int:
             votes = engine.votes()
-            engine.round(votes, command, KEY, args, 1, SECOND_NS)
+            engine.request(votes, command, KEY, args, 1, SECOND_NS)
             return votes.verdict
 
         assert benchmark(ask) == VERDICT_OF[vote]

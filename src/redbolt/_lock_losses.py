@@ -254,7 +254,7 @@ def _take_away(lock: Any, lease: Lease) -> None:
     command, arguments = lock._lock_layout.release(lease)
     engine, options = lock._lock_engine, lock._lock_profile.options
     votes = engine.votes()
-    engine.round(votes, command, lock._server_key, arguments, options.quorum, options.node_timeout_ns)
+    engine.request(votes, command, lock._server_key, arguments, options.quorum, options.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):  # refused: the server has dropped it already
         raise LockError("a server does not answer, so the lock could not be taken away")
     lease.shorten(now_ns())

@@ -228,7 +228,7 @@ def _release_at_once(pairs: Pairs) -> bool:
         arguments = begin_releases(pairs, engine, votes)
         if arguments is None:
             return False
-        engine.round(*arguments)
+        engine.request(*arguments)
     except BaseException:
         if report is not None:
             report.interrupted()

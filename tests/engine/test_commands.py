@@ -319,7 +319,7 @@ def test_missing_arguments_raise_value_error_before_anything_is_sent(untouched: 
     votes = untouched.votes()
     for given in range(len(use.args)):
         with pytest.raises(ValueError, match="lacks arguments"):
-            untouched.round(votes, use.program, KEY, use.args[:given], 1, 10**9)
+            untouched.request(votes, use.program, KEY, use.args[:given], 1, 10**9)
         if not use.program.writes:
             with pytest.raises(ValueError, match="lacks arguments"):
                 untouched.post(use.program, KEY, use.args[:given])
@@ -349,7 +349,7 @@ def test_arguments_that_are_too_long_raise_value_error(untouched: Engine, use: U
         words = [KEY, *use.args]
         words[position] = b"x" * 65_537
         with pytest.raises(ValueError, match="at most 65536 bytes"):
-            untouched.round(votes, use.program, words[0], tuple(words[1:]), 1, 10**9)
+            untouched.request(votes, use.program, words[0], tuple(words[1:]), 1, 10**9)
 
 
 # ---- attempts without a lease ----

@@ -74,7 +74,7 @@ def test_all_nodes_are_written_to_before_any_is_read(engine_of) -> None:
         ([OK, OK, NIL, NIL, b"-OOM\r\n"], UNDECIDED),
     ],
 )
-def test_a_round_ends_with_its_verdict(engine_of, replies: list[bytes], verdict: int | None) -> None:
+def test_a_request_ends_with_its_verdict(engine_of, replies: list[bytes], verdict: int | None) -> None:
     """A request waits for silent nodes only while their votes can still decide it."""
     limit = 5.0 if verdict is not None else 0.05
     with ExitStack() as stack:
@@ -174,7 +174,7 @@ def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
         nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
         engine = engine_of(*(node.url for node in nodes))
         votes = engine.votes()
-        engine.round(votes, RELEASE, b"name", (TOKEN,), 3, 2_000_000_000, 0b101)
+        engine.request(votes, RELEASE, b"name", (TOKEN,), 3, 2_000_000_000, 0b101)
         assert (votes.verdict, votes.deleted) == (GRANTED, 2)  # the node that is not asked counts as a yes
         engine.undo(b"name", TOKEN, 0b011)
         eventually(lambda: len(nodes[0].received()) == 2 and len(nodes[1].received()) == 1)
@@ -185,7 +185,7 @@ def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
 # ---- threads ----
 
 
-def test_a_round_starts_no_threads(engine_of) -> None:
+def test_a_request_starts_no_threads(engine_of) -> None:
     during: list[int] = []
 
     def count(argv: Argv) -> bytes:
@@ -203,7 +203,7 @@ def test_a_round_starts_no_threads(engine_of) -> None:
         assert max(during) <= before
 
 
-def test_each_thread_that_is_in_a_round_has_connections_of_its_own(engine_of) -> None:
+def test_each_thread_that_is_in_a_request_has_connections_of_its_own(engine_of) -> None:
     """The next threads use these connections again."""
     barrier = threading.Barrier(4)
 

@@ -69,7 +69,7 @@ def test_a_status_reaches_the_caller_whole(engine_kind, text):
         engine = engine_for((redbolt.Node.from_url(node.url),), engine_kind)
         for _ in range(3):  # the first one proves the command
             votes = engine.votes()
-            engine.round(votes, TYPE, b"name", (), 1, 20 * 10**9)
+            engine.request(votes, TYPE, b"name", (), 1, 20 * 10**9)
 
             assert votes.outcomes() == [(YES, text)]
         engine.close()

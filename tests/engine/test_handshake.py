@@ -245,7 +245,7 @@ def test_a_user_who_may_not_name_connections(engine_kind: str, node: LocalNode) 
 
 
 @pytest.mark.timing
-def test_a_connect_timeout_that_is_shorter_than_the_round(engine_kind: str) -> None:
+def test_a_connect_timeout_that_is_shorter_than_the_request(engine_kind: str) -> None:
     """The backlog of the port is full, so the kernel does not answer the connect."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         port = full.getsockname()[1]

@@ -253,7 +253,7 @@ FLOODS = {
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("block", FLOODS.values(), ids=FLOODS)
-def test_a_flood_of_replies_delays_neither_a_round_nor_the_agent(engine_of, block: bytes) -> None:
+def test_a_flood_of_replies_delays_neither_a_request_nor_the_agent(engine_of, block: bytes) -> None:
     """It delays neither the request that reads it, nor the agent that reads the connection to its end."""
     with ScriptedNode(
         [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name(), timeout=20

@@ -34,7 +34,7 @@ def memory() -> int:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much memory is used now")
 @on_loop
-async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> None:
+async def test_it_needs_no_more_memory_after_many_requests(valkey: LocalNode) -> None:
     """Also if attempts are refused, cancelled before or after their result, or not referred to."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
     asker = Asker(native_engine(valkey.url))

@@ -25,7 +25,7 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
         with python_calls() as calls:
             engine.attempt(granted, b"key", b"token", SETTINGS)
             engine.renew(b"key", b"token", SETTINGS, grant, NEVER).stop()
-            engine.round(released, RELEASE, b"key", (b"token",), 1, SETTINGS.node_timeout_ns, 1)
+            engine.request(released, RELEASE, b"key", (b"token",), 1, SETTINGS.node_timeout_ns, 1)
         assert released.deleted == 1
         return calls
 

@@ -138,7 +138,7 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
                     extra,
                 )
             else:
-                engine.round(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)
+                engine.request(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)
             assert votes.verdict == GRANTED
         names = [one.name for one in node.received() if one.name != "PING"]
         assert len(names) == len(command.variants) - 1 + 6

@@ -180,7 +180,7 @@ def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
 
 
 def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
-    """The node answers a trial only with the command behind it, so a round that waited for one would fail."""
+    """The node answers a trial only with the command behind it. A request that waited for one would fail
     held_back = []
 
     def answer(argv):
@@ -259,7 +259,7 @@ def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -
 @pytest.mark.parametrize(
     ("command", "args"), [(RELEASE, (TOKEN,)), (EXTEND, (TOKEN, b"9000"))], ids=["drop", "extend"]
 )
-def test_a_late_node_falls_back_at_once_after_the_round_has_ended(
+def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
     engine_of, command: Command, args: tuple[bytes, ...]
 ) -> None:
     """The quorum is reached before one node replies that it does not know the command."""

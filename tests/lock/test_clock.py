@@ -93,7 +93,7 @@ def tries(node) -> int:
 
 
 @pytest.mark.timing
-def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> None:
+def test_a_request_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> None:
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
         waiting = InBackground(lambda: attempt(engine, limit=HOUR))

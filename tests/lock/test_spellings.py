@@ -201,7 +201,7 @@ def test_a_name_that_another_kind_of_lock_has(engine_kind: str, valkey: LocalNod
 
 RULES = {
     "no channel": ("~*", "+@all"),
-    "no companion keys": ("~name", "&*", "+@all"),
+    "no further keys": ("~name", "&*", "+@all"),
     "no deletes": ("~*", "&*", "+@all", "-hdel"),
 }
 

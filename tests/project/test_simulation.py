@@ -23,7 +23,7 @@ from tests.support.programs import finish
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",
-    1: "a round was given the time that its loop had seemed to be late",
+    1: "a request was given the time that its loop had seemed to be late",
     9: "what waited for a connection was given more time with each look; a waiter stormed the nodes",
     51: "a waiter stormed a node that would have granted the lock, and must not",
 }

@@ -327,7 +327,7 @@ class Asker:
     ) -> Asked:
         """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
         votes = self.engine.votes()
-        future = self.line.round(
+        future = self.line.request(
             votes, command, key, args, self._needed(quorum), nanos(limit), **more
         )  # fmt: skip
         return Asked(votes, future, False)

@@ -17,7 +17,7 @@ class Refuser(Middlebox):
 
     Attributes:
         confirming: how many replicas confirm a write.
-        refused: the command that was refused, and those that were sent along behind it.
+        refused: the command that was refused, and its companions.
         later: the commands that have arrived since.
     """
 
@@ -31,7 +31,7 @@ class Refuser(Middlebox):
         super().__init__(target)
 
     def refuse(self, error, confirming_later=1):
-        """Answer the next write with an error, without executing it. What is sent along is executed."""
+        """Answer the next write with an error, without executing it. Its companions are executed."""
         self._confirming_later = confirming_later
         self._error = error
 

@@ -67,7 +67,7 @@ def ask(
     """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
     votes = engine.votes()
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
-    engine.round(votes, command, key, args, needed, int(limit * SLACK * 1e9))
+    engine.request(votes, command, key, args, needed, int(limit * SLACK * 1e9))
     return votes
 
 

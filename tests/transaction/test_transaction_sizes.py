@@ -105,9 +105,9 @@ def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commit
 
     async def main() -> set[int]:
         engine = loop_engine(data.lock()._lock_engine)
-        await engine.round(engine.votes(), EXISTS, b"data", (), 1, 20 * 10**9)
+        await engine.request(engine.votes(), EXISTS, b"data", (), 1, 20 * 10**9)
         all_votes = [engine.votes(reads, 1) for _ in range(300)]
-        futures = [engine.round(votes, EXISTS, b"data", (), 1, 20 * 10**9) for votes in all_votes]
+        futures = [engine.request(votes, EXISTS, b"data", (), 1, 20 * 10**9) for votes in all_votes]
         await asyncio.sleep(0)
         eventually(lambda: calls(valkey, "exists") > before + 3)
         data.ask("PING")  # by now the server has written its first replies

@@ -206,8 +206,8 @@ class OnDemand:
     Args:
         name: that of the thread.
         description: how the log refers to it.
-        step: one round of the work, with its pause.
-        has_work: whether another round is needed.
+        step: one pass of the work, with its pause.
+        has_work: whether another pass is needed.
     """
 
     def __init__(self, name: str, description: str, step: _Call, has_work: _Call) -> None:

@@ -20,7 +20,7 @@ def warn_once(message: str) -> None:
 
 
 class Survivor:
-    """A context manager for each round of a background thread. It logs an exception, once for each place that
+    """A context manager for each pass of a background thread. It logs an exception, once for each place that
     raises it, and lets the thread go on after a pause.
     """
 

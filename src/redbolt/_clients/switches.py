@@ -26,7 +26,7 @@ _SWITCHED: Final = "+switch-master"
 _PROMOTED: Final = "+promoted-slave"
 """The sentinel that leads a failover reports this at once, and the switch only when all replicas follow."""
 _SILENCE: Final = 5.0  # seconds after which a sentinel has to answer a PING
-_PAUSE: Final = 0.5  # seconds between two rounds of attempts to reach a sentinel
+_PAUSE: Final = 0.5  # seconds between two series of attempts to reach a sentinel
 
 
 class _Watch:

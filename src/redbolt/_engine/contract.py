@@ -3,19 +3,19 @@
 An engine talks to a fixed tuple of nodes. It keeps these rules. After each rule stand the tests that hold it,
 on both engines.
 
-Rounds and connections
+Requests and connections
 
-1.  A round sends one command to every node before it reads from any. It runs in the calling thread, with one
-    poll for all nodes, while other Python threads run. It ends when the votes have decided it
-    (`quorum.verdict`), or ``node_timeout_ns`` after its start. An adaptive timeout is fixed when the round
+1.  A request sends one command to every node before it reads from any. It runs in the calling thread, with
+    one poll for all nodes, while other Python threads run. It ends when the votes have decided it
+    (`quorum.verdict`), or ``node_timeout_ns`` after its start. An adaptive timeout is fixed when the request
     begins, and is shortened once a quorum has answered, see `redbolt._redis.timeouts`; a renewal has its
     upper bound.
-    `test_all_nodes_are_written_to_before_any_is_read`, `test_a_round_ends_with_its_verdict`
-2.  A connection set has one connection to each node. One thread uses it for one round at a time; idle sets
-    wait on a stack. The set of an event loop belongs to that loop, for many rounds at once.
-    `test_each_thread_that_is_in_a_round_has_connections_of_its_own`
-3.  A connection has a queue of pending replies, first in, first out. A reply answers only the round that sent
-    its command. A reply that arrives after the end of its round is read later, and is not a vote.
+    `test_all_nodes_are_written_to_before_any_is_read`, `test_a_request_ends_with_its_verdict`
+2.  A connection set has one connection to each node. One thread uses it for one request at a time; idle sets
+    wait on a stack. The set of an event loop belongs to that loop, for many requests at once.
+    `test_each_thread_that_is_in_a_request_has_connections_of_its_own`
+3.  A connection has a queue of pending replies, first in, first out. A reply answers only the request that
+    sent its command. A reply that arrives after the end of its request is read later, and is not a vote.
     `test_a_late_reply_is_no_vote`
 4.  Commands for one token are executed in their order. If a connection still has an unanswered command for
     the token, the next command for it goes on that connection, also if another thread uses it; then nobody
@@ -64,14 +64,14 @@ Processes and limits
 10. A forked child uses no connection, no agent and no buffered token of its parent.
     `test_a_forked_child_makes_connections_of_its_own`, `test_tokens_are_different_after_a_fork`
 11. The client holds no more than `MAX_REPLY` bytes of a reply, whatever a node sends. A longer reply ends
-    the connection, except that a further command gets the error `TOO_LONG` for a string of more than
+    the connection, except that a companion gets the error `TOO_LONG` for a string of more than
     `MAX_VALUE` bytes, which is skipped within the time of its request.
     `test_a_reply_without_end_is_cut_off`, `test_a_value_that_is_too_long_is_skipped`
 
 Renewal
 
 12. The agent renews leases on connections of its own, which never create a token; leases that are due at
-    about the same time are sent together. A renewal is a round, so rules 3, 4 and 7 hold for it. Only nodes
+    about the same time are sent together. A renewal is a request, so rules 3, 4 and 7 hold for it. Only nodes
     that still have the token say yes. After a quorum has said yes, the token is restored on the nodes that
     said no, with its undo by rule 6; that is not a vote. `test_what_is_due_soon_goes_along`,
     `test_a_renewal_restores_the_token_on_a_node_that_lost_it`,
@@ -85,20 +85,20 @@ Event loops
     per node, when `LoopConnections.flush` is called. An undo is sent at once, since the loop may have no next
     turn; so is a single command, if the last turn had only one, too. Only the loop's thread reads the
     connections. The loop stops listening to a descriptor before that is closed. While a connection has 2 MB
-    of unanswered commands, further rounds wait in their order; all time limits begin again whenever replies
-    arrive. Each round counts 1 KB more, and 8 KB for the replies to further commands. Rules 1 to 11 hold
+    of unanswered commands, further requests wait in their order; all time limits begin again whenever replies
+    arrive. Each request counts 1 KB more, and 8 KB for the replies to companions. Rules 1 to 11 hold
     as for threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`,
     `test_a_burst_waits_for_room`, `test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop`
 
 Errors and idle connections
 
 15. The meaning of a server's error is read from `redbolt._redis.server_errors.TABLE`. An error about the
-    server, not the command, ends the connection; the name of the node is looked up again, and the same round
-    sends its command once more on a new connection. `test_every_command_that_has_variants`,
+    server, not the command, ends the connection; the name of the node is looked up again, and the same
+    request sends its command once more on a new connection. `test_every_command_that_has_variants`,
     `test_one_of_five_does_no_harm`
-16. A connection answers a PING before a round relies on it if it was idle for over `TRUSTED_NS`, or while
+16. A connection answers a PING before a request relies on it if it was idle for over `TRUSTED_NS`, or while
     another one to its node timed out, was reset or could not be made. If it does not, or the server has
-    closed it meanwhile, the same round connects again. A descriptor that the program has closed is left
+    closed it meanwhile, the same request connects again. A descriptor that the program has closed is left
     alone.
     `test_an_idle_connection_is_asked_first`, `test_one_dropped_connection_has_the_others_checked`,
     `test_a_connection_that_the_server_has_closed_fails_no_call`
@@ -106,15 +106,15 @@ Errors and idle connections
     cannot be started, `Engine.renew` raises RuntimeError, and the calling thread sends the undos itself.
     `test_it_ends_a_second_after_the_last_lease`
 
-Further commands
+Companions
 
-18. The further commands of `Engine.votes` are sent right behind the request's own command, in the same
+18. The companions of `Engine.votes` are sent right behind the request's own command, in the same
     packet. A yes counts when all their replies have arrived; an attempt is undone if some are missing.
-    `test_an_attempt_whose_further_replies_are_missing_is_undone`
+    `test_an_attempt_is_undone_if_its_companions_get_no_reply`
 
 Variants
 
-19. No round waits to learn which variant a node has. Each connection sends a script whole before it sends
+19. No request waits to learn which variant a node has. Each connection sends a script whole before it sends
     its digest. A variant that is sure to work stands in for a plain command that the node has not answered
     yet. From the second time on, a trial goes ahead of it in the same packet: the plain command with
     `TRIAL_TOKEN`, which changes nothing. A node that hangs up on a trial gets no other until it was
@@ -192,9 +192,9 @@ __all__ = [
 MAX_REPLY = 1_048_576
 """Most bytes of one reply; the connection to a server that sends more is closed."""
 MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its end
-"""Most bytes of a string that answers a further command; a longer one is skipped."""
+"""Most bytes of a string that answers a companion; a longer one is skipped."""
 TOO_LONG: Final = "the value is too long"
-"""The error that a further command gets in place of such a string."""
+"""The error that a companion gets in place of such a string."""
 CLIENT_LIMIT: Final = "max number of clients"
 """Part of the error with which a server turns a connection away. With TLS, it only hangs up."""
 ALL_IN_USE: Final = "no connection became free in time, and the server accepts no more: "
@@ -258,7 +258,7 @@ Event: TypeAlias = tuple[int, int, int, Any]
 
 
 class Votes(Protocol):
-    """The result of one round. `Engine.votes` creates it; the engine fills it before its call returns.
+    """The result of one request. `Engine.votes` creates it; the engine fills it before its call returns.
 
     The attribute ``asking`` is False unless a `SlotEngine` sets it. Then the command follows an
     ``ASKING``, because its slot is migrating to the node.
@@ -312,7 +312,7 @@ class Votes(Protocol):
         """For each node: OPEN, YES, NO or FAULT, and the cause of a fault or the text of a reply."""
 
     def replies(self) -> list[list[bytes | int | str | None]]:
-        """For each node, the replies to the further commands of `Engine.votes`, complete if the node has said
+        """For each node, the replies to the companions of `Engine.votes`, complete if the node has said
         yes: bytes, an int, None for nil or a list, or a str: the text of an error.
         """
 
@@ -332,7 +332,7 @@ class WakeEvent(Protocol):
 class Renewal(Protocol):
     """What the agent does for one lease. It ends when nothing refers to this object any more.
 
-    The agent renews in rounds; `redbolt._redis.quorum` says when. If a quorum says yes, the lease is valid
+    The agent renews in requests; `redbolt._redis.quorum` says when. If a quorum says yes, the lease is valid
     for longer, unless it had ended before. If a quorum says no, the lease is lost (GONE), and the rest of the
     token is deleted. After any other result the agent tries again, until it is too late. A lease that is not
     renewed, but only watched, is lost at the end of its validity.
@@ -437,10 +437,10 @@ class Engine(Protocol):
         """Whether it was not closed, or was used since."""
 
     def votes(self, commands: bytes = b"", count: int = 0, least: int = 0) -> Votes:
-        """An empty result for one call of `attempt` or `round`.
+        """An empty result for one call of `attempt` or `request`.
 
         Args:
-            commands: further commands, which the call sends to each node right behind its own, in the same
+            commands: companions, which the call sends to each node right behind its own, in the same
                 packet. Each is packed by `redbolt._redis.packing.pack_command`. They are sent whatever the
                 reply to the first one is. A yes counts when all their replies have arrived.
             count: how many there are.
@@ -473,7 +473,7 @@ class Engine(Protocol):
             Whether it was granted: a quorum said yes, and validity is left.
         """
 
-    def round(
+    def request(
         self,
         votes: Votes,
         command: Command,
@@ -618,7 +618,7 @@ class LoopConnections(Protocol):
     call in any thread. In a forked child they raise RuntimeError, or do nothing where nobody could handle an
     error.
 
-    A key tracker speaks RESP3, and raises ValueError for `attempt`, `round`, `undo` and `post`. It may lie
+    A key tracker speaks RESP3, and raises ValueError for `attempt`, `request`, `undo` and `post`. It may lie
     unread for any time, and gives the agent no work meanwhile. Then it reports TRACKING_LOST for a connection
     that has ended, or that was still being made.
     `test_an_unread_tracker_lets_the_agent_end`, `test_a_connect_that_nobody_went_on_with_blames_no_node`
@@ -637,7 +637,7 @@ class LoopConnections(Protocol):
         then.
         """
 
-    def round(
+    def request(
         self,
         votes: Votes,
         command: Command,
@@ -647,10 +647,10 @@ class LoopConnections(Protocol):
         node_timeout_ns: int,
         maybe_written: int = -1,
     ) -> Future[None]:
-        """As `Engine.round`. ``votes`` are filled when the future has its result."""
+        """As `Engine.request`. ``votes`` are filled when the future has its result."""
 
     def cancel(self, votes: Votes) -> None:
-        """The caller does not wait for this attempt or round any more; also to be called if the future has
+        """The caller does not wait for this request any more; also to be called if the future has
         its result. As after an interrupt, an attempt is undone on every node that may have received it,
         granted or not, and the verdict is UNDECIDED. A delete that could not be sent yet is kept for the
         node. The future is not touched.
@@ -684,7 +684,7 @@ class LoopConnections(Protocol):
         """
 
     def read(self, index: int) -> None:
-        """Data has come from that node. Each future whose round is decided by it gets its result. The
+        """Data has come from that node. Each future whose request is decided by it gets its result. The
         task that awaits the first of them may run before this returns, so no task may call it.
         """
 
@@ -695,16 +695,17 @@ class LoopConnections(Protocol):
         """Send the commands of this turn."""
 
     def run_timers(self) -> None:
-        """Do what is due by the clock: end rounds that timed out, continue connecting, find unresponsive
+        """Do what is due by the clock: end requests that timed out, continue connecting, find unresponsive
         nodes and replace their connections. Then tell the adapter when to call this again.
         """
 
     def close(self) -> None:
-        """Retire the connections. Rounds that are under way end without a verdict. May be called again."""
+        """Retire the connections. Requests that are under way end without a verdict. May be called again."""
 
 
 def common_order(nodes: tuple[Node, ...]) -> tuple[int, ...]:
-    """The indexes of nodes in an order that all processes have in common. Rounds write to them from the last
-    to the first: that has the queue of waiters, and when it serves the next one, the others have the release.
+    """The indexes of nodes in an order that all processes have in common. Requests write to them from the
+    last to the first. The first has the queue of waiters, so when it serves the next waiter, the other nodes
+    have the release already.
     """
     return tuple(sorted(range(len(nodes)), key=lambda index: nodes[index].address))

@@ -21,15 +21,15 @@ __all__ = [
     "Attempt",
     "LockSpec",
     "Operation",
-    "Round",
-    "RoundFields",
+    "Request",
+    "RequestFields",
     "Sender",
     "Sleep",
     "Step",
     "Through",
     "Wait",
     "WakeEvent",
-    "round_from",
+    "request_from",
     "run",
     "run_async",
 ]
@@ -72,7 +72,7 @@ class AsyncSender(Protocol):
     @property
     def attempt(self) -> Callable[..., Awaitable[bool]]: ...
     @property
-    def round(self) -> Callable[..., Awaitable[None]]: ...
+    def request(self) -> Callable[..., Awaitable[None]]: ...
     def cancel(self, votes: Votes) -> None: ...
     async def sleep_until(self, until_ns: int) -> None: ...
 
@@ -96,7 +96,7 @@ class LockSpec(NamedTuple):
     ways of waiting, best first; empty for the default ones. ``confirmation`` is the packed command that waits
     for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
-    ``reads`` is a packed command that goes along with each attempt, or empty.
+    ``reads`` is a packed companion of each attempt, or empty.
     """
 
     key: bytes
@@ -120,7 +120,7 @@ class LockSpec(NamedTuple):
     reads: bytes = b""
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
-        """An empty result for an attempt, which sends further commands along; see `Engine.votes`."""
+        """An empty result for an attempt, with its companions; see `Engine.votes`."""
         if self.reads:
             commands, count = self.reads + commands, 1 + count
         if self.counting is not None:
@@ -157,7 +157,7 @@ class Attempt(NamedTuple):
 
 
 @final
-class Round(NamedTuple):
+class Request(NamedTuple):
     """Run a command on all nodes; the result is in ``votes``."""
 
     votes: Votes
@@ -192,15 +192,15 @@ class Through(NamedTuple):
     operation: Operation[Any]
 
 
-RoundFields: TypeAlias = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
-"""All fields of a `Round`, which are the arguments of `redbolt._engine.Engine.round`."""
+RequestFields: TypeAlias = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
+"""All fields of a `Request`, which are the arguments of `redbolt._engine.Engine.request`."""
 
-round_from: Final[Callable[[RoundFields], Round]] = partial(tuple.__new__, Round)
-"""Makes a `Round` without a Python call, for the rows "take", "transaction" and "RateLimiter" of the
+request_from: Final[Callable[[RequestFields], Request]] = partial(tuple.__new__, Request)
+"""Makes a `Request` without a Python call, for the rows "take", "transaction" and "RateLimiter" of the
 meter.
 """
 
-Step: TypeAlias = Attempt | Round | Wait | Sleep | Through
+Step: TypeAlias = Attempt | Request | Wait | Sleep | Through
 Operation: TypeAlias = Generator[Step, Any, T]
 """An algorithm without I/O, and its result. What it gets back for a step depends on the kind of step."""
 
@@ -215,9 +215,9 @@ def run(operation: Operation[T], engine: Engine) -> T:
         while True:
             try:
                 outcome: object = None
-                if type(step) is Round:
+                if type(step) is Request:
                     # Spelled out for the rows "take" of the meter: a star would copy the step first.
-                    engine.round(
+                    engine.request(
                         step.votes,
                         step.command,
                         step.key,
@@ -257,8 +257,8 @@ async def run_async(operation: Operation[T], engine: AsyncSender) -> T:
         while True:
             outcome: object = None
             try:
-                if isinstance(step, Round):
-                    await engine.round(*step)
+                if isinstance(step, Request):
+                    await engine.request(*step)
                 elif isinstance(step, Attempt):
                     outcome = await engine.attempt(step.votes, *step.arguments, step.nodes)
                 elif isinstance(step, Wait):
@@ -268,7 +268,7 @@ async def run_async(operation: Operation[T], engine: AsyncSender) -> T:
                 else:
                     await engine.sleep_until(step.until_ns)
             except BaseException as error:
-                if isinstance(step, Round | Attempt):
+                if isinstance(step, Request | Attempt):
                     engine.cancel(step.votes)
                 step = operation.throw(error)
             else:

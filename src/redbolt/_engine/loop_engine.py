@@ -58,7 +58,7 @@ class LoopEngine:
         adapter.serve(connections)
         self.end = partial(_retire, connections, adapter, self._dispatchers)
         self.attempt = connections.attempt
-        self.round = connections.round
+        self.request = connections.request
         self.cancel = connections.cancel
         self.undo = connections.undo
         self.post = connections.post

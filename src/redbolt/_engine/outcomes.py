@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from redbolt._engine.contract import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender
 from redbolt._redis.commands import TYPE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, YES
@@ -65,7 +65,7 @@ def foreign_key(engine: Sender, spec: LockSpec, expires: bool) -> Operation[str]
     reads = (b"PTTL", spec.key), (b"GETRANGE", spec.key, b"0", b"%d" % _SHOWN)
     count = 1 + (spec.redis_type == "string") if expires else 0
     votes = engine.votes(pack_command(*reads[:count]), count)
-    yield Round(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
+    yield Request(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
     answers = zip(votes.outcomes(), votes.replies(), strict=True)
     known = [(text, replies) for (vote, text), replies in answers if vote == YES]
     if found := ", ".join(sorted({text for text, _ in known} - {spec.redis_type, "none", ""})):

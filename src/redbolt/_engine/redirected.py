@@ -1,4 +1,4 @@
-"""Commands that went along with a request, and that a cluster has redirected.
+"""Companions of a request that a cluster has redirected.
 
 ``ASKING`` does not help them: on the new server, data that has not moved yet reads as missing. They are
 repeated under the lock until one server has all of their keys, at the latest when the slot has moved.
@@ -12,7 +12,7 @@ from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
@@ -24,7 +24,7 @@ _PAUSE_NS: Final = 20_000_000
 
 
 def redirection(votes: Votes) -> str:
-    """The first redirection among the replies to the further commands; empty if there is none."""
+    """The first redirection among the replies to the companions; empty if there is none."""
     for reply in votes.replies()[0]:
         if isinstance(reply, str) and re.match(REDIRECTION, reply):
             return reply
@@ -34,7 +34,7 @@ def redirection(votes: Votes) -> str:
 def ask_until_served(
     engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
 ) -> Operation[Votes]:
-    """Send a command that only reads, with the further commands of ``new_votes``, until none is redirected.
+    """Send a command that only reads, with the companions of ``new_votes``, until none is redirected.
 
     Raises:
         NodesUnavailable: the slot is still moving after `MOVE_NS`.
@@ -42,7 +42,7 @@ def ask_until_served(
     until_ns = now_ns() + MOVE_NS
     while True:
         votes = new_votes()
-        yield Round(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)
+        yield Request(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)
         if votes.verdict != GRANTED or not (cause := redirection(votes)):
             return votes
         if now_ns() >= until_ns:

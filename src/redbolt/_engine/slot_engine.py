@@ -3,7 +3,7 @@
 Locks with the same slot share a `SlotEngine`. It has no connections of its own, but uses the engine of the
 primary, which all slots of that primary share. When a slot moves, the `SlotEngine` switches to another one.
 It repeats what a server has refused with MOVED, ASK, TRYAGAIN or CLUSTERDOWN, within the time limit of the
-request. A round, unlike an attempt, has no caller that repeats it, so it waits longer for a moving slot.
+request. Only an attempt has a caller that repeats it, so other requests wait longer for a moving slot.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from redbolt._base.clock import now_ns, sleep_until
 from redbolt._base.weak import copy_members
 from redbolt._clients.cluster import UNKNOWN_HOST
 from redbolt._engine.contract import Engine, Renewal, Votes, WakeEvent
-from redbolt._engine.drivers import Round
+from redbolt._engine.drivers import Request
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._engine.slot_parts import needs_parts, parts_of
 from redbolt._engine.slot_renewal import SlotRenewal
@@ -143,15 +143,15 @@ class SlotEngine:
         remap = getattr(self._cluster.node.discovery, "remap", None)
         return (host, port) if remap is None else remap((host, port))
 
-    def round_again(self, request: Round, move_ns: int = MOVE_NS) -> None:
-        """Repeat a round that found no quorum, if a server has said where it belongs, or send it in parts."""
+    def request_again(self, request: Request, move_ns: int = MOVE_NS) -> None:
+        """Repeat a request that found no quorum where a server has said that it belongs, or in parts."""
         tries = self._tries(request.votes, request.node_timeout_ns, move_ns)
         while not needs_parts(request):
             if (engine := next(tries, None)) is None:
                 return
-            engine.round(*request)
+            engine.request(*request)
         for part in parts_of(request):
-            self.round(*part)
+            self.request(*part)
 
     def _tries(self, votes: Votes, limit_ns: int, move_ns: int = 0) -> Iterator[Engine]:
         started_ns = votes.started_ns
@@ -190,7 +190,7 @@ class SlotEngine:
                 return True
         return False
 
-    def round(
+    def request(
         self,
         votes: Votes,
         command: Command,
@@ -202,9 +202,9 @@ class SlotEngine:
     ) -> None:
         command = IN_CLUSTER.get(command.index, command)
         arguments = command, key, args, quorum, node_timeout_ns, maybe_written
-        self.inner.round(votes, *arguments)
+        self.inner.request(votes, *arguments)
         if votes.verdict == UNDECIDED:
-            self.round_again(Round(votes, *arguments))
+            self.request_again(Request(votes, *arguments))
 
     def undo(
         self,
@@ -237,8 +237,8 @@ class SlotEngine:
         votes.asking = True  # type: ignore[attr-defined]
 
         def send() -> None:
-            target.round(votes, delete, key, args, 1, _UNDO_NS)
-            self.round_again(Round(votes, delete, key, args, 1, _UNDO_NS))
+            target.request(votes, delete, key, args, 1, _UNDO_NS)
+            self.request_again(Request(votes, delete, key, args, 1, _UNDO_NS))
 
         try:
             start_helper(send, "redbolt-cluster")

@@ -7,7 +7,7 @@ from typing import Any
 
 from redbolt._base.clock import now_ns
 from redbolt._engine.contract import Engine, Votes
-from redbolt._engine.drivers import Round
+from redbolt._engine.drivers import Request
 from redbolt._engine.listener import Dispatcher
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
@@ -44,12 +44,12 @@ class SlotLoopEngine:
             except BaseException:
                 there.cancel(votes)
                 raise
-            if method == "round" and needs_parts(request := Round(votes, *arguments)):
+            if method == "request" and needs_parts(request := Request(votes, *arguments)):
                 for part in parts_of(request):
-                    await self.round(*part)
+                    await self.request(*part)
                 return None
             started_ns = started_ns or votes.started_ns
-            step = self.engine.next_try(votes, started_ns, limit_ns, MOVE_NS if method == "round" else 0)
+            step = self.engine.next_try(votes, started_ns, limit_ns, MOVE_NS if method == "request" else 0)
             if step is None:
                 return result
             engine = step[0]
@@ -66,7 +66,7 @@ class SlotLoopEngine:
         """As `redbolt._engine.LoopConnections.attempt`."""
         return bool(await self.run(self._there(), "attempt", votes, arguments, patience_ns(arguments)))
 
-    async def round(
+    async def request(
         self,
         votes: Votes,
         command: Command,
@@ -76,10 +76,10 @@ class SlotLoopEngine:
         node_timeout_ns: int,
         maybe_written: int = -1,
     ) -> None:
-        """As `redbolt._engine.LoopConnections.round`."""
+        """As `redbolt._engine.LoopConnections.request`."""
         command = IN_CLUSTER.get(command.index, command)
         arguments = command, key, args, quorum, node_timeout_ns, maybe_written
-        await self.run(self._there(), "round", votes, arguments, node_timeout_ns)
+        await self.run(self._there(), "request", votes, arguments, node_timeout_ns)
 
     def _there(self) -> LoopEngine:
         return self._of_loop(self.engine.inner)

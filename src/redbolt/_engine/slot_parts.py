@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from redbolt._engine.drivers import Round
+from redbolt._engine.drivers import Request
 from redbolt._redis.commands import (
     EXPIRE,
     IN_CLUSTER,
@@ -32,7 +32,7 @@ from redbolt._redis.server_errors import REDIRECTION
 __all__ = ["needs_parts", "parts_of"]
 
 
-def _renew_reader(request: Round) -> Iterator[Round]:
+def _renew_reader(request: Request) -> Iterator[Request]:
     """The reader's own key comes first, since a release by another reader shortens the lock to its TTL."""
     owner, length_ms = request.args
     own_key = b"%b:%b:rwlock_timeout:1" % (tagged(request.key), owner)
@@ -40,23 +40,23 @@ def _renew_reader(request: Round) -> Iterator[Round]:
     yield request._replace(command=WRITE_RENEW)  # it shortens the lock only for its sole owner
 
 
-def _renew_permit(request: Round) -> Iterator[Round]:
+def _renew_permit(request: Request) -> Iterator[Request]:
     yield request._replace(command=PERMIT_SET_END, key=tagged(request.key) + b":timeout")
 
 
-def _release_permit(request: Round) -> Iterator[Round]:
+def _release_permit(request: Request) -> Iterator[Request]:
     args = request.args[0], related_key("redisson_sc", request.key)
     yield request._replace(command=PERMIT_END, key=tagged(request.key) + b":timeout", args=args)
 
 
-def _release_job(request: Round) -> Iterator[Round]:
+def _release_job(request: Request) -> Iterator[Request]:
     """The run is recorded while the lock still keeps others out."""
     token, record, *numbers = request.args
     yield request._replace(command=ONCE_RECORD, key=record, args=(token, *numbers))
     yield request._replace(command=RELEASE, args=(token,))
 
 
-def _release_each(request: Round) -> Iterator[Round]:
+def _release_each(request: Request) -> Iterator[Request]:
     token, *others = request.args
     lost = []
     for key in dict.fromkeys((request.key, *others)):
@@ -66,7 +66,7 @@ def _release_each(request: Round) -> Iterator[Round]:
     yield from lost[:1]  # again, since the caller sees only the last votes
 
 
-_PARTS: Final[dict[int, Callable[[Round], Iterator[Round]]]] = {
+_PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
     IN_CLUSTER.get(command.index, command).index: parts
     for command, parts in (
         (READ_RENEW, _renew_reader),
@@ -78,7 +78,7 @@ _PARTS: Final[dict[int, Callable[[Round], Iterator[Round]]]] = {
 }
 
 
-def needs_parts(request: Round) -> bool:
+def needs_parts(request: Request) -> bool:
     """Whether a server has refused a request because its keys are apart, and it can be sent in parts."""
     if request.command.index not in _PARTS:
         return False
@@ -87,8 +87,8 @@ def needs_parts(request: Round) -> bool:
     return found is not None and found[1] in ("TRYAGAIN", "ASK") and found[3] is None
 
 
-def parts_of(request: Round) -> Iterator[Round]:
-    """The rounds that replace a request, until one is not granted. They fill the votes of the request."""
+def parts_of(request: Request) -> Iterator[Request]:
+    """The parts that replace a request, until one is not granted. They fill the votes of the request."""
     for part in _PARTS[request.command.index](request):
         request.votes.asking = False  # type: ignore[attr-defined]
         yield part

@@ -9,7 +9,7 @@ from redbolt._engine.contract import (
     Renewal,
     WakeEvent,
 )
-from redbolt._engine.drivers import Round
+from redbolt._engine.drivers import Request
 from redbolt._engine.settings import Grant, Settings
 from redbolt._engine.topology import SlotRouter
 from redbolt._redis.quorum import GRANTED, renewed_life_ms, validity_end_ns
@@ -79,8 +79,8 @@ class SlotRenewal:
 
         votes = self._engine.votes()
         arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
-        self._engine.inner.round(votes, *arguments)
-        self._engine.round_again(Round(votes, *arguments), move_ns=0)  # other leases are due, too
+        self._engine.inner.request(votes, *arguments)
+        self._engine.request_again(Request(votes, *arguments), move_ns=0)  # other leases are due, too
         if votes.verdict == GRANTED and not self.is_stopped:
             valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
             self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))

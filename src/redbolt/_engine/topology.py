@@ -12,7 +12,7 @@ from redbolt._engine.contract import (
     Engine,
     Votes,
 )
-from redbolt._engine.drivers import Round
+from redbolt._engine.drivers import Request
 from redbolt.node import Node
 
 __all__ = ["Address", "MakeEngine", "Shard", "SlotRouter", "Topology"]
@@ -42,7 +42,7 @@ class SlotRouter(Protocol):
     inner: Engine
 
     def votes(self) -> Votes: ...
-    def round_again(self, request: Round, move_ns: int = ...) -> None: ...
+    def request_again(self, request: Request, move_ns: int = ...) -> None: ...
 
 
 class Shard:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from redbolt._backends import Backend, backend_of
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Round, Sender, run, run_async
+from redbolt._engine.drivers import Operation, Request, Sender, run, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._idempotent.records import record_key
 from redbolt._jobs.decorated import ServerSource
@@ -55,7 +55,7 @@ def _reading(lock: SyncLock | AsyncLock, engine: Sender) -> Operation[bytes | No
     """
     key = record_key(lock._server_key)
     votes = engine.votes(pack_command((b"GET", key)), 1)
-    yield Round(votes, EXISTS, key, (), 1, lock._lock_profile.options.node_timeout_ns)
+    yield Request(votes, EXISTS, key, (), 1, lock._lock_profile.options.node_timeout_ns)
     return _record_in(votes)
 
 

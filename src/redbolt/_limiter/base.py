@@ -15,7 +15,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import is_of_slot
-from redbolt._engine.drivers import Operation, Sender, round_from, run, run_async
+from redbolt._engine.drivers import Operation, Sender, request_from, run, run_async
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.limits import Limit, check_name
 from redbolt._limiter.names import namer
@@ -136,7 +136,7 @@ class LimiterBase(ScriptBase):
         if uses_fast_path and not (queues and (lock._lock_profile.nodes, key) in queues):
             votes = engine.votes()
             timeout_ns = lock._lock_profile.spec.node_timeout_ns
-            yield round_from((votes, RATE_BOOK, key, rules.fast_path_arguments, 1, timeout_ns, -1))
+            yield request_from((votes, RATE_BOOK, key, rules.fast_path_arguments, 1, timeout_ns, -1))
 
             words = votes.outcomes()[0][1].split()
             if votes.verdict == GRANTED and words[0] == "DONE" and now_ns() - began_ns < rules.stale_ns:

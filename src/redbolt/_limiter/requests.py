@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Round, Sender
+from redbolt._engine.drivers import Operation, Request, Sender
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import quota_key
 from redbolt._limiter.rules import OWN, Demand, Rules
@@ -55,8 +55,8 @@ class Requests:
         keys = [quota_key(self.key, name) for name in demand if name != OWN]
         return b"", b"%d" % (1 + len(keys)), pack_arguments((*keys, self.rules.plan(demand), *words))
 
-    def round(self, votes: Votes, arguments: tuple[bytes, ...]) -> Round:
-        return Round(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
+    def request(self, votes: Votes, arguments: tuple[bytes, ...]) -> Request:
+        return Request(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
 
     def ask(self, arguments: tuple[bytes, ...], first: Votes | None = None) -> Operation[Answer]:
         """Send a request, unless ``first`` has its answer. It does not wait for the end of an outage.

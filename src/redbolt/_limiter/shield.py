@@ -14,7 +14,7 @@ _GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
 
 
 class Shield:
-    """Wraps the engine of a loop for one `Round`, and shields that request from cancellation. Calls
+    """Wraps the engine of a loop for one `Request`, and shields that request from cancellation. Calls
     ``on_send`` just before the request is sent.
 
     Attributes:
@@ -26,7 +26,7 @@ class Shield:
         self._engine = engine
         self._on_send = on_send
 
-    async def round(self, *step: Any) -> None:
+    async def request(self, *step: Any) -> None:
         request = asyncio.ensure_future(self._send(step))
         try:
             await asyncio.shield(request)
@@ -39,7 +39,7 @@ class Shield:
 
     async def _send(self, step: tuple[Any, ...]) -> None:
         self._on_send()
-        await self._engine.round(*step)
+        await self._engine.request(*step)
         self.has_ended = True
 
     def cancel(self, votes: Votes) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import SLICE_NS, Operation, Round, Sleep, Through, Wait
+from redbolt._engine.drivers import SLICE_NS, Operation, Request, Sleep, Through, Wait
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import claim_key
 from redbolt._limiter.queue import Booking, CallQueue, WaitingCall, join, queue_of
@@ -270,7 +270,7 @@ class Call:
         """Send a request, and give each waiter of the group its part of what is booked."""
         requests = self._requests
         votes = requests.engine.votes()
-        step = requests.round(votes, arguments)
+        step = requests.request(votes, arguments)
         asked_ns = now_ns()
         queue.due_ns = asked_ns + _REPLY_NS
         shield = None
@@ -314,13 +314,13 @@ class Call:
         token, self._place_token = self._place_token, b""
         if booking is not None and booking.answer.detail and now_ns() < booking.latest_ns:
             words = b"withdraw", b"%d" % booking.answer.detail, b"%d" % booking.answer.wait_us
-            yield requests.round(requests.engine.votes(), requests.arguments(booking.demand, *words))
+            yield requests.request(requests.engine.votes(), requests.arguments(booking.demand, *words))
         elif token:
             arguments = requests.arguments(self._demand, b"leave", b"", b"", token, claim_key(requests.key))
-            yield requests.round(requests.engine.votes(), arguments)
+            yield requests.request(requests.engine.votes(), arguments)
 
 
-def _only(step: Round) -> Operation[None]:
+def _only(step: Request) -> Operation[None]:
     yield step
 
 

@@ -18,7 +18,7 @@ from typing import TypeAlias
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Settings, Votes
-from redbolt._engine.drivers import Attempt, Operation, Round, RoundFields, Sender
+from redbolt._engine.drivers import Attempt, Operation, Request, RequestFields, Sender
 from redbolt._holders.callers import Caller
 from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.reports import ReleaseReport, report_acquire
@@ -157,7 +157,7 @@ def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
     """Delete the keys of a grant that does not count."""
     votes, key, _, settings, others = attempt
     arguments = (votes.token, *others)
-    yield Round(
+    yield Request(
         sender.votes(), MULTI_RELEASE, key, arguments, 1, settings.node_timeout_ns, votes.maybe_written
     )
 
@@ -190,7 +190,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
         arguments = begin_releases(pairs, engine, votes)
         if arguments is None:
             return False
-        yield Round(*arguments)
+        yield Request(*arguments)
     except BaseException:
         if report is not None:
             report.interrupted()
@@ -220,9 +220,9 @@ def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
     return pairs
 
 
-def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundFields | None:
-    """Begin the release of all leases, and return the arguments of the round that deletes their keys. If one
-    needs more than that, take it back for the others, and return None. `end_releases` has to follow.
+def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RequestFields | None:
+    """Begin the release of all leases, and return the arguments of the request that deletes their keys. If
+    one needs more than that, take it back for the others, and return None. `end_releases` has to follow.
     """
     profile = pairs[0][0]._lock_profile
     if not profile.options.confirm_release:
@@ -245,7 +245,7 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundFields | 
 
 
 def end_releases(pairs: Pairs, votes: Votes) -> None:
-    """End the leases if the server has answered that round. Else keep them for another release."""
+    """End the leases if the server has answered that request. Else keep them for another release."""
     if votes.verdict != GRANTED:
         for lock, lease in pairs:
             interrupt_release(lock, lease)
@@ -260,7 +260,7 @@ def end_releases(pairs: Pairs, votes: Votes) -> None:
 def go_on_releasing(
     pairs: Pairs, engine: Sender, votes: Votes, report: ReleaseReport | None
 ) -> Operation[bool]:
-    """Judge and report the result of that round. False: each lock has to be released alone.
+    """Judge and report the result of that request. False: each lock has to be released alone.
 
     Raises:
         LockLost: one of them was lost. All are released.

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
@@ -45,7 +45,7 @@ class ScriptCall(NamedTuple):
         changes: whether its outcome matters also if the answer is lost.
         reader: packs the command that reads an answer that is too long for a vote. The script says LONG then.
         heading: how the reply to that begins, if it belongs to this call.
-        is_long: whether the reader goes along from the start.
+        is_long: whether the reader is a companion from the start.
     """
 
     command: Command
@@ -86,9 +86,9 @@ def ask(
     is_long = is_long and first is None
     while True:
         if votes is None:
-            further = (reader(), 1) if reader is not None and is_long else ()
-            votes = spec.confirmed(engine, *further) if waits else engine.votes(*further)
-            yield Round(votes, command, key, arguments, 1, spec.node_timeout_ns)
+            companions = (reader(), 1) if reader is not None and is_long else ()
+            votes = spec.confirmed(engine, *companions) if waits else engine.votes(*companions)
+            yield Request(votes, command, key, arguments, 1, spec.node_timeout_ns)
 
         answer = _answer_in(votes, heading, is_long)
         if answer is not None:

@@ -34,7 +34,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.wait_loop import QueuePlace, WaitLoop, WaitTerms
-from redbolt._waiting.waiter import Piggyback, Waiter
+from redbolt._waiting.waiter import Companions, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -86,8 +86,19 @@ class _Acquire:
     """The state of one `acquire`. `run` goes through its phases: `_start`, `_wait` and `_agree_on_fence`."""
 
     __slots__ = (
-        "_engine", "_first", "_given_spec", "_lease", "_lock", "_may_join", "_new_token", "_options",
-        "_piggyback", "_queue", "_spec", "_started_ns", "_write_lease",
+        "_companions",
+        "_engine",
+        "_first",
+        "_given_spec",
+        "_lease",
+        "_lock",
+        "_may_join",
+        "_new_token",
+        "_options",
+        "_queue",
+        "_spec",
+        "_started_ns",
+        "_write_lease",
     )  # fmt: skip
 
     # `_start` sets these, each time that the caller needs a grant.
@@ -102,7 +113,7 @@ class _Acquire:
         self._engine = acquisition.engine
         self._lease = acquisition.lease
         self._options = options
-        self._piggyback = acquisition.piggyback
+        self._companions = acquisition.companions
         self._started_ns = acquisition.started_ns
         self._given_spec = acquisition.spec
 
@@ -261,8 +272,8 @@ class _Acquire:
     def _attempt(self) -> Operation[bool]:
         """Make one attempt."""
         lease = self._lease
-        piggyback = self._piggyback or Piggyback(b"", 0)
-        votes = self._spec.votes(self._engine, piggyback.commands, piggyback.count)
+        companions = self._companions or Companions(b"", 0)
+        votes = self._spec.votes(self._engine, companions.commands, companions.count)
         self._first = votes
         lease._begin_attempt(votes)
         token = self._options.token
@@ -274,7 +285,7 @@ class _Acquire:
             return False
 
         hold_if_valid(self._lock, lease, votes)
-        piggyback.receive(votes.token, votes)
+        companions.receive(votes.token, votes)
         if self._queue is not None:
             self._queue.clear_contention()
         return True
@@ -322,7 +333,7 @@ class _Acquire:
         # Neither a fence nor the confirmation of replicas comes with a hand-off.
         needs_more = settings.fence or settings.replicas or self._lock._lock_layout.reads
         accepts_handoff = self._options.token is None and not needs_more
-        return Waiter(self._spec, self._engine, accepts_handoff, self._piggyback, self._new_token)
+        return Waiter(self._spec, self._engine, accepts_handoff, self._companions, self._new_token)
 
     # ---- after a grant ----
 
@@ -344,7 +355,7 @@ class _Acquire:
 
     def _was_run_by_holder(self) -> bool:
         """Whether a holder has run the caller's transaction, so that the caller may not need the lock."""
-        return self._piggyback is not None and self._piggyback.run is not None
+        return self._companions is not None and self._companions.run is not None
 
 
 def raise_timeout(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:

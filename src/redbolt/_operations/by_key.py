@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 from redbolt._base.arguments import key_bytes, token_bytes
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Operation, Round, Sender, run
+from redbolt._engine.drivers import Attempt, LockSpec, Operation, Request, Sender, run
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence
 from redbolt._operations.late_grants import is_late
@@ -58,7 +58,7 @@ class ByKey(NamedTuple):
         call = RELEASE, (token,)
 
         votes = sender.votes()
-        yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
+        yield Request(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
         first = votes
         started_ns = votes.started_ns
         is_repeat = votes.verdict != GRANTED
@@ -84,7 +84,7 @@ class ByKey(NamedTuple):
         token = token_bytes(given)
 
         votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
-        yield Round(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
+        yield Request(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, spec, "cannot extend")
         if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - spec.drift_ns:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from redbolt._base.arguments import Seconds, check_bool, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Operation, Round, Sender
+from redbolt._engine.drivers import Operation, Request, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller
 from redbolt._holders.loss_messages import explain_loss, why_gone
@@ -88,7 +88,7 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
     votes = lock._lock_spec.confirmed(engine)
     command, args = lock._lock_layout.extend(lease, length_ms)
     try:
-        yield Round(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
+        yield Request(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
     except BaseException:
         lease.note_unanswered(now, valid_until_ns)
         raise

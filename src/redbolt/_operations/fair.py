@@ -19,7 +19,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.contract import MAX_KEY
-from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Operation, Round, Sender, Wait
+from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Operation, Request, Sender, Wait
 from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -146,7 +146,7 @@ class _FairWaiters:
     def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Operation[list[str]]:
         """Confirm some places. Returns the words of the reply; see ``fair_keep.lua``."""
         votes = engine.votes()
-        yield Round(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
+        yield Request(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
         self.fault = None if votes.verdict == GRANTED else votes
         return votes.outcomes()[0][1].split() if votes.verdict == GRANTED else []
 

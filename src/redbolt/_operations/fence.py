@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from redbolt._base.log import warn_once
 from redbolt._engine import Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Round, Sender
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Request, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
 from redbolt._holders.loss_messages import explain_loss
@@ -36,7 +36,7 @@ __all__ = ["agree", "count_again", "counting", "number_of"]
 
 _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock is not set
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
-# EVAL, since a command that is sent along with an attempt cannot be repeated after NOSCRIPT.
+# EVAL, since a companion of an attempt cannot be repeated after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
 _KEY: Final = b"<key>"
 _TIME: Final = b"<time>"
@@ -133,6 +133,6 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
 
     votes = engine.votes()
     arguments = b"%d" % number, _LIFE_MS
-    yield Round(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
+    yield Request(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot agree on a fence for")

@@ -12,7 +12,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Settings, Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, RoundFields, Sender
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, RequestFields, Sender
 from redbolt._engine.settings import Grant
 from redbolt._holders import blocks, dropped
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
@@ -36,7 +36,7 @@ from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
-from redbolt._waiting.waiter import Piggyback
+from redbolt._waiting.waiter import Companions
 from redbolt.lease import Hold, Lease, RenewalGuard, Terms
 
 __all__ = [
@@ -100,7 +100,7 @@ def queue_of(lease: Lease) -> Queue | None:
 
 
 def first_attempt(
-    lock: RedisLock, lease: Lease, sender: Sender, piggyback: Piggyback | None = None
+    lock: RedisLock, lease: Lease, sender: Sender, companions: Companions | None = None
 ) -> AttemptArguments | None:
     """Return the arguments of the first attempt, with the reads of a transaction. Return None if the caller
     may hold the lock already, or if other waiters of this process go first.
@@ -116,14 +116,14 @@ def first_attempt(
     queue = queue_of(lease) if profile.table.queues else None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
         return None
-    if piggyback is not None and key not in profile.table.leases:
+    if companions is not None and key not in profile.table.leases:
         lease._begin_reading()
         profile.table.leases[key] = weakref.ref(lease)
-    elif piggyback is not None and is_busy(lease):
+    elif companions is not None and is_busy(lease):
         return None
 
-    has_more = piggyback is not None or profile.has_options
-    votes = votes_for(lock, sender, piggyback) if has_more else sender.votes()
+    has_more = companions is not None or profile.has_options
+    votes = votes_for(lock, sender, companions) if has_more else sender.votes()
     lease._begin_attempt(votes)
     token = None
     if lease._label:
@@ -140,12 +140,12 @@ def label_of(lock: RedisLock, caller: Caller, depth: int = 2) -> bytes:
     return lock._token_label or place_label(caller.name, depth)
 
 
-def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:
-    """Create the votes for an attempt that carries further commands, such as reads or a fence counter."""
+def votes_for(lock: RedisLock, sender: Sender, companions: Companions | None) -> Votes:
+    """Create the votes for an attempt that carries companions, such as reads or a fence counter."""
     profile = lock._lock_profile
     layout = lock._lock_layout
-    commands = b"" if piggyback is None else piggyback.commands
-    count = 0 if piggyback is None else piggyback.count
+    commands = b"" if companions is None else companions.commands
+    count = 0 if companions is None else companions.count
     if layout.reads:
         return lock._lock_spec.votes(sender, commands, count)
 
@@ -164,7 +164,7 @@ def is_busy(lease: Lease) -> bool:
     return other._is_busy and other._queue_key == lease._queue_key and not other.inherited
 
 
-def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
+def after_attempt(lock: RedisLock, lease: Lease, companions: Companions | None = None) -> bool:
     """Process the result of `first_attempt`. Return False if `redbolt._operations.acquire` has to
     continue.
     """
@@ -178,9 +178,9 @@ def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = N
         return False
 
     hold(lock, lease, votes)
-    if piggyback is not None:
+    if companions is not None:
         lease._note_reply()
-        piggyback.receive(votes.token, votes)
+        companions.receive(votes.token, votes)
     return lease.fence_agreed
 
 
@@ -428,8 +428,8 @@ def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block | Non
 # ---- releasing ----
 
 
-def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundFields | None:
-    """Detach a lease from its holder, and return the arguments of the round that deletes its token.
+def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RequestFields | None:
+    """Detach a lease from its holder, and return the arguments of the request that deletes its token.
 
     Return None, and change nothing, if the release needs the general path: there are waiters, the lease
     belongs to another engine, or `Lease.begin_release` declines.

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Protocol
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import Operation, Request, Sender, Sleep
 from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._holders.reports import while_waiting
 from redbolt._operations.lock_object import RedisLock
@@ -119,7 +119,7 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender, is_first: b
     """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
     votes = engine.votes()
     spec = lock._lock_spec
-    yield Round(votes, SERVER_TIME, spec.key, (), spec.quorum, spec.node_timeout_ns)
+    yield Request(votes, SERVER_TIME, spec.key, (), spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot acquire")
 
@@ -230,7 +230,7 @@ def _rests(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[boo
     options = lock._lock_profile.options
 
     votes = engine.votes()
-    yield Round(votes, ONCE_RESTS, record, rules, options.quorum, options.node_timeout_ns)
+    yield Request(votes, ONCE_RESTS, record, rules, options.quorum, options.node_timeout_ns)
     return votes.verdict == GRANTED
 
 
@@ -250,14 +250,14 @@ def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> O
 
         # Each failed write would stay queued in the engine, and delay the next one.
         probe = engine.votes()
-        yield Round(probe, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
+        yield Request(probe, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
         if len(engine.nodes) - len(causes(engine, probe)) < spec.quorum:
             continue
 
         pause = min(2 * pause, _LONGEST_RECORD_PAUSE)
         command, arguments = lock._lock_layout.release(lease)
         votes = engine.votes()
-        yield Round(
+        yield Request(
             votes, command, spec.key, arguments, spec.quorum, spec.node_timeout_ns, lease.maybe_written
         )
     return votes

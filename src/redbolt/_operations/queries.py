@@ -8,7 +8,7 @@ from functools import partial
 
 from redbolt._base.tokens import read_label
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
 from redbolt._holders.callers import Caller
@@ -33,7 +33,7 @@ def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: byt
         NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
     """
     votes = engine.votes()
-    yield Round(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
+    yield Request(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot count")
 
@@ -53,7 +53,7 @@ def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
     enough = len(engine.nodes) - options.quorum + 1  # so many keys leave no quorum for anybody else
     command, args = lock._lock_layout.is_locked
     yield from wait_for_releases(lock._server_key)
-    yield Round(votes, command, lock._server_key, args, enough, options.node_timeout_ns)
+    yield Request(votes, command, lock._server_key, args, enough, options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
@@ -68,7 +68,7 @@ def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]
     votes = engine.votes()
     options = lock._lock_profile.options
     command, args = lock._lock_layout.is_owner(lease)
-    yield Round(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
+    yield Request(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED and lease.held
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.loss_messages import explain_loss
@@ -63,7 +63,7 @@ def _set_count(
         lease.shorten(valid_until_ns)
         votes = engine.votes()
         command, args = lock._lock_layout.extend(lease, spec.lease_ms)
-        yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
+        yield Request(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
 
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(started_ns, spec.lease_ms, valid_until_ns)
@@ -189,7 +189,7 @@ def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[b
 
     votes = engine.votes()
     command, args = lock._lock_layout.force_unlock()
-    yield Round(votes, command, lock._server_key, args, spec.quorum, spec.node_timeout_ns)
+    yield Request(votes, command, lock._server_key, args, spec.quorum, spec.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):
         raise unavailable_error(engine, votes, spec, "cannot free")
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
 from redbolt._holders.loss_messages import explain_loss, why_gone
@@ -63,7 +63,7 @@ def hangs_up_again(
         return False
 
     votes = engine.votes()
-    yield Round(votes, NATIVE_DELETE, key, (token,), len(engine.nodes), timeout_ns)
+    yield Request(votes, NATIVE_DELETE, key, (token,), len(engine.nodes), timeout_ns)
     return suspects <= _hung_up(votes)
 
 
@@ -94,7 +94,7 @@ def judge_delete(
 
     votes = engine.votes()
     enough = len(engine.nodes) - spec.quorum + 1  # so many keys leave no quorum for anybody else
-    yield Round(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
+    yield Request(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
     is_undisputed = votes.verdict == REFUSED
 
     command, arguments = call
@@ -153,7 +153,7 @@ def repeat_delete(
         votes = engine.votes()
         command, args = call
         timeout_ns = shortened_ns(spec.node_timeout_ns, spent_ns)
-        yield Round(
+        yield Request(
             votes,
             command,
             spec.key,
@@ -288,7 +288,9 @@ class _Release:
         votes = leases.votes_of_release(queue, self._engine)
         if queue is not None and queue.waiters:  # the first waiter must not try before the turn is counted
             queue.note_passing_on()
-        delete = Round(votes, command, key, args, options.quorum, self._node_timeout_ns, lease.maybe_written)
+        delete = Request(
+            votes, command, key, args, options.quorum, self._node_timeout_ns, lease.maybe_written
+        )
         self._has_sent_delete = True
         yield delete
         return votes

@@ -44,7 +44,7 @@ from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.packing import pack_arguments
-from redbolt._waiting.waiter import Piggyback
+from redbolt._waiting.waiter import Companions
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -125,15 +125,15 @@ def leave(lock: BlockingLock, original: object) -> bool:
 
 
 def acquire_lease(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, piggyback: Piggyback | None = None
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, companions: Companions | None = None
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
         has_own_token = options is not None and options.token is not None
-        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, piggyback)
+        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, companions)
         if not acquired:
-            acquired = continue_acquire(lock, lease, options, piggyback)
+            acquired = continue_acquire(lock, lease, options, companions)
     except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -143,22 +143,22 @@ def acquire_lease(
     return acquired
 
 
-def try_first(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
+def try_first(lock: RedisLock, lease: Lease, companions: Companions | None = None) -> bool:
     """Make the first attempt. Return False if `acquire` has to continue."""
-    arguments = first_attempt(lock, lease, lock._lock_engine, piggyback)
+    arguments = first_attempt(lock, lease, lock._lock_engine, companions)
     if arguments is None:
         return False
     votes, key, token, settings, extra = arguments  # a call with a star takes longer
     lock._lock_engine.attempt(votes, key, token, settings, extra)
-    return after_attempt(lock, lease, piggyback)
+    return after_attempt(lock, lease, companions)
 
 
 def continue_acquire(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None, piggyback: Piggyback | None
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None, companions: Companions | None
 ) -> bool:
     """Run the general `acquire`, after a first attempt that has failed or was not made."""
     engine = lock._lock_engine
-    return run(acquire(Acquisition(lock, engine, lease, options, piggyback)), engine)
+    return run(acquire(Acquisition(lock, engine, lease, options, companions)), engine)
 
 
 def release_lease(lock: RedisLock, lease: Lease | None) -> None:
@@ -192,7 +192,7 @@ def delete(lock: RedisLock, lease: Lease) -> None:
             continue_release(lock, lease, None)
             return
         votes, command, key, words, quorum, node_timeout_ns, written = arguments  # as in `try_first`
-        engine.round(votes, command, key, words, quorum, node_timeout_ns, written)
+        engine.request(votes, command, key, words, quorum, node_timeout_ns, written)
         if not lock._lock_steps.after_release(lock, lease, engine, votes):
             continue_release(lock, lease, votes)
     except BaseException:

@@ -78,7 +78,7 @@ class Engine:
         self._order = contract.common_order(nodes)[::-1]
         self._pool = Pool(nodes)
         self._nodes = self._pool.nodes
-        self._round_ns = 0  # how long recent rounds with an adaptive timeout took
+        self._request_ns = 0  # how long recent requests with an adaptive timeout took
 
     def __del__(self, over: Callable[[], bool] = sys.is_finalizing) -> None:
         """No reference is left: have the agent close the connections."""
@@ -102,7 +102,7 @@ class Engine:
         votes = Votes()
         votes.nodes = self._size
         if count:
-            votes.along = (commands, count, least)
+            votes.companions = (commands, count, least)
         return votes
 
     def attempt(
@@ -152,7 +152,7 @@ class Engine:
             self._give_up(votes, request)
             raise
 
-    def round(
+    def request(
         self,
         votes: _engine.Votes,
         command: Command,
@@ -234,7 +234,7 @@ class Engine:
             raise
 
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
-        """Send a command along with the next one to each ready node, or alone a little later."""
+        """Send a command together with the next one to each ready node, or alone a little later."""
         process.check_process()
         prepared, arguments = PREPARED[command.index], (key, *args)
         check(prepared, arguments)
@@ -386,8 +386,8 @@ class Engine:
         """Return the fixed timeout for nodes that a command can do without, if it is sent now."""
         for node, conn in zip(self._nodes, conn_set.conns, strict=True):
             if (conn is None or conn.state != READY or conn.fresh_until_ns < now) and not node.is_absent(now):
-                return fixed_ns(node_timeout_ns, self._round_ns, connected=False)
-        return fixed_ns(node_timeout_ns, self._round_ns, connected=True)
+                return fixed_ns(node_timeout_ns, self._request_ns, connected=False)
+        return fixed_ns(node_timeout_ns, self._request_ns, connected=True)
 
     def _fix_timeout(self, conn_set: ConnectionSet, request: Request, now: int) -> None:
         """Turn an adaptive timeout into the fixed ones of a request."""
@@ -404,10 +404,10 @@ class Engine:
         return 2 * sum(not node.is_absent(now) for node in others) > self._size
 
     def measure(self, request: Request, ended_ns: int) -> None:
-        """Learn from a round that a majority has answered, or that has run out of time."""
+        """Learn from a request that a majority has answered, or that has run out of time."""
         took_ns = ended_ns - request.begun_ns
         if 2 * (request.yes + request.no) > self._size or took_ns >= request.node_timeout_ns:
-            self._round_ns = smoothed_ns(self._round_ns, min(took_ns, request.node_timeout_ns))
+            self._request_ns = smoothed_ns(self._request_ns, min(took_ns, request.node_timeout_ns))
 
     def start(self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int) -> None:
         """Send the command to every node that can receive it now."""
@@ -585,7 +585,7 @@ class Engine:
             found = verdict(request.yes, request.no, request.open, request.asked, quorum)
 
         if request.generation != process.generation:
-            raise RuntimeError("the process was forked by a signal handler in the middle of a round")
+            raise RuntimeError("the process was forked by a signal handler in the middle of a request")
         if request.measured:
             self.measure(request, now)
         votes.ended_ns = now

@@ -116,7 +116,7 @@ class LoopConnections:
             conn_set, request, votes, fresh and not prepared.after, lease_ms * 1_000_000 or ENDLESS_NS
         )
 
-    def round(
+    def request(
         self,
         votes: _engine.Votes,
         command: Command,
@@ -193,7 +193,7 @@ class LoopConnections:
             raise
 
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
-        """Send a command along with the next one to each ready node, or alone a little later."""
+        """Send a command together with the next one to each ready node, or alone a little later."""
         conn_set = self._use()
         prepared, arguments = PREPARED[command.index], (key, *args)
         check(prepared, arguments)

@@ -1,7 +1,7 @@
 """The connection sets of one engine and their connections, from opening to closing.
 
 Lock order: the pool's lock is taken before the lock of a connection set. After an interrupt, `Pool.unlock`
-releases both in the interrupted thread. Locks that every round takes are acquired and released by calls: a
+releases both in the interrupted thread. Locks that every request takes are acquired and released by calls: a
 ``with`` statement takes more than twice as long.
 """
 

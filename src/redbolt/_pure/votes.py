@@ -13,7 +13,7 @@ class Votes:
 
     # `Engine.votes` sets the first two. A constructor would slow down the row "Lock".
     nodes = 0
-    along: tuple[bytes, int, int] | None = None  # the further commands, their number, and the least replicas
+    companions: tuple[bytes, int, int] | None = None  # their bytes, their number, and the least replicas
     verdict = UNDECIDED
     token = b""
     asking = False
@@ -27,11 +27,11 @@ class Votes:
         request.asking = self.asking
         if self.ahead:
             request.ahead = self.ahead
-        if self.along is not None:
-            request.companions = Companions(*self.along, self.nodes)
+        if self.companions is not None:
+            request.companions = Companions(*self.companions, self.nodes)
 
     def replies(self) -> list[list[bytes | int | str | None]]:
-        """Per node: the replies to the further commands."""
+        """Per node: the replies to the companions."""
         companions = None if self._request is None else self._request.companions
         return [[] for _ in range(self.nodes)] if companions is None else companions.replies
 

@@ -1,8 +1,8 @@
-"""Adaptive node timeouts: without a ``node_timeout``, the limit follows the measured duration of rounds.
+"""Adaptive node timeouts: without a ``node_timeout``, the limit follows the measured duration of requests.
 
 A timeout is passed to an engine as one integer. A fixed one is a whole number of milliseconds, in
 nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
-grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native version.
+grow. The engine turns it into a fixed one when a request begins. `_core/timeouts.pxi` is the native version.
 
 That limit applies only to nodes that the lock can do without: those that are still silent when a quorum has
 answered, and those of a request that leaves out an available majority. For all others, see `patient_ns`.
@@ -17,8 +17,8 @@ __all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "patient_ns", "probe_ns", "s
 _MS: Final = 1_000_000
 _MAX_HEADROOM_MS: Final = 3000
 _PATIENCE_NS: Final = 1000 * _MS  # outlasts a retransmission, or a pause of the process
-_ROUNDS_CONNECTED: Final = 5  # a command may be sent in several variants
-_ROUNDS_CONNECTING: Final = 12  # before that: the check of an idle connection, TCP, TLS and the login
+_REQUESTS_CONNECTED: Final = 5  # a command may be sent in several variants
+_REQUESTS_CONNECTING: Final = 12  # before that: the check of an idle connection, TCP, TLS and the login
 
 
 def adaptive_ns(least_ms: int, most_ms: int) -> int:
@@ -33,29 +33,31 @@ def longest_ns(timeout_ns: int) -> int:
 
 
 def shortened_ns(timeout_ns: int, spent_ns: int) -> int:
-    """What is left of a timeout for a further round of the same call; at least a millisecond."""
+    """What is left of a timeout for a further request of the same call; at least a millisecond."""
     most_ms = max(1, (longest_ns(timeout_ns) - spent_ns) // _MS)
     return adaptive_ns(min(timeout_ns // _MS or 1, most_ms), most_ms)
 
 
-def fixed_ns(timeout_ns: int, round_ns: int, connected: bool) -> int:
-    """The timeout for one round.
+def fixed_ns(timeout_ns: int, request_ns: int, connected: bool) -> int:
+    """The timeout for one request.
 
     Args:
         timeout_ns: a fixed or an adaptive timeout.
-        round_ns: how long recent rounds took; 0 if there was none.
+        request_ns: how long recent requests took; 0 if there was none.
         connected: whether no connection has to be made or checked first.
     """
     most_ns = longest_ns(timeout_ns)
-    if most_ns == timeout_ns or not round_ns:
+    if most_ns == timeout_ns or not request_ns:
         return most_ns
     # Name lookups and certificates take time at any distance.
-    wanted_ns = _ROUNDS_CONNECTED * round_ns if connected else most_ns // 4 + _ROUNDS_CONNECTING * round_ns
+    wanted_ns = (
+        _REQUESTS_CONNECTED * request_ns if connected else most_ns // 4 + _REQUESTS_CONNECTING * request_ns
+    )
     return min(max(timeout_ns, wanted_ns), most_ns) // _MS * _MS
 
 
 def patient_ns(timeout_ns: int, limit_ns: int) -> int:
-    """The timeout for a round while no quorum has answered. ``limit_ns`` is the result of `fixed_ns`."""
+    """The timeout for a request while no quorum has answered. ``limit_ns`` is the result of `fixed_ns`."""
     return max(limit_ns, min(longest_ns(timeout_ns), _PATIENCE_NS))
 
 
@@ -66,6 +68,6 @@ def probe_ns(timeout_ns: int) -> int:
     return min(max(timeout_ns // 4, 10 * _MS), 250 * _MS)
 
 
-def smoothed_ns(round_ns: int, took_ns: int) -> int:
-    """The duration of recent rounds after one more. It rises at once and falls gradually."""
-    return max(took_ns, (3 * round_ns + took_ns) // 4)
+def smoothed_ns(request_ns: int, took_ns: int) -> int:
+    """The duration of recent requests after one more. It rises at once and falls gradually."""
+    return max(took_ns, (3 * request_ns + took_ns) // 4)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from redbolt._base import process
 from redbolt._base.tokens import on_discard
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Round, Sender
+from redbolt._engine.drivers import Operation, Request, Sender
 from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.commands import Command
 from redbolt._redis.packing import pack_command
@@ -104,7 +104,7 @@ def send_change(
             packed = NUMBER_AND_ID % (request.head, number, len(id), id, request.tail)
             votes = profile.spec.confirmed(engine)
             arguments = profile.records + id, request.key_count, packed
-            yield Round(votes, command, receipt, arguments, 1, profile.spec.node_timeout_ns)
+            yield Request(votes, command, receipt, arguments, 1, profile.spec.node_timeout_ns)
         return (yield from ask(engine, profile.spec, profile.name, call, votes))
     finally:
         if first is None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Operation, Sender, round_from
+from redbolt._engine.drivers import Operation, Sender, request_from
 from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_FAST_PATH
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
@@ -86,7 +86,7 @@ def sell(
         spec = profile.spec
         votes = spec.confirmed(engine) if spec.confirmation else engine.votes()
         receipt = profile.receipts + producer_id
-        yield round_from((votes, STOCK_TAKE_FAST_PATH, receipt, arguments, 1, spec.node_timeout_ns, -1))
+        yield request_from((votes, STOCK_TAKE_FAST_PATH, receipt, arguments, 1, spec.node_timeout_ns, -1))
 
         if votes.ended_ns >= profile.inspect_ns:
             profile.uses_fast_path = False

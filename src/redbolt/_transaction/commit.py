@@ -15,7 +15,7 @@ from typing import Final
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
-from redbolt._engine.drivers import LockSpec, Operation, Sender, Sleep, round_from
+from redbolt._engine.drivers import LockSpec, Operation, Sender, Sleep, request_from
 from redbolt._engine.outcomes import causes
 from redbolt._holders.loss_messages import explain_loss
 from redbolt._redis.packing import MAX_PACKED, pack_command
@@ -23,7 +23,7 @@ from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
 from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Piggyback
+from redbolt._waiting.waiter import Companions
 from redbolt.errors import (
     LockError,
     ReleaseUnconfirmed,
@@ -100,11 +100,19 @@ class Commit:
         state: whether the server has written the data.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
         copies: the votes of each time that it was sent.
-        piggyback: the one whose commands went along with the first copy, if there was room.
+        companions: those that were sent with the first copy, if there was room.
     """
 
     __slots__ = (
-        "_lease", "_receipt", "_sent_ns", "_spec", "_thread", "copies", "error", "piggyback", "script",
+        "_lease",
+        "_receipt",
+        "_sent_ns",
+        "_spec",
+        "_thread",
+        "companions",
+        "copies",
+        "error",
+        "script",
         "state",
     )  # fmt: skip
 
@@ -112,7 +120,7 @@ class Commit:
         self.state: CommitState = IN_DOUBT
         self.error: LockError | None = None
         self.script: Script | None = None
-        self.piggyback: Piggyback | None = None
+        self.companions: Companions | None = None
         self._receipt: bytes | int | str | None = None
         self.copies: list[Votes] = []
         self._lease = lease
@@ -126,7 +134,7 @@ class Commit:
             self.state = NOT_WRITTEN
 
     def resolve(
-        self, engine: Sender, successor: Piggyback | None = None, ask_until_ns: int = 0
+        self, engine: Sender, successor: Companions | None = None, ask_until_ns: int = 0
     ) -> Operation[Votes | None]:
         """Send the commit until its outcome is known, or the server has been silent for too long.
 
@@ -160,13 +168,13 @@ class Commit:
             ):
                 commands += successor.commands
                 count += successor.count
-                self.piggyback = successor
+                self.companions = successor
 
             successor = None
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
-            yield round_from((votes, script.command, self._lease.key, script.arguments, 1, timeout_ns, -1))
+            yield request_from((votes, script.command, self._lease.key, script.arguments, 1, timeout_ns, -1))
             age_ns = votes.ended_ns - self._sent_ns
             state = proven_state(self.copies, votes, age_ns)
             if self.state is not IN_DOUBT:  # another caller was faster

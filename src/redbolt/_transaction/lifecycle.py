@@ -39,7 +39,7 @@ from redbolt._transaction.commit import NOT_WRITTEN, WRITTEN, Commit
 from redbolt._transaction.heir import Heir
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Piggyback
+from redbolt._waiting.waiter import Companions
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
@@ -96,29 +96,29 @@ class HeldLocks:
         for _, lease in self.held:
             lease._join_transaction()
 
-    def data_at_hand(self, items: Collection[Item], piggyback: Piggyback | None) -> Data | None:
+    def data_at_hand(self, items: Collection[Item], companions: Companions | None) -> Data | None:
         """The usual beginning of `read`: the data has come with the lock. None if `read` has to follow,
         which also raises the errors.
         """
         lease = self.lease
         if not items:
             return {}
-        if piggyback is None or piggyback.votes is None or piggyback.token != lease.value:
+        if companions is None or companions.votes is None or companions.token != lease.value:
             return None
-        if self.lock._lock_engine.slot is not None and redirection(piggyback.votes):
+        if self.lock._lock_engine.slot is not None and redirection(companions.votes):
             return None
-        if piggyback.votes is not lease._votes and not self.lock._lock_steps.is_held(lease):
+        if companions.votes is not lease._votes and not self.lock._lock_steps.is_held(lease):
             return None
 
         try:
-            return _data_of(lease.key, items, piggyback.votes, self.lock._lock_errors)
+            return _data_of(lease.key, items, companions.votes, self.lock._lock_errors)
         except (LockError, ValueError):
             return None
 
     def read(
-        self, engine: Sender, items: Collection[Item], piggyback: Piggyback | None = None
+        self, engine: Sender, items: Collection[Item], companions: Companions | None = None
     ) -> Operation[Data]:
-        """Read items under the lock, unless they came to ``piggyback`` together with it.
+        """Read items under the lock, unless they came to ``companions`` together with it.
 
         Raises:
             TransactionError, ValueError: a key has another type, or the data is too large.
@@ -129,7 +129,7 @@ class HeldLocks:
         lock = self.lock
         lease = self.lease
         key = self.lease.key
-        votes = piggyback.votes if piggyback is not None and piggyback.token == lease.value else None
+        votes = companions.votes if companions is not None and companions.token == lease.value else None
         if votes is None or (lock._lock_engine.slot is not None and redirection(votes)):
             reads = partial(engine.votes, reading(items), len(items))
             spec = lock._lock_spec
@@ -160,12 +160,12 @@ class HeldLocks:
                     lease.key,
                 )
 
-    def prepare_commit(self, engine: Sender, commit: Commit, changes: Changes) -> Piggyback | None:
+    def prepare_commit(self, engine: Sender, commit: Commit, changes: Changes) -> Companions | None:
         """Choose the next holders, and give the commit its script. `Commit.resolve` and `finish_commit`
         follow. The leases are renewed until the commit is written, since the server may refuse or delay that.
 
         Returns:
-            What goes along with the request: it reads the data of the next holder, or serves the next process
+            The companions of the request: they read the data of the next holder, or serve the next process
             on the server.
 
         Raises:
@@ -211,7 +211,7 @@ class HeldLocks:
 
         heir = self.heirs.get(self.lease)
         if heir is not None and heir.waiter is not None:
-            return heir.waiter.piggyback
+            return heir.waiter.companions
         return queue.ticket if queue and len(keys) == 1 else None
 
     def finish_commit(
@@ -234,15 +234,15 @@ class HeldLocks:
 
         if commit.state is WRITTEN:
             heir = self.heirs.get(self.lease)
-            if commit.piggyback is not None and (heir is None or heir.waiter is None):  # it is the ticket
-                commit.piggyback.votes = votes
+            if commit.companions is not None and (heir is None or heir.waiter is None):  # it is the ticket
+                commit.companions.votes = votes
             _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:
                 on_written()
 
             for lock, lease in self.held:
                 heir = self.heirs.get(lease)
-                if heir is None or heir.confirm(votes, commit.piggyback):
+                if heir is None or heir.confirm(votes, commit.companions):
                     self._finish(engine, lock, lease)
                 else:
                     self._abort(engine, lock, lease)

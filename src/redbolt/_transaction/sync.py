@@ -60,16 +60,16 @@ class SyncTransaction(BlockTransaction[Text_co]):
         bound = exit_of_statement(self)
         call = self._call
         locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
-        piggyback = QueueEntry(call)
+        companions = QueueEntry(call)
         engine = locks.lock._lock_engine
         try:
             if call.acquire_all is not None:
                 call.acquire_all()
                 locks.take_over()
-            elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, piggyback):
+            elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, companions):
                 run(raise_timeout(locks.lock, engine), engine)
-            if not self._begin_at_once(piggyback):
-                run(self._begin(engine, piggyback), engine)
+            if not self._begin_at_once(companions):
+                run(self._begin(engine, companions), engine)
             if bound is not None:
                 self._watch = watch(bound, sys._getframe().f_back, locks.lease._caller, self._abort, engine)
             return self

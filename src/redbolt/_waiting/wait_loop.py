@@ -505,19 +505,19 @@ class WaitLoop:
             ticket.rejoin()  # in case the reservation has expired
 
         # Other tries are often refused, and would read in vain.
-        piggyback = self._waiter.piggyback if state in (TicketState.RESERVED, TicketState.FIRST) else None
-        if piggyback is None:
+        companions = self._waiter.companions if state in (TicketState.RESERVED, TicketState.FIRST) else None
+        if companions is None:
             votes = spec.votes(engine)
         else:
-            votes = spec.votes(engine, piggyback.commands, piggyback.count)
+            votes = spec.votes(engine, companions.commands, companions.count)
 
         counts = now >= self._pause_end_ns or self._retry.count is None
         self._tries += counts
         queue.tries += 1
         try:
             if (yield Attempt(votes, arguments)):
-                if piggyback is not None:
-                    piggyback.receive(token, votes)
+                if companions is not None:
+                    companions.receive(token, votes)
                 self._accept(votes, ticket)
                 return True
         except BaseException:

@@ -36,9 +36,11 @@ STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
 _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
 
 
-def growing_pause_ns(failures: int, round_ns: int = 0) -> int:
-    """A random pause of up to a second. Its bound is a few rounds, and doubles with each failure in a row."""
-    return int(jitter(min(2 * max(_MS, round_ns) << min(failures, 10), _ASK_NS)))
+def growing_pause_ns(failures: int, request_ns: int = 0) -> int:
+    """A random pause of up to a second. Its bound starts at twice ``request_ns``, and doubles with each
+    failure in a row.
+    """
+    return int(jitter(min(2 * max(_MS, request_ns) << min(failures, 10), _ASK_NS)))
 
 
 @dataclass(slots=True)

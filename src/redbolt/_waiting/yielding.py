@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import HOT_NS, Method, Queue
@@ -63,5 +63,5 @@ def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -
 
     votes = engine.votes()
     arguments = new_token(b":::"), *keys_of_queue(key), *keys_of_doors(key)
-    yield Round(votes, QUEUE_LEAVE, key, arguments, len(engine.nodes), timeout_ns, 1 << node)
+    yield Request(votes, QUEUE_LEAVE, key, arguments, len(engine.nodes), timeout_ns, 1 << node)
     return votes.deleted > 0

@@ -219,7 +219,7 @@ async def test_validity_counts_from_before_the_first_byte(engine_of, clock) -> N
 
 
 @on_loop
-async def test_a_round_waits_for_no_more_than_it_needs(engine_of) -> None:
+async def test_a_request_waits_for_no_more_than_it_needs(engine_of) -> None:
     """A late yes of the third node is not a vote, but the node may have executed the write."""
     go = threading.Event()
     with ExitStack() as stack:

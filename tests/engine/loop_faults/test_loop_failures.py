@@ -80,7 +80,7 @@ async def test_a_connection_that_ends_is_a_fault_for_all_who_wait(
 
 
 @on_loop
-async def test_a_connection_that_has_ended_meanwhile_is_replaced_in_the_next_round(engine_of) -> None:
+async def test_a_connection_that_has_ended_meanwhile_is_replaced_in_the_next_request(engine_of) -> None:
     ended = threading.Event()
     with ScriptedNode([expect("SET"), send(OK), wait(ended), hang_up()], answer=by_name(SET=OK)) as node:
         asker = Asker(engine_of(node.url))

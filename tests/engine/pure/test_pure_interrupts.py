@@ -128,14 +128,14 @@ def test_an_interrupt_before_any_bytecode(
                 if verb == "attempt":
                     engine.attempt(took, key, None, Settings(10_000, nodes, 0, 10**9))
                 else:
-                    engine.round(dropped, RELEASE, key, (took.token,), nodes, 10**9)
+                    engine.request(dropped, RELEASE, key, (took.token,), nodes, 10**9)
             interrupted = False
         except Interrupted:
             if verb == "attempt" and took.verdict == GRANTED:  # the interrupt came at the very last step
                 returning += 1
                 engine.undo(key, took.token)
         if verb == "attempt" and not interrupted:
-            engine.round(dropped, RELEASE, key, (took.token,), nodes, 10**9)
+            engine.request(dropped, RELEASE, key, (took.token,), nodes, 10**9)
         elif verb == "release" and not dropped.token:  # the release had not begun
             engine.undo(key, took.token)
         eventually(partial(nothing_left, clients[:nodes], key), 0.15)

@@ -167,7 +167,9 @@ def test_a_name_without_an_address_is_a_fault(monkeypatch: pytest.MonkeyPatch) -
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))
 
 
-def test_all_addresses_of_a_name_are_tried_in_one_round(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_addresses_of_a_name_are_tried_in_one_request(
+    valkey: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked: list[int] = []
 
     def two(host: str, port: int, flags: int) -> Any:

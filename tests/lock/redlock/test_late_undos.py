@@ -212,7 +212,7 @@ def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
             ).verdict
 
         def extend(votes, key):
-            return sender.round(votes, EXTEND, key, (TOKEN, b"45000"), 3, limit_ns)
+            return sender.request(votes, EXTEND, key, (TOKEN, b"45000"), 3, limit_ns)
 
         assert await hand_off(b"first", TOKEN, 3) == GRANTED
         for _ in range(3):  # until the node gets digests

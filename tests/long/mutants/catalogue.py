@@ -52,7 +52,7 @@ ENGINE = "_core/engine.pxi"
 STEPS = "_core/steps.pxi"
 NODE = "_core/node_state.pxi"
 REPLY = "_core/replies.pxi"
-ROUND = "_core/request.pxi"
+REQUEST = "_core/request.pxi"
 
 
 class Change(NamedTuple):
@@ -247,7 +247,7 @@ MUTANTS = (
                 "votes.valid_until_ns = (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
             ),
             Change(
-                ROUND,
+                REQUEST,
                 "r.ended_ns >= r.started_ns + r.valid_ns",
                 "r.ended_ns >= (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
             ),
@@ -265,7 +265,7 @@ MUTANTS = (
         "no undo: a try that was not granted is left behind",
         native=(
             Change(
-                ROUND,
+                REQUEST,
                 "        if r.undo != NULL and not conn_put_undo(",
                 "        if not MUTATED and r.undo != NULL and not conn_put_undo(",
             ),
@@ -287,7 +287,7 @@ MUTANTS = (
         "undo on another connection: it may overtake the try",
         native=(
             Change(
-                ROUND,
+                REQUEST,
                 "    if conn.state == READY:\n        if r.asking:",
                 (
                     '    if MUTATED:\n        conn_fail(r.engine, r.conn_set, conn, b"given up", True)\n'
@@ -648,7 +648,7 @@ MUTANTS = (
         "an attempt ahead is not undone",
         native=(
             Change(
-                ROUND,
+                REQUEST,
                 "                if (r.reached & ~r.behind) >> i & 1:\n",
                 "                if (r.reached & ~r.behind) >> i & 1 and not (MUTATED and r.ahead.bytes):\n",
             ),

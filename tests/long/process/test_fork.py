@@ -74,7 +74,7 @@ def test_tokens_are_different_after_a_fork(engine_kind: str, valkey: LocalNode) 
 
 
 @pytest.mark.slow
-def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
+def test_a_fork_by_a_signal_handler_in_the_middle_of_a_request(
     engine_kind: str, valkeys: LocalNodes, urls: list[str]
 ) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=False) as process:
@@ -90,7 +90,7 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
 
 
 @pytest.mark.timing  # the first rounds must end before the signal, 50 ms later
-def test_a_fork_by_a_signal_handler_between_two_rounds(engine_kind: str, urls: list[str]) -> None:
+def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls: list[str]) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")
         for url in urls:
@@ -140,7 +140,7 @@ def test_a_renewed_lock_stays_the_parents(
 @pytest.mark.slow
 @no_proc
 @no_asan
-def test_a_fork_at_any_moment_of_rounds_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_a_fork_at_any_moment_of_requests_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
     with program("children", "at_any_moment", urls=where, engine_kind=engine_kind, times=100) as process:
         finish(process, 60)

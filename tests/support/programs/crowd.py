@@ -19,7 +19,7 @@ from tests.support.programs.holding import check_held
 from tests.support.programs.places import lock_on
 from tests.support.time_checks import check_of_time
 
-PAUSE = 0.05  # seconds; a round does not wait for the test's proxy, which must keep up with all processes
+PAUSE = 0.05  # seconds; a request does not wait for the test's proxy, which must keep up with all processes
 
 
 def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Operation, Round, Sender, Sleep, run, run_async
+from redbolt._engine.drivers import Operation, Request, Sender, Sleep, run, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._holders.calls import Calls, await_calls, make_calls
 from redbolt._operations.release import after_hang_up, is_only_queued
@@ -252,7 +252,7 @@ class LockSender:
         key, token = self._server_key(), args[0]
         engine = self._caller_engine()
         votes = engine.votes()
-        yield Round(votes, command, key, args, 1, self._limit_ns)
+        yield Request(votes, command, key, args, 1, self._limit_ns)
         if votes.deleted:
             return True
         if votes.verdict == UNDECIDED and not is_only_queued(engine, votes):
@@ -262,7 +262,7 @@ class LockSender:
         if self._lock_engine.has_deleted(key, token, hung_up.started_ns):
             return True
         votes = engine.votes()
-        yield Round(votes, TYPE, key, (), 1, self._limit_ns)
+        yield Request(votes, TYPE, key, (), 1, self._limit_ns)
         return bool(votes.outcomes()[0][1] == "none")  # the first request may have been executed
 
     def _spent_try(self, votes: Votes) -> Exception | None:
@@ -341,11 +341,11 @@ class ThreadSender(LockSender):
         return votes
 
     def _send_once(self, question: Question, commands: bytes = b"") -> Votes:
-        """Send a question, with a further packed command if there is one."""
+        """Send a question, with a packed companion if there is one."""
         key = self._server_key()
         engine = self._lock_engine
         votes: Votes = engine.votes(commands, 1) if commands else engine.votes()
-        engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
+        engine.request(votes, question[0], key, question[1], 1, self._limit_ns)
         return votes
 
 
@@ -381,7 +381,7 @@ class TaskSender(LockSender):
         engine = loop_engine(self._lock_engine)
         votes = engine.votes(commands, 1) if commands else engine.votes()
         try:
-            await engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
+            await engine.request(votes, question[0], key, question[1], 1, self._limit_ns)
         except BaseException:
             engine.cancel(votes)
             raise

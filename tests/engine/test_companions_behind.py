@@ -1,4 +1,4 @@
-"""A request with further commands may be queued on the connection of another thread."""
+"""A request with companions may be queued on the connection of another thread."""
 
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.packing import pack_command
@@ -22,7 +22,7 @@ def test_each_reply_still_answers_its_own_command(engine_of, valkey):
         proxy.hold("down")
         writing = InBackground(lambda: attempt(engine, limit=20))
         eventually(lambda: raw(valkey, "EXISTS", KEY))
-        engine.round(engine.votes(pack_command((b"ECHO", b"more")), 1), RELEASE, KEY, (TOKEN,), 1, 10**9)
+        engine.request(engine.votes(pack_command((b"ECHO", b"more")), 1), RELEASE, KEY, (TOKEN,), 1, 10**9)
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
         proxy.heal()
         writing.result()

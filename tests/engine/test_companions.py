@@ -1,4 +1,4 @@
-"""Commands that go along with an attempt or a round, and commands with any number of arguments."""
+"""The companions of a request, and commands with any number of arguments."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_they_are_read_under_the_lock_if_the_command_is_sent_twice(
         assert votes.replies() == [[int(client.get("data"))]]
 
 
-def test_a_refused_attempt_and_a_round(engine_kind: str, valkey: Any) -> None:
+def test_a_refused_attempt_and_a_request(engine_kind: str, valkey: Any) -> None:
     engine, client = engine_of(engine_kind, valkey.url), client_of(valkey)
     client.set("data", 1)
     client.set(KEY.decode(), "other")
@@ -87,10 +87,10 @@ def test_a_refused_attempt_and_a_round(engine_kind: str, valkey: Any) -> None:
     assert not engine.attempt(votes, KEY, None, Settings(10_000, 1, 0, SECOND))
     assert votes.verdict == REFUSED
     votes = engine.votes(*get(b"data"))
-    engine.round(votes, IS_OWNER, KEY, (b"other", b"5"), 1, SECOND)
+    engine.request(votes, IS_OWNER, KEY, (b"other", b"5"), 1, SECOND)
     assert (votes.verdict, votes.replies()) == (GRANTED, [[b"1"]])
     votes = engine.votes()
-    engine.round(votes, RELEASE, KEY, (b"other",), 1, SECOND)
+    engine.request(votes, RELEASE, KEY, (b"other",), 1, SECOND)
     assert (votes.deleted, votes.replies()) == (1, [[]])
 
 
@@ -124,9 +124,9 @@ def test_a_burst_of_reads_waits_for_room(engine_kind: str, valkey: Any) -> None:
 
     async def main() -> int:
         engine = loop_engine(engine_of(engine_kind, valkey.url))
-        await engine.round(engine.votes(), EXISTS, KEY, (), 1, 20 * SECOND)
+        await engine.request(engine.votes(), EXISTS, KEY, (), 1, 20 * SECOND)
         all_votes = [engine.votes(*get(b"data")) for _ in range(1000)]
-        futures = [engine.round(votes, EXISTS, KEY, (), 1, 20 * SECOND) for votes in all_votes]
+        futures = [engine.request(votes, EXISTS, KEY, (), 1, 20 * SECOND) for votes in all_votes]
         await asyncio.sleep(0)
         eventually(lambda: calls(valkey, "get") > before + 200)
         sent = calls(valkey, "get") - before
@@ -148,7 +148,7 @@ def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind:
         assert await engine.attempt(engine.votes(), KEY, b"token", settings)
         votes = engine.votes(*get(b"data"))
         await asyncio.gather(
-            engine.round(votes, RELEASE, KEY, (b"token",), 1, 5 * SECOND),
+            engine.request(votes, RELEASE, KEY, (b"token",), 1, 5 * SECOND),
             engine.attempt(engine.votes(), b"other", None, settings),
         )
         assert (votes.verdict, votes.deleted, votes.replies()) == (GRANTED, 1, [[None]])
@@ -156,7 +156,7 @@ def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind:
     asyncio.run(main())
 
 
-def test_an_attempt_whose_further_replies_are_missing_is_undone(engine_kind: str, valkey: Any) -> None:
+def test_an_attempt_is_undone_if_its_companions_get_no_reply(engine_kind: str, valkey: Any) -> None:
     """The connection ends right behind the first reply."""
     client = client_of(valkey)
     with FaultProxy(valkey) as proxy:
@@ -175,7 +175,7 @@ def test_too_many_bytes_are_refused(engine_kind: str, valkey: Any) -> None:
     with pytest.raises(ValueError, match="at most"):
         engine.votes(b"x" * (MAX_PACKED + 1), 1)
     with pytest.raises(ValueError, match="at most"):
-        engine.round(
+        engine.request(
             engine.votes(), COMMIT, KEY, (b"me", b"1", pack_arguments([b"x" * MAX_PACKED])), 1, SECOND
         )
 
@@ -187,7 +187,7 @@ def test_any_number_of_arguments(engine_kind: str, valkey: Any, count: int) -> N
     keys = [b"key %d" % number for number in range(count)]
     words = [b"receipt", *keys, b"1", b"1", b"", b"me", b"", b"", b"", *keys]
     votes = engine.votes()
-    engine.round(votes, COMMIT, KEY, (b"me", b"%d" % (2 + count), pack_arguments(words)), 1, SECOND)
+    engine.request(votes, COMMIT, KEY, (b"me", b"%d" % (2 + count), pack_arguments(words)), 1, SECOND)
     assert votes.verdict == GRANTED
     assert [client.get(key) for key in keys] == [key.decode() for key in keys]
     assert not client.exists(KEY.decode())
