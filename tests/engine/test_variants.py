@@ -180,7 +180,7 @@ def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
 
 
 def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
-    """The node answers a trial only with the command behind it. A request that waited for one would fail
+    """The node answers a trial only with the next command, so a request that waited for one would fail."""
     held_back = []
 
     def answer(argv):
