@@ -66,13 +66,13 @@ static int rb_tls_is_shadowed(void *handle) {
 #endif
 }
 
-/* Find the functions in a library or in those that it is linked with; without a name in the program. Returns why that
- * has failed, or an empty text. The first success is final, because sessions may be using it. The GIL is held. */
+/* Find the functions in a library or in those that it is linked with. Returns why that has failed, or an empty
+ * text. The first success is final, because sessions may be using it. The GIL is held. */
 static const char *rb_tls_load(const char *library, int is_system) {
     rb_openssl found;
     void *handle;
     if (openssl.SSL_new) return "";
-    handle = dlopen(*library ? library : NULL, RTLD_LAZY | RTLD_LOCAL);
+    handle = dlopen(library, RTLD_LAZY | RTLD_LOCAL);
     if (!handle) return dlerror();
 #define RB_FIND(name) if (!(*(void **)&found.name = dlsym(handle, #name))) return "it lacks " #name;
     RB_OPENSSL(RB_FIND)

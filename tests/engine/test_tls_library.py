@@ -124,9 +124,10 @@ def test_the_command_names_and_follows_that_option(lax_url, command):
 # ---- a Python that hides its OpenSSL ----
 
 
-def with_hidden_openssl(url, libraries=None, **environment):
+def with_hidden_openssl(url, libraries=None, built_in=True, loaded=(), **environment):
     environment["REDBOLT_ENGINE"] = ""
-    with program("hidden_openssl", "lock_once", environment=environment, url=url, libraries=libraries) as run:
+    arguments = {"url": url, "libraries": libraries, "built_in": built_in, "loaded": loaded}
+    with program("hidden_openssl", "lock_once", environment=environment, **arguments) as run:
         return json.loads(finish(run))
 
 
@@ -136,6 +137,22 @@ def test_the_openssl_of_the_system_trusts_what_python_trusts(valkeys, tmp_path):
         url = f"rediss://{front.host}:{front.port}"
         assert with_hidden_openssl(url, SSL_CERT_FILE=front.ca) == ["native (the default)", "held"]
         assert "certificate verify failed" in with_hidden_openssl(url)[1]
+
+
+@pytest.mark.gate
+@pytest.mark.skipif(sys.platform != "linux", reason="it names the system's OpenSSL as Linux does")
+def test_a_built_in_ssl_module_takes_no_function_from_another_library(valkeys, tmp_path):
+    other = str(tmp_path / "other.so")
+    source = b"void *SSL_CTX_new(void *method) { return 0; }"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", other, "-xc", "-"], input=source, check=True)
+    with TlsFront(valkeys[0], Certificate(tmp_path)) as front:
+        result = with_hidden_openssl(front.url, loaded=[other, "libssl.so.3"])
+    assert result == ["native (the default)", "held"]
+
+
+def test_the_system_also_serves_a_module_that_is_a_file_without_openssl(valkeys, tmp_path):
+    with TlsFront(valkeys[0], Certificate(tmp_path)) as front:
+        assert with_hidden_openssl(front.url, built_in=False) == ["native (the default)", "held"]
 
 
 def test_several_directories_of_authorities_beside_an_empty_file(valkeys, tmp_path):

@@ -49,8 +49,9 @@ def load_openssl(load: Callable[[bytes, bool], str]) -> str:
     Args:
         load: takes the name of a library and whether it is the system's, and returns why it cannot be used.
     """
-    module = getattr(sys.modules["_ssl"], "__file__", None) or ""  # no file: it is part of the program
-    if not load(os.fsencode(module), False):
+    # A built-in module has no file. A search of the whole process could mix the functions of two libraries.
+    module = getattr(sys.modules["_ssl"], "__file__", None)
+    if module and not load(os.fsencode(module), False):
         return ""
 
     causes = []

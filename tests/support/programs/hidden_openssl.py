@@ -1,6 +1,7 @@
 """Locks over TLS in a Python whose ssl module does not lead to OpenSSL's functions, like those of uv."""
 
 import _ssl
+import ctypes
 
 import redbolt
 from redbolt._clients import tls_library
@@ -8,9 +9,21 @@ from redbolt._engine.choice import load
 from tests.support.programs import main
 
 
-def lock_once(url: str, libraries: list[str] | None) -> list[str]:
-    """Return the engine and the outcome. ``libraries`` replace those of the system."""
-    _ssl.__file__ = load("native").__file__  # a library without OpenSSL
+def lock_once(url: str, libraries: list[str] | None, built_in: bool, loaded: list[str]) -> list[str]:
+    """Return the engine and the outcome.
+
+    Args:
+        url: the server.
+        libraries: replace those of the system.
+        built_in: whether ``_ssl`` is part of the program, or else a library without OpenSSL.
+        loaded: libraries whose functions the whole process sees, as is the default on macOS.
+    """
+    if built_in:
+        vars(_ssl).pop("__file__", None)
+    else:
+        _ssl.__file__ = load("native").__file__
+    for library in loaded:
+        ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
     if libraries is not None:
         tls_library._SYSTEM_LIBRARIES = libraries
     lock = redbolt.Lock(url, "name", node_timeout=10)
