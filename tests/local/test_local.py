@@ -220,6 +220,18 @@ def test_first_start_moves_on_from_the_usual_cluster_port_in_use(monkeypatch: py
             assert nodes[0].port != port
 
 
+@pytest.mark.slow
+def test_a_cluster_starts_on_servers_that_cannot_choose_their_cluster_port(tmp_path: Path) -> None:
+    like_redis_6 = tmp_path / "server"
+    like_redis_6.write_text(f"""#!/bin/sh
+        case "$*" in *--cluster-port*) printf ">>> 'cluster-port 1'\\nBad directive\\n"; exit 1; esac
+        exec "{find_server()}" "$@"
+    """)
+    like_redis_6.chmod(0o755)
+    with LocalCluster(replicas=0, server=like_redis_6) as cluster:
+        assert len(raw(cluster[0].url, "CLUSTER", "SLOTS")) == 3
+
+
 def test_a_port_of_the_options_that_is_in_use_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = str(other.getsockname()[1])

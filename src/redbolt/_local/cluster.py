@@ -65,10 +65,9 @@ class LocalCluster(LocalNodes):
             ask(node, "CLUSTER", "SET-CONFIG-EPOCH", index + 1)
             if index < count:
                 first, last = _SLOTS * index // count, _SLOTS * (index + 1) // count - 1
-                ask(node, "CLUSTER", "ADDSLOTSRANGE", first, last)
+                ask(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))  # Redis 6 has no ADDSLOTSRANGE
             if index:
-                bus = int(ask(nodes[0], "CONFIG GET", "cluster-port")["cluster-port"])
-                ask(node, "CLUSTER", "MEET", nodes[0].host, nodes[0].port, bus)
+                ask(node, "CLUSTER", "MEET", nodes[0].host, nodes[0].port, _bus_port(nodes[0]))
         limit = self._start_timeout
         wait_until(
             lambda: all(info(node)["cluster_known_nodes"] == str(len(nodes)) for node in nodes),
@@ -119,6 +118,12 @@ class LocalCluster(LocalNodes):
         self.begin_move(slot, source, target)
         self.move_keys(slot, source, target)
         self.end_move(slot, source, target)
+
+
+def _bus_port(node: LocalNode) -> int:
+    """Where a server listens for the others. Redis 6 has no setting for that."""
+    chosen = ask(node, "CONFIG GET", "cluster-port").get("cluster-port", 0)
+    return int(chosen) or node.port + 10_000
 
 
 def info(node: LocalNode) -> dict[str, str]:

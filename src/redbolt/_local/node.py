@@ -20,6 +20,7 @@ _HOST = "127.0.0.1"
 # Below the ephemeral ports of Linux and macOS: no outgoing connection can take the port of a killed node.
 _PORTS = range(20000, 32768)
 _NO_TLS = re.compile("Failed finding TLS support|Bad directive.*tls|'tls-port")
+_NO_BUS_PORT = re.compile("'cluster-port .*\nBad directive")  # Redis 6 derives it from its own port
 _POLL = 0.004  # seconds between two checks of a server that is starting
 
 
@@ -211,11 +212,14 @@ class LocalNode:
                     raise RuntimeError(
                         f"{self._program} was built without TLS: give another, as in server='redis-server'"
                     )
-                if taken is None or not self._lacks_port(log):
+                if self._bus_port and _NO_BUS_PORT.search(log):
+                    self._bus_port = 0
+                elif taken is not None and self._lacks_port(log):
+                    self.port = claim_port(taken)
+                    self.tls_port = claim_port(taken) if self.tls_port else 0
+                    self._bus_port = claim_port(taken) if self._bus_port else 0
+                else:
                     raise RuntimeError(f"{self.url} ({self._program}) ended while starting\n{log}")
-                self.port = claim_port(taken)
-                self.tls_port = claim_port(taken) if self.tls_port else 0
-                self._bus_port = claim_port(taken) if self._bus_port else 0
                 self._spawn()
             elif time.monotonic() > deadline:
                 raise TimeoutError(f"{self.url} ({self._program}) did not answer in time\n{log}")
