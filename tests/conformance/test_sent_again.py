@@ -30,6 +30,9 @@ pytestmark = pytest.mark.usefixtures("forced_engine")
 REFUSALS = (READONLY, NOSCRIPT, UNKNOWN_COMMAND)
 CONFIRMED = {"replicas": 1, "node_timeout": LIMIT}
 OWN_SERVERS = "quorum"  # only the servers that a test can put a forwarder before offer it
+# A release settles last, on a server without a native delete: it is sent as a script, then behind a trial of
+# DELIFEQ and of DELEX, and then as the whole script that precedes its digest.
+WARM_UPS = 4
 
 
 def takes_replicas(lock_type):
@@ -78,7 +81,7 @@ def behind_refuser(case, valkey):
         closing(Scene(lock_type, servers, deployment.offers, callers)) as scene,
     ):
         scene.use(**options_of(lock_type))
-        for _ in range(2):
+        for _ in range(WARM_UPS):
             visit = scene.enter(STATEMENT, kept=True)
             if "extend" in lock_type.features:
                 visit.do(lambda lock: lock.extend(1))
