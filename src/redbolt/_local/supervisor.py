@@ -12,13 +12,17 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 from redbolt._base import process as _process
 from redbolt._local.server_program import server_environment
 
 _SOCKET_PATH_LIMIT = 100  # bytes; sun_path holds 104 on macOS, 108 on Linux
+# An import also finds the module in a zip archive, from which Python cannot run it as a script.
+_BOOT = (
+    "import sys; sys.path.append(sys.argv[1]);"
+    " import supervisor_main; supervisor_main.main(*map(int, sys.argv[2:]))"
+)
 
 
 class Supervisor:
@@ -42,12 +46,11 @@ class Supervisor:
         self._stream, theirs = socket.socketpair()
         _supervisors.add(self)
         self._stream.settimeout(30)
-        script = Path(__file__).with_name("supervisor_main.py")
-        arguments = [str(theirs.fileno()), str(os.getpid())]
+        arguments = [os.path.dirname(__file__), str(theirs.fileno()), str(os.getpid())]
         try:
             with theirs:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", str(script), *arguments],
+                    [sys.executable, "-I", "-S", "-B", "-c", _BOOT, *arguments],
                     pass_fds=[theirs.fileno()],
                     env=server_environment(),
                     stdin=subprocess.DEVNULL,

@@ -1,6 +1,6 @@
 """The process that owns the servers of ``redbolt.local`` and removes them when the parent has ended.
 
-It is run by path, in its own session, and imports only modules that load fast. It reads one JSON request per
+It runs alone, in its own session, and imports only modules that load fast. It reads one JSON request per
 line from a socket and replies with one line. When the stream ends, the parent has closed its nodes or has
 died. Then this process kills all servers and removes the folder. The servers are its children, so it can
 clean up each of them from the moment when it starts.
@@ -12,7 +12,6 @@ import json
 import os
 import select
 import signal
-import sys
 import time
 from typing import Any
 
@@ -167,7 +166,3 @@ def main(stream: int, parent: int) -> None:
         for signum in ending:
             signal.signal(signum, signal.SIG_IGN)
         supervisor.clean_up()
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]))

@@ -38,7 +38,7 @@ DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly refuses such 
 
 def _read(path: str) -> bytes:
     """A file of the package, which may be in a zip archive."""
-    loader: Any = __loader__  # type: ignore[name-defined]
+    loader: Any = __spec__.loader
     data: bytes = loader.get_data(path)
     return data
 
