@@ -25,9 +25,10 @@
 #include <sys/random.h>
 #endif
 #if defined(__linux__)
-#include <linux/futex.h>
 #include <sys/syscall.h>
 #include <sys/timerfd.h>
+/* The kernel's ABI fixes these numbers. Its headers, which define them, are a separate package on Alpine. */
+enum { RB_FUTEX_WAIT_PRIVATE = 128, RB_FUTEX_WAKE_PRIVATE = 129 };
 #endif
 
 #ifndef MSG_NOSIGNAL
@@ -348,7 +349,7 @@ static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) 
     __atomic_fetch_add(&event->waiters, 1, __ATOMIC_SEQ_CST);
 #if defined(__linux__)
     struct timespec limit = {nanoseconds / 1000000000, nanoseconds % 1000000000};
-    syscall(SYS_futex, &event->word, FUTEX_WAIT_PRIVATE, word, &limit, NULL, 0);
+    syscall(SYS_futex, &event->word, RB_FUTEX_WAIT_PRIVATE, word, &limit, NULL, 0);
 #else
     struct timespec until;
     clock_gettime(CLOCK_REALTIME, &until);
@@ -370,7 +371,7 @@ static inline int rb_event_set(rb_event *event) {
 
 static void rb_event_wake(rb_event *event, int how_many) {
 #if defined(__linux__)
-    syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
+    syscall(SYS_futex, &event->word, RB_FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
 #else
     (void)how_many;
     pthread_mutex_lock(&event->mutex); /* or the broadcast could come between a waiter's check and its sleep */

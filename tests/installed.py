@@ -2,8 +2,8 @@
 
     python -m tests.installed native pure [arguments for pytest]
 
-The arguments name the engines that it must have. Run it in a folder that has `tests` and `pyproject.toml`,
-but not the sources.
+The arguments name the engines that it must have; the native one must have TLS. Run it in a folder that has
+`tests` and `pyproject.toml`, but not the sources.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 import redbolt
+from redbolt._engine.choice import load
 
 ENGINES = ("native", "pure")
 TESTS = [
@@ -33,6 +34,8 @@ def wrong_engines(wanted: list[str]) -> str:
     choice = redbolt.engine()
     if choice.name != wanted[0]:
         return f"the engine is {choice}, not {wanted[0]}"
+    if "native" in wanted and (cause := load("native").why_no_tls()):
+        return f"the native engine has no TLS: {cause}"
     if "native" not in wanted and not re.search("install redbolt again|needs the GIL", choice.reason):
         return f"it does not say how to get the native engine: {choice.reason}"
     return ""
