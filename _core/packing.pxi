@@ -1,4 +1,4 @@
-# The native version of `redbolt._redis.packing.pack_arguments`, for the rows "transaction" and "hot transaction" of
+# The native twin of `redbolt._redis.packing.pack_arguments`, for the rows "transaction" and "hot transaction" of
 # the meter.
 
 from redbolt._redis import packing as _packing

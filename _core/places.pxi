@@ -7,7 +7,6 @@ from cython cimport final
 cdef extern from "Python.h":
     ctypedef struct PyFrameObject
     int PyFrame_GetLasti(PyFrameObject* frame)
-    void* class_attribute "_PyType_Lookup"(type kind, object name)
     object frame_code "(PyObject*)PyFrame_GetCode"(PyFrameObject* frame)
     PyFrameObject* PyEval_GetFrame()
     PyFrameObject* PyFrame_GetBack(PyFrameObject* frame)
@@ -17,7 +16,6 @@ cdef enum:
 
 cdef list places = [None] * PLACES  # a direct-mapped cache
 cdef object labels = None           # `redbolt._holders.labels`, once a place is known
-cdef object thread_name = threading.Thread.name
 
 
 @final
@@ -74,10 +72,7 @@ cdef bytes place_label(source, bint is_thread):
         if frame is None:
             break
         place = place_of(frame)
-    if class_attribute(type(source), "name") == <void*>thread_name:
-        caller = source._name  # without the Python call of the standard property
-    else:
-        caller = "" if source is None else source.name if is_thread else source.get_name()
+    caller = "" if source is None else name_of_thread(source) if is_thread else source.get_name()
     if place.caller is not caller:
         label = labels.label_for(caller, place.code.co_filename, place.line)
         place.caller, place.label = caller, label

@@ -1,4 +1,4 @@
-# Creates a lock object whose profile is known; the native version of `redbolt._profile.profile.profile_for`.
+# Creates a lock object whose profile is known; the native twin of `redbolt._profile.profile.profile_for`.
 
 import threading
 

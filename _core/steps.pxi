@@ -1,17 +1,13 @@
-# The native version of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for
+# The native twin of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for
 # every type of lock and every option; what only some of them need is left to the Python functions. It exists because a
 # `with` takes twice as long without it (the row "Lock" of the meter).
-#
-# `Lease`, `Block` and `Caller` are Python classes with `__slots__`, which both versions share. Compiled code would
-# look up each attribute by name, and a `with` touches about a hundred. So `load_steps` asks the classes for the offsets
-# of their slots, and `get` and `put` use those; see slots.pxi. A slot that is renamed in Python fails there, at the
-# first lock.
 #
 # tests/operations/steps/test_twins.py checks that both have the same methods, and leave the same fields in a lease.
 
 from cpython.contextvars cimport PyContextVar_Set, get_value
 from cpython.pystate cimport PyThreadState, PyThreadState_Get
 from cpython.weakref cimport PyWeakref_CheckRef, PyWeakref_NewRef
+from cython cimport nonecheck
 
 import _thread
 
@@ -20,8 +16,6 @@ from redbolt._clients import sameness as _sameness
 
 cdef extern from "Python.h":
     uint64_t PyThreadState_GetID(PyThreadState* state)
-    object PyMethod_New(object function, object self)
-    int PY_VERSION_HEX
 
 cdef extern from *:
     """
@@ -50,22 +44,14 @@ cdef dict of_process = vars(_process)
 cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
 cdef dict of_events = vars(_events), aliases = _sameness.aliases
 cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
-cdef object Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
+cdef object Lease, Block, Caller, enclosing, orphan, partial
 cdef object statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost
 cdef dict expected
-
-cdef struct LeaseSlots:
-    Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
-    Py_ssize_t max_validity_ns, renewal, renewal_terms, on_lost, receipt_key, in_transaction, release_unknown
-    Py_ssize_t _table, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _queue_key, _caller, _holder_key, _votes
-    Py_ssize_t _previous, _previous_holds, _label, _is_of_block, _is_busy, _guards, _loss_code, _abandoned, _awaited
 
 cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
 
-cdef LeaseSlots L
 cdef int64_t streak_turns, streak_ns, max_streaks
-cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
 
 
 def know_generation():
@@ -77,51 +63,26 @@ def know_generation():
 _process.on_fork(know_generation)
 
 
-cdef extern from *:
-    """
-    /* The instruction that the innermost Python frame is executing: 0 if there is none, -1 after an error. */
-    static int rb_current_opcode(void) {
-        PyFrameObject *frame = PyEval_GetFrame();
-        int offset = frame == NULL ? -1 : PyFrame_GetLasti(frame);
-        if (offset < 0) return 0;
-
-        PyCodeObject *code = PyFrame_GetCode(frame);
-        PyObject *instructions = PyCode_GetCode(code);
-        Py_DECREF(code);
-        if (instructions == NULL) return -1;
-
-        int opcode = (unsigned char)PyBytes_AS_STRING(instructions)[offset];
-        Py_DECREF(instructions);
-        return opcode;
-    }
-    """
-    int rb_current_opcode() except -1
-
-cdef bytes with_opcodes
-
-
 def bind_exit(descriptor, manager, kind=None):
-    """The native version of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
+    """The native twin of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
     if manager is None:
         return descriptor.__wrapped__
     function = descriptor.__wrapped__
-    bound = PyMethod_New(function, manager) if PY_VERSION_HEX < 0x030E0000 else statements.bind(function, manager)
-    if <char>rb_current_opcode() in with_opcodes:
+    bound = bind(function, manager)
+    if is_in_with_instruction():
         bound_exits.last = PyWeakref_NewRef(bound, None)
     return bound
 
 
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
-    global python, steps, Lease, Block, Caller, Life, new_one, enclosing, orphan, partial
-    global streak_turns, streak_ns, max_streaks, with_opcodes
-    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH, OWNER, REENTRANT, SOURCE, LIFE, CALLER
+    global python, steps, Lease, Block, Caller, enclosing, orphan, partial
+    global streak_turns, streak_ns, max_streaks
     global statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost, expected
     from functools import partial
     from redbolt._holders import statements
-    from redbolt._holders.any_lease import StoredLease
     from redbolt._holders.blocks import Block, enclosing
-    from redbolt._holders.callers import Caller, Life
+    from redbolt._holders.callers import Caller
     from redbolt._holders.dropped import expected, on_freed
     from redbolt._holders.statements import bound_exits, end_block as end_interrupted_block, on_drop, on_end_of_task
     from redbolt._operations import leases, steps
@@ -129,18 +90,9 @@ cdef int load_steps() except -1:
     from redbolt._waiting.table import MAX_STREAKS, STREAK_NS, STREAK_TURNS
     from redbolt.lease import Lease
 
-    slots = StoredLease.__slots__ + Lease.__slots__
-    offsets = {name: offset_of(Lease, name) for name in slots if name != "__weakref__"}
-    L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
-    ANCHOR, BLOCK_CALLER, BLOCK_LEASE, WATCH = [
-        offset_of(Block, name) for name in ("anchor", "caller", "lease", "watch")
-    ]
-    OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
-    CALLER = offset_of(Life, "caller")
     streak_turns, streak_ns, max_streaks = STREAK_TURNS, STREAK_NS, MAX_STREAKS
-    with_opcodes = bytes(statements.WITH_OPCODES)
     statements.WatchedExit.__get__ = bind_exit
-    new_one, orphan, python = Lease(), leases.orphan, leases
+    orphan, python = leases.orphan, leases
     return 0
 
 
@@ -154,7 +106,7 @@ cdef inline bint has_observers() except -1:
 
 cdef inline object source_of(caller):
     """The thread or task of a caller."""
-    source = get(caller, SOURCE)
+    source = caller.source
     return referent(source) if PyWeakref_CheckRef(source) else source()
 
 
@@ -171,12 +123,17 @@ cdef inline bint is_as_granted(renewal) noexcept:
     return not rb_load64(&k.request_started_ns) and rb_now_ns() < rb_load64(&k.valid_until_ns)
 
 
+cdef inline bint has_ended(BlockFields block) except -1:
+    return block is None or block.anchor is None
+
+
 cdef bint has_method(lock, name, original) except -1:
     """Whether neither a derived class nor a test has replaced a method."""
     return class_attribute(type(lock), name) == <void*>original and name not in vars_of(lock)
 
 
 @final
+@nonecheck(True)  # a lease or block that is None raises AttributeError, as in Python
 cdef class Steps:
     """The steps of the locks of one profile."""
 
@@ -226,8 +183,8 @@ cdef class Steps:
             if life is None:
                 return steps.calling_thread()
             if self.thread_kind is _thread._local:  # else the greenlets of a thread are its callers
-                self.remember_thread(thread, PyWeakref_NewRef(checked(life, Life), None))
-        return get(checked(life, Life), CALLER)
+                self.remember_thread(thread, PyWeakref_NewRef(life, None))
+        return life.caller
 
     cdef inline void remember_thread(self, uint64_t thread, life) noexcept:
         """No Python code runs between the two assignments, so no other thread does."""
@@ -247,13 +204,13 @@ cdef class Steps:
     cdef dict leases_of(self, lock, caller):
         """Where the lease of a caller is stored."""
         if self.is_reentrant:
-            return get(checked(caller, Caller), REENTRANT)
+            return caller.reentrant
         return vars_of(lock)["_own_leases"]
 
     cdef object holder_key_of(self, lock, caller):
         if self.is_reentrant:
             return vars_of(lock)["_reentry_name"]
-        return get(caller, OWNER) if self.is_per_caller else 0
+        return caller.owner if self.is_per_caller else 0
 
     cpdef lease_of(self, lock, caller):
         cdef dict leases = self.leases_of(lock, caller)
@@ -267,38 +224,34 @@ cdef class Steps:
 
     cpdef new_lease(self, lock, caller=None, bint is_of_block=False):
         cdef dict attributes = vars_of(lock)
-        cdef Py_ssize_t at = FIRST_SLOT
-        caller = self.calling_thread() if caller is None else checked(caller, Caller)
+        if caller is None:
+            caller = self.calling_thread()
         key = attributes["_server_key"]
         engine = attributes["_lock_engine"]
-        lease = new_instance(Lease)
-        while at <= LAST_SLOT:
-            slot(lease, at)[0] = slot(new_one, at)[0]
-            Py_INCREF(<object>slot(lease, at)[0])
-            at += sizeof(PyObject*)
-        put(lease, L.key, key)
-        put(lease, L.owner, get(caller, OWNER))
-        put(lease, L._caller, caller)
-        put(lease, L._lock, PyWeakref_NewRef(lock, None))
-        put(lease, L._engine, engine)
-        put(lease, L._table, self.table)
-        put(lease, L._is_of_block, is_of_block)
+        cdef LeaseFields lease = new_object(Lease)
+        lease.set_defaults()
+        lease.key = key
+        lease.owner = caller.owner
+        lease._caller = caller
+        lease._lock = PyWeakref_NewRef(lock, None)
+        lease._engine = engine
+        lease._table = self.table
+        lease._is_of_block = is_of_block
         if self.has_queue:
-            put(lease, L._queue_key, (key, engine))
+            lease._queue_key = (key, engine)
         before = self.lease_of(lock, caller)
         if before is not None:
-            put(lease, L._previous, before)
-            put(lease, L._previous_holds, before.holds)
+            lease._previous = before
+            lease._previous_holds = before.holds
         return lease
 
     cpdef tuple new_block(self, lock, caller=None):
-        lease = self.new_lease(lock, caller, True)
-        block = new_instance(Block)
+        cdef LeaseFields lease = self.new_lease(lock, caller, True)
+        cdef BlockFields block = new_object(Block)
         frame = frame_above(current_frame())
-        put(block, ANCHOR, python.anchor_of_block() if frame is None or place_of(frame).is_between else frame)
-        put(block, BLOCK_CALLER, get(lease, L._caller))
-        put(block, BLOCK_LEASE, lease)
-        put(block, WATCH, None)
+        block.anchor = python.anchor_of_block() if frame is None or place_of(frame).is_between else frame
+        block.caller = lease._caller
+        block.lease = lease
         return block, lease
 
     def new_token(self, bytes label not None):
@@ -307,64 +260,64 @@ cdef class Steps:
     def pack_arguments(self, list words not None, /):
         return packed_arguments(words)
 
-    cpdef queue_of(self, lease):
-        if get(checked(lease, Lease), L._table) is not self.table:
+    cpdef queue_of(self, LeaseFields lease):
+        if lease._table is not self.table:
             return python.queue_of(lease)
-        listed = self.queues.get(get(lease, L._queue_key)) if self.queues else None
+        listed = self.queues.get(lease._queue_key) if self.queues else None
         return None if listed is None else listed()
 
-    cdef object first_token(self, lock, lease, sender, companions):
+    cdef object first_token(self, lock, LeaseFields lease, sender, companions):
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
-        queue, key = self.queue_of(lease), get(lease, L.key)
-        caller = checked(get(lease, L._caller), Caller)
+        queue, key = self.queue_of(lease), lease.key
+        caller = lease._caller
         layout = None if self.is_plain else self.layout_of(lock)
         if self.labels_tokens:
             label = attributes["_token_label"]
             if not label:
                 label = place_label(source_of(caller), type(caller) is Caller)
-            put(lease, L._label, label)
-        if get(lease, L._previous) is not None or not key:
+            lease._label = label
+        if lease._previous is not None or not key:
             return False
         if queue is not None and (queue.waiters or queue.hot_until_ns):
             return False
         if layout is not None and not layout.is_ready:
             return False
         if companions is not None and key not in self.leases:
-            put(lease, L.generation, process_generation())
-            put(lease, L._is_busy, True)
+            lease.generation = process_generation()
+            lease._is_busy = True
             self.leases[key] = PyWeakref_NewRef(lease, None)
         elif companions is not None and python.is_busy(lease):
             return False
         if self.has_options or (layout is not None and layout.reads):
-            put(lease, L._votes, python.votes_for(lock, sender, companions))
+            lease._votes = python.votes_for(lock, sender, companions)
         elif companions is not None or delegate is not None:
-            put(lease, L._votes, sender.votes() if companions is None else sender.votes(companions.commands, companions.count))
+            lease._votes = sender.votes() if companions is None else sender.votes(companions.commands, companions.count)
         else:
-            put(lease, L._votes, Votes.__new__(Votes))
-        if get(lease, L._label):
-            return fresh_token(get(lease, L._label))
+            lease._votes = Votes.__new__(Votes)
+        if lease._label:
+            return fresh_token(lease._label)
         return layout.new_token() if layout.makes_tokens else None
 
-    def first_attempt(self, lock, lease, sender, companions=None):
+    def first_attempt(self, lock, LeaseFields lease, sender, companions=None):
         token = self.first_token(lock, lease, sender, companions)
         if token is False:
             return None
         extra = () if self.is_plain else self.layout_of(lock).extra
-        return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
+        return lease._votes, lease.key, token, self.settings, extra
 
-    cpdef acquire_lease(self, lock, lease, options=None, companions=None):
+    cpdef acquire_lease(self, lock, LeaseFields lease, options=None, companions=None):
         if has_observers() or (options is not None and options.token is not None):
             return steps.acquire_lease(lock, lease, options, companions)
         return self.try_first(lock, lease, companions) or steps.continue_acquire(lock, lease, options, companions)
 
-    cpdef bint try_first(self, lock, lease, companions=None) except -1:
+    cpdef bint try_first(self, lock, LeaseFields lease, companions=None) except -1:
         cdef Request r
-        engine = get(checked(lease, Lease), L._engine)
+        engine = lease._engine
         token = self.first_token(lock, lease, engine, companions)
         if token is False:
             return False
-        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else self.layout_of(lock).extra
+        votes, key, extra = lease._votes, lease.key, () if self.is_plain else self.layout_of(lock).extra
         if type(engine) is Engine and delegate is None:
             (<Engine>engine).new_attempt(&r, -1)
             r.fresh = True  # no connection has to be searched for an earlier write of the token
@@ -373,79 +326,79 @@ cdef class Steps:
             engine.attempt(votes, key, token, self.settings, extra)
         return self.after_attempt(lock, lease, companions)
 
-    cpdef bint after_attempt(self, lock, lease, companions=None) except -1:
-        votes = get(checked(lease, Lease), L._votes)
+    cpdef bint after_attempt(self, lock, LeaseFields lease, companions=None) except -1:
+        votes = lease._votes
         if type(votes) is not Votes or (companions is not None and (<Votes>votes).verdict != GRANTED):
             return python.after_attempt(lock, lease, companions)
         if (<Votes>votes).verdict != GRANTED or rb_now_ns() >= (<Votes>votes).valid_until_ns:
             return False  # see `redbolt._operations.late_grants`
         self.hold(lock, lease, votes)
         if companions is not None:
-            put(lease, L._is_busy, False)
+            lease._is_busy = False
             companions.token, companions.votes = (<Votes>votes).token, votes
-        return get(lease, L.fence_agreed)
+        return lease.fence_agreed
 
-    cpdef hold(self, lock, lease, grant):
+    cpdef hold(self, lock, LeaseFields lease, grant):
         if type(grant) is not Votes or has_forked() or delegate is not None:
             return python.hold(lock, lease, grant)
         cdef Votes votes = <Votes>grant
         cdef dict attributes = vars_of(lock)
         cdef int64_t until_ns = NEVER if self.hold_ns == NEVER else rb_now_ns() + self.hold_ns
         cdef bint has_listener = attributes["_on_lost"] is not None
-        engine, key, started_ns = get(checked(lease, Lease), L._engine), get(lease, L.key), <object>votes.started_ns
-        put(lease, L.generation, process_generation())
-        put(lease, L._length_ms, self.lease_ms)
-        put(lease, L.first_written, votes.maybe_written)
-        put(lease, L._started_ns, started_ns)
-        put(lease, L.acquired_ns, started_ns)
-        put(lease, L._valid_until_ns, votes.valid_until_ns)
-        put(lease, L.value, votes.token)
-        if get(lease, L._previous) is not None:
-            put(lease, L._previous, None)
-            put(lease, L._previous_holds, None)
+        engine, key, started_ns = lease._engine, lease.key, <object>votes.started_ns
+        lease.generation = process_generation()
+        lease._length_ms = self.lease_ms
+        lease.first_written = votes.maybe_written
+        lease._started_ns = started_ns
+        lease.acquired_ns = started_ns
+        lease._valid_until_ns = votes.valid_until_ns
+        lease.value = votes.token
+        if lease._previous is not None:
+            lease._previous = None
+            lease._previous_holds = None
         if self.is_renewed or has_listener:
             if self.generation != rb_generation:
                 self.wake_event, self.generation = python.losses_of(engine).wake_event, rb_generation
             if type(engine) is Engine:
-                put(lease, L.renewal, (<Engine>engine).start_renewal(
+                lease.renewal = (<Engine>engine).start_renewal(
                     key, votes.token, self.limits, votes.maybe_written, votes.started_ns, votes.valid_until_ns,
                     until_ns, self.renew_index, self.restore_index, self.wake_event,
-                ))  # fmt: skip
+                )  # fmt: skip
             else:
-                put(lease, L.renewal, engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event))
+                lease.renewal = engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event)
             terms = attributes["_lease_terms"] if self.is_reentrant else self.terms
-            put(lease, L.renewal_terms, terms)
+            lease.renewal_terms = terms
         self.record(lock, lease)
         if self.first_hold is not None and not has_listener:
-            put(lease, L.holds, self.first_hold)
+            lease.holds = self.first_hold
         elif self.has_options or has_listener or not self.is_plain:
             python.apply_options(lock, lease, votes, until_ns)
 
-    cdef int record(self, lock, lease) except -1:
-        caller = get(lease, L._caller)
+    cdef int record(self, lock, LeaseFields lease) except -1:
+        caller = lease._caller
         cdef bint has_place = self.labels_tokens and not vars_of(lock)["_token_label"]
-        if not self.is_per_caller or ((self.is_reentrant or not has_place) and get(lease, L._is_of_block) is False):
+        if not self.is_per_caller or ((self.is_reentrant or not has_place) and lease._is_of_block is False):
             python.record(lock, lease)
             return 0
-        put(lease, L._holder_key, self.holder_key_of(lock, caller))
-        self.leases_of(lock, caller)[get(lease, L._holder_key)] = lease
+        lease._holder_key = self.holder_key_of(lock, caller)
+        self.leases_of(lock, caller)[lease._holder_key] = lease
         if not self.is_shared:
-            self.leases[get(lease, L.key)] = PyWeakref_NewRef(lease, None)
+            self.leases[lease.key] = PyWeakref_NewRef(lease, None)
             if len(self.leases) > 1 and len(self.leases) > self.table.sweep_threshold:
                 self.table.sweep()
-        if get(lease, L._is_of_block) is False:
-            life, callback = get(caller, LIFE)(), partial(orphan, PyWeakref_NewRef(lease, None))
+        if lease._is_of_block is False:
+            life, callback = caller.life(), partial(orphan, PyWeakref_NewRef(lease, None))
             of_caller = callback() if life is None else PyWeakref_NewRef(life, callback)
-            put(lease, L._guards, (PyWeakref_NewRef(lock, callback), of_caller))
+            lease._guards = (PyWeakref_NewRef(lock, callback), of_caller)
             if self.is_renewed and life is not None:
-                number, has_lost = id(lease), PyMethod_New(is_lost, get(lease, L.renewal))
-                details = number, get(lease, L.key), get(lease, L._label), has_lost
+                number, has_lost = id(lease), PyMethod_New(is_lost, lease.renewal)
+                details = number, lease.key, lease._label, has_lost
                 expected[number] = PyWeakref_NewRef(lease, PyMethod_New(on_freed, details))
         return 0
 
     # ---- blocks ----
 
-    def enter(self, lock, block, lease, original):
+    def enter(self, lock, BlockFields block, LeaseFields lease, original):
         bound = self.exit_of_statement(lock)
         if not (self.acquire_lease(lock, lease) if has_method(lock, "acquire", original) else lock.acquire()):
             return False
@@ -458,26 +411,26 @@ cdef class Steps:
         bound = None if known is None else referent(known)
         return bound if bound is not None and bound.__self__ is manager else None
 
-    cpdef watch_block(self, bound, lock, block):
-        anchor, lease = get(checked(block, Block), ANCHOR), get(block, BLOCK_LEASE)
-        if bound is None or type(lease) is not Lease or not is_plain_frame(anchor):
+    cpdef watch_block(self, bound, lock, BlockFields block):
+        anchor = block.anchor
+        if bound is None or type(block.lease) is not Lease or not is_plain_frame(anchor):
             return statements.watch_block(bound, lock, block)
 
-        caller, count = get(block, BLOCK_CALLER), get(lease, L.count)
+        caller, count = block.caller, (<LeaseFields>block.lease).count
         if type(caller) is Caller or caller.is_thread:
             callback = PyMethod_New(on_drop, (anchor, end_interrupted_block, lock, block, count))
-            put(block, WATCH, PyWeakref_NewRef(bound, callback))
+            block.watch = PyWeakref_NewRef(bound, callback)
         else:
             life = caller.life()
             callback = PyMethod_New(on_end_of_task, (PyWeakref_NewRef(bound, None), end_interrupted_block, lock, block, count))
-            put(block, WATCH, None if life is None else PyWeakref_NewRef(life, callback))
+            block.watch = None if life is None else PyWeakref_NewRef(life, callback)
 
     def leave(self, lock, original):
-        block = self.sole_block(lock, None) if has_method(lock, "release", original) else None
+        cdef BlockFields block = self.sole_block(lock, None) if has_method(lock, "release", original) else None
         if block is None:
             return False
 
-        lease = get(block, BLOCK_LEASE)
+        cdef LeaseFields lease = block.lease
         cdef tuple outer = get_value(enclosing)
         if len(outer) == 1 and outer[0] is block:
             # The block stays in its context, without its lease, until the next one replaces it. That saves one of two
@@ -488,39 +441,39 @@ cdef class Steps:
         try:
             self.release_lease(lock, lease)
         except steps.LockError:
-            put(block, WATCH, None)
+            block.watch = None
             raise
-        put(block, WATCH, None)
-        put(block, BLOCK_LEASE, None)
+        block.watch = None
+        block.lease = None
         return True
 
-    cpdef begin_block(self, lock, block, lease):
+    cpdef begin_block(self, lock, BlockFields block, LeaseFields lease):
         cdef tuple outer = get_value(enclosing)
-        if len(outer) == 1 and get(checked(outer[0], Block), ANCHOR) is None:  # see `leave`
+        if len(outer) == 1 and has_ended(outer[0]):  # see `leave`
             outer = ()
-        caller = get(checked(block, Block), BLOCK_CALLER)
-        if lease is not None and not get(checked(lease, Lease), L.value):
+        caller = block.caller
+        if lease is not None and not lease.value:
             lease = self.lease_of(lock, caller)
         if lease is None or len(outer) >= FEW or (outer and not self.are_open(outer)):
             return python.begin_block(lock, block, lease)
-        put(block, BLOCK_LEASE, checked(lease, Lease))
+        block.lease = lease
         self.blocks_of(lock).append(block)
-        put(lease, L.blocks, get(lease, L.blocks) + 1)
+        lease.blocks += 1
         if type(caller) is Caller:  # a thread
             PyContextVar_Set(enclosing, outer + (block,) if outer else (block,))
 
     cdef bint are_open(self, tuple blocks) except -1:
+        cdef BlockFields block
         for block in blocks:
-            lease = get(checked(block, Block), BLOCK_LEASE)
-            if get(block, ANCHOR) is None or type(lease) is not Lease or not get(lease, L._valid_until_ns):
+            if has_ended(block) or type(block.lease) is not Lease or not (<LeaseFields>block.lease)._valid_until_ns:
                 return False
         return True
 
-    cpdef forget_block(self, lock, block):
+    cpdef forget_block(self, lock, BlockFields block):
         cdef list blocks = self.blocks_of(lock)
         cdef tuple outer = get_value(enclosing)
-        lease = get(checked(block, Block), BLOCK_LEASE)
-        if len(outer) == 1 and outer[0] is not block and get(checked(outer[0], Block), ANCHOR) is None:  # see `leave`
+        lease = block.lease
+        if len(outer) == 1 and outer[0] is not block and has_ended(outer[0]):  # see `leave`
             outer = ()
         cdef bint is_innermost = not outer or outer[len(outer) - 1] is block
         if len(blocks) != 1 or blocks[0] is not block or type(lease) is not Lease or not is_innermost:
@@ -529,16 +482,16 @@ cdef class Steps:
         if outer:
             PyContextVar_Set(enclosing, outer[: len(outer) - 1])
 
-    cdef int close_block(self, list blocks, block) except -1:
+    cdef int close_block(self, list blocks, BlockFields block) except -1:
         """Remove a block that has a lease from the open ``blocks`` of its lock."""
-        lease = get(block, BLOCK_LEASE)
+        cdef LeaseFields lease = block.lease
         if len(blocks) == 1 and blocks[0] is block:
             blocks.pop()
         else:  # another thread has begun a block meanwhile
             blocks.remove(block)
-        if get(lease, L.blocks):
-            put(lease, L.blocks, get(lease, L.blocks) - 1)
-        put(block, ANCHOR, None)
+        if lease.blocks:
+            lease.blocks -= 1
+        block.anchor = None
         return 0
 
     cpdef end_sole_block(self, lock, caller=None):
@@ -547,23 +500,24 @@ cdef class Steps:
             self.forget_block(lock, block)
         return block
 
-    cdef object sole_block(self, lock, caller):
+    cdef BlockFields sole_block(self, lock, caller):
         """The block that `end_sole_block` ends, or None."""
         cdef list blocks = self.blocks_of(lock)
-        caller = self.calling_thread() if caller is None else checked(caller, Caller)
+        if caller is None:
+            caller = self.calling_thread()
         if len(blocks) != 1:
             return None
-        block = checked(blocks[0], Block)
-        lease = get(block, BLOCK_LEASE)
-        if get(block, BLOCK_CALLER) is not caller or lease is None or lease is not self.lease_of(lock, caller):
+        cdef BlockFields block = blocks[0]
+        cdef LeaseFields lease = block.lease
+        if block.caller is not caller or lease is None or lease is not self.lease_of(lock, caller):
             return None
-        if get(checked(lease, Lease), L.owner) != get(caller, OWNER) or not self.is_held(lease):
+        if lease.owner != caller.owner or not self.is_held(lease):
             return None
         return block
 
-    cpdef bint is_held(self, lease) except -1:
-        renewal, until_ns = get(checked(lease, Lease), L.renewal), get(lease, L._valid_until_ns)
-        if not until_ns or get(lease, L.release_unknown) or get(lease, L.generation) != process_generation():
+    cpdef bint is_held(self, LeaseFields lease) except -1:
+        renewal, until_ns = lease.renewal, lease._valid_until_ns
+        if not until_ns or lease.release_unknown or lease.generation != process_generation():
             return False
         if has_forked() or not is_as_granted(renewal):
             return lease.held
@@ -571,26 +525,26 @@ cdef class Steps:
 
     # ---- giving back ----
 
-    cdef bint take_from_holder(self, lock, lease) except -1:
+    cdef bint take_from_holder(self, lock, LeaseFields lease) except -1:
         """As `begin_release`, without its result."""
-        queue, renewal = self.queue_of(lease), get(lease, L.renewal)
+        queue, renewal = self.queue_of(lease), lease.renewal
         if queue is not None and queue.waiters:
             return False
-        if get(lease, L._engine) is not vars_of(lock)["_lock_engine"]:
+        if lease._engine is not vars_of(lock)["_lock_engine"]:
             return False
-        cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._loss_code)
+        cdef bint is_simple = lease.count == 1 and not lease.in_transaction and not lease._loss_code
         if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):
             if not lease.begin_release():
                 return False
         else:
-            put(lease, L.release_unknown, True)
+            lease.release_unknown = True
             if renewal is not None:
                 (<Renewal>renewal).stop()
-                put(lease, L._abandoned, True)
+                lease._abandoned = True
         self.forget(lock, lease)
         return True
 
-    cdef object votes_of_release(self, lease, sender):
+    cdef object votes_of_release(self, LeaseFields lease, sender):
         queue = self.queue_of(lease)
         ticket = None if queue is None else queue.ticket
         if ticket is None:
@@ -598,20 +552,20 @@ cdef class Steps:
         votes = ticket.votes = sender.votes(ticket.commands, 1)
         return votes
 
-    def begin_release(self, lock, lease, sender):
+    def begin_release(self, lock, LeaseFields lease, sender):
         if not self.take_from_holder(lock, lease):
             return None
-        key, value = get(lease, L.key), get(lease, L.value)
+        key, value = lease.key, lease.value
         command, arguments = (commands.RELEASE, (value,)) if self.is_plain else self.layout_of(lock).release(lease)
-        written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
+        written = lease.first_written if is_as_granted(lease.renewal) else lease.maybe_written
         votes = self.votes_of_release(lease, sender)
         return votes, command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
 
-    cpdef release_lease(self, lock, lease):
+    cpdef release_lease(self, lock, LeaseFields lease):
         return steps.release_lease(lock, lease) if lease is None or has_observers() else self.delete(lock, lease)
 
-    cpdef delete(self, lock, lease):
-        engine = get(checked(lease, Lease), L._engine)
+    cpdef delete(self, lock, LeaseFields lease):
+        engine = lease._engine
         if not self.confirms_release:
             return steps.delete(lock, lease)
         if type(engine) is not Engine or delegate is not None or (<Engine>engine).generation != rb_generation:
@@ -624,42 +578,42 @@ cdef class Steps:
             python.interrupt_release(lock, lease)
             raise
 
-    cdef Votes send_delete(self, lock, lease, Engine engine):
+    cdef Votes send_delete(self, lock, LeaseFields lease, Engine engine):
         cdef Request r
         cdef Votes votes
-        cdef bint is_untouched = is_as_granted(get(lease, L.renewal))
-        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else self.layout_of(lock).release(lease)
-        votes, key = self.votes_of_release(lease, engine), get(lease, L.key)
+        cdef bint is_untouched = is_as_granted(lease.renewal)
+        command, arguments = (None, (lease.value,)) if self.is_plain else self.layout_of(lock).release(lease)
+        votes, key = self.votes_of_release(lease, engine), lease.key
         memset(&r, 0, sizeof(r))
         prepare_ask(
             &r, votes, RELEASE if command is None else command.index, key, arguments, self.limits.quorum,
-            self.limits.node_timeout_ns, get(lease, L.first_written) if is_untouched else lease.maybe_written,
+            self.limits.node_timeout_ns, lease.first_written if is_untouched else lease.maybe_written,
         )  # fmt: skip
         # The only node has answered each write of the token, so no other thread's connection has to be searched.
-        r.fresh = self.is_plain and is_untouched and engine.e.nodes == 1 and get(lease, L.max_validity_ns) is None
+        r.fresh = self.is_plain and is_untouched and engine.e.nodes == 1 and lease.max_validity_ns is None
         engine.run(&r)
         votes.fill(&r)
         return votes
 
-    cpdef bint after_release(self, lock, lease, sender, votes) except -1:
+    cpdef bint after_release(self, lock, LeaseFields lease, sender, votes) except -1:
         if type(votes) is not Votes or (not self.is_plain and self.layout_of(lock).after_release is not None):
             return python.after_release(lock, lease, sender, votes)
         if (<Votes>votes).verdict != GRANTED or not (<Votes>votes).deleted:
             return False
         self.note_release(lease)
-        if get(lease, L.receipt_key):
-            sender.post(commands.DELETE_RECEIPT, get(lease, L.receipt_key), ())
+        if lease.receipt_key:
+            sender.post(commands.DELETE_RECEIPT, lease.receipt_key, ())
         self.end_lease(lease)
         return True
 
-    cpdef note_release(self, lease):
+    cpdef note_release(self, LeaseFields lease):
         cdef int64_t turns = 0, held_ns = 0, ended_ns = 0, began_ns, now = rb_now_ns()
         queue = self.queue_of(lease)
         if queue is not None and queue.ticket is not None:
             return queue.note_release()
-        if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L._table) is not self.table:
+        if (queue is not None and (queue.waiters or queue.handoffs)) or lease._table is not self.table:
             return python.note_release(lease)
-        key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
+        key, began_ns = lease.key, lease.acquired_ns
         streak = self.streaks.get(key)
         if streak is not None:
             turns, held_ns, ended_ns = <tuple?>streak
@@ -670,25 +624,25 @@ cdef class Steps:
             return python.note_release(lease)
         self.streaks[key] = turns, held_ns, now
 
-    cpdef end_lease(self, lease, bint handed_off=False):
-        renewal = get(checked(lease, Lease), L.renewal)
-        cdef bint is_watched = get(lease, L._awaited) or get(lease, L.on_lost) is not None
+    cpdef end_lease(self, LeaseFields lease, bint handed_off=False):
+        renewal = lease.renewal
+        cdef bint is_watched = lease._awaited or lease.on_lost is not None
         if handed_off or is_watched or not (renewal is None or type(renewal) is Renewal):
             return python.end_lease(lease, handed_off)
-        put(lease, L._valid_until_ns, 0)
-        if renewal is not None and not get(lease, L._abandoned):
+        lease._valid_until_ns = 0
+        if renewal is not None and not lease._abandoned:
             (<Renewal>renewal).stop()
-            put(lease, L._abandoned, True)
+            lease._abandoned = True
 
-    cpdef forget(self, lock, lease):
-        if get(checked(lease, Lease), L._table) is not self.table:
+    cpdef forget(self, lock, LeaseFields lease):
+        if lease._table is not self.table:
             return python.forget(lock, lease)
-        cdef dict leases = self.leases_of(lock, get(lease, L._caller))
-        at, key = get(lease, L._holder_key), get(lease, L.key)
+        cdef dict leases = self.leases_of(lock, lease._caller)
+        at, key = lease._holder_key, lease.key
         if leases.get(at) is lease:
             del leases[at]
-        if get(lease, L._guards) is not None:
-            put(lease, L._guards, None)
+        if lease._guards is not None:
+            lease._guards = None
             expected.pop(id(lease), None)
-        if not get(lease, L._is_busy) and self.leases.get(key) is PyWeakref_NewRef(lease, None):
+        if not lease._is_busy and self.leases.get(key) is PyWeakref_NewRef(lease, None):
             del self.leases[key]

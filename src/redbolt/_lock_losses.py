@@ -20,6 +20,7 @@ import redis.asyncio
 
 import redbolt
 from redbolt._base.clock import now_ns
+from redbolt._base.interpreter import get_frame
 from redbolt._holders.callers import lease_of
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt.errors import LockError
@@ -246,7 +247,7 @@ class _Run:
     def wrote(self, what: str, arguments: Sequence[Any] = ()) -> None:
         """Something is written now; its arguments do not matter."""
         if self.lost and self._held:
-            self.found.append((_place(sys._getframe(1)), what))
+            self.found.append((_place(get_frame(1)), what))
 
 
 def _take_away(lock: Any, lease: Lease) -> None:

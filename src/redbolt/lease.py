@@ -61,6 +61,7 @@ from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._engine.settings import Grant
 from redbolt._holders import dropped
 from redbolt._holders.any_lease import StoredLease
+from redbolt._holders.fields import LEASE_FIELDS, LeaseFields
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
@@ -139,7 +140,7 @@ def _alias(name: str) -> Any:
     return property(lambda lease: getattr(lease, name), lambda lease, value: setattr(lease, name, value))
 
 
-class Lease(StoredLease):
+class Lease(LeaseFields, StoredLease):
     """One acquisition of one lock, as ``lock.lease`` returns it. Its validity is computed from the local
     clock, without a request.
 
@@ -149,14 +150,7 @@ class Lease(StoredLease):
         fence: the fencing number, if the lock was created with ``fence=True``; else None.
     """
 
-    __slots__ = (
-        "__weakref__", "_abandoned", "_awaited", "_end_event", "_engine", "_guards", "_is_busy",
-        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_offers",
-        "_previous", "_previous_holds", "_queue_key", "_started_ns", "_table", "_valid_until_ns", "_votes",
-        "acquired_ns", "count", "fence", "fence_agreed", "first_written", "generation", "holds",
-        "in_transaction", "key", "max_validity_ns", "on_lost", "owner", "receipt_key", "release_unknown",
-        "renewal", "renewal_terms", "token_exposed", "value",
-    )  # fmt: skip
+    __slots__ = ("__weakref__",)  # a new field goes into `redbolt._holders.fields`
 
     def __init__(
         self,
@@ -223,6 +217,10 @@ class Lease(StoredLease):
 
     def __repr__(self) -> str:
         return f"<Lease of {self.key!r}, {self.left():.3f} s left>"
+
+    def __getstate__(self) -> tuple[dict[str, Any] | None, dict[str, Any]]:
+        """For `copy` and `pickle`, which find only the fields that Python has declared."""
+        return getattr(self, "__dict__", None), {name: getattr(self, name) for name in LEASE_FIELDS}
 
     # ---- its acquire ----
 

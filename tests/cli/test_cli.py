@@ -18,8 +18,10 @@ from redis.crc import key_slot
 
 import redbolt
 import redbolt.compat.redis_py
+from redbolt._base import interpreter
 from redbolt._cli.commands import cli
 from redbolt._cli.parameters import Url
+from redbolt._holders import statements
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.rivals import Rivals
@@ -378,6 +380,18 @@ def test_doctor(call, valkey: LocalNode) -> None:
         assert call("doctor", "--node", url).output.endswith("locks work here\n")
     finally:
         raw(valkey, "ACL", "DELUSER", "clerk")
+
+
+def test_the_doctor_says_so_if_it_does_not_recognise_a_with(call, monkeypatch):
+    assert "does not recognise" not in call("doctor").output
+
+    monkeypatch.setattr(statements.WatchedExit, "__get__", statements.WatchedExit._bind)  # not the core's
+    monkeypatch.setattr(interpreter, "WITH_OPCODES", frozenset())  # as if a Python had renamed them
+    done = call("doctor")
+
+    assert "hint: redbolt does not recognise the `with` statements of this Python" in done.output
+    assert done.exit_code == 0
+    assert json.loads(call("doctor", "--json").output)["hints"]
 
 
 def test_the_doctor_names_the_types_that_cannot_be_used(call, valkey):

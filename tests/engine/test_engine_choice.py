@@ -173,3 +173,38 @@ def test_threads_that_make_the_first_locks_at_once() -> None:
     done = subprocess.run([sys.executable, "-c", SLOW], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert "127.0.0.1:6379" in done.stdout
+
+
+LOCKING = """
+import sys
+import redbolt
+with redbolt.Lock({url!r}, "name", engine={engine!r}) as lock:
+    print(redbolt.engine(lock).name, lock.held, "redbolt._core" in sys.modules)
+"""
+BROKEN = """
+import importlib.util, sys
+class Broken:
+    def find_spec(self, name, path=None, target=None):
+        return importlib.util.spec_from_loader(name, self) if name == "redbolt._core" else None
+    def create_module(self, spec):
+        return None
+    def exec_module(self, module):
+        {body}
+sys.meta_path.insert(0, Broken())
+"""
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("body", ["raise ImportError", "raise AttributeError", "raise RuntimeError", "pass"])
+def test_a_broken_or_outdated_core_gives_the_pure_engine(valkey: LocalNode, body: str) -> None:
+    code = BROKEN.format(body=body) + LOCKING.format(url=valkey.url, engine=None)
+
+    assert python(code).startswith("pure True")
+
+
+def test_the_core_is_not_loaded_if_the_pure_engine_is_forced(valkey: LocalNode) -> None:
+    assert python(LOCKING.format(url=valkey.url, engine=None), "pure") == "pure True False"
+
+
+def test_a_lock_may_ask_for_the_core_although_it_has_not_declared_the_fields(valkey: LocalNode) -> None:
+    assert python(LOCKING.format(url=valkey.url, engine="native"), "pure") == "native True True"

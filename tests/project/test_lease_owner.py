@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import redbolt
+from redbolt._holders.fields import LEASE_FIELDS
 from redbolt.lease import Lease, State
-from tests.support.leases import LEASE_FIELDS
 
 SOURCES = Path(redbolt.__file__).parent
 SETTABLE = {*LEASE_FIELDS, *[name for name, value in vars(Lease).items() if getattr(value, "fset", None)]}

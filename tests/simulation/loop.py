@@ -252,7 +252,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(agent.AGENT, "wake_ns", _clock.NEVER))
         stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
         for module in (event_loop, loop_state):
-            stack.enter_context(mock.patch.object(module, "_running_loop", mine.loop))
+            stack.enter_context(mock.patch.object(module, "running_loop", mine.loop))
         stack.enter_context(mock.patch.object(retry, "_random", random.Random(seed)))
         for module in [module for name, module in sys.modules.items() if name.startswith("redbolt._")]:
             if "fresh_token" in vars(module):

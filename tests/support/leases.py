@@ -7,10 +7,8 @@ from collections.abc import Iterable
 from redbolt._base import clock as _clock
 from redbolt._base.clock import NEVER
 from redbolt._engine import Engine, Renewal, Settings, Votes, WakeEvent
-from redbolt._holders.any_lease import StoredLease
 from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
-from redbolt.lease import Lease
 from tests.support.requests import Grant
 
 from .all_nodes import ask_all
@@ -18,7 +16,6 @@ from .clients import SLACK, eventually, raw
 from .requests import KEY, LIMIT, TOKEN, attempt
 from .time_checks import check_of_time
 
-LEASE_FIELDS = [name for name in StoredLease.__slots__ + Lease.__slots__ if name != "__weakref__"]
 LEASE = 30.0  # seconds: so long that a renewal is due only if a test moves the clock
 DUE = 11.0  # seconds after which the renewal of such a lease is due
 

@@ -34,6 +34,7 @@ from typing import Any, Final, TypeAlias
 from redbolt._base import greenlets, process
 from redbolt._base.greenlets import original
 from redbolt._base.halt import run_haltable
+from redbolt._base.interpreter import start_thread
 from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
@@ -43,7 +44,7 @@ __all__ = [
     "real_lock", "real_rlock", "shared_rlock", "start_helper", "usable_wait",
 ]  # fmt: skip
 
-RealThread: TypeAlias = "threading.Thread"
+RealThread: TypeAlias = "threading.Thread"  # noqa: TID251
 """For annotations in other modules, which may not name that class."""
 
 _Call = Callable[[], object]
@@ -105,8 +106,8 @@ class Signal:
         self._unset.acquire(timeout=usable_wait(max(0.0, seconds)))
 
 
-def _daemon(target: _Call, name: str) -> threading.Thread:
-    return threading.Thread(target=run_haltable, args=(target,), name=name, daemon=True)
+def _daemon(target: _Call, name: str) -> threading.Thread:  # noqa: TID251
+    return threading.Thread(target=run_haltable, args=(target,), name=name, daemon=True)  # noqa: TID251
 
 
 class Background:
@@ -121,7 +122,7 @@ class Background:
     def start(self) -> None:
         """Raises RuntimeError if no thread can be started."""
         if self.thread is not None:
-            self.thread.start()
+            start_thread(self.thread)
             return
 
         _open_foreground()
@@ -160,7 +161,7 @@ class Foreground:
     def start(self) -> None:
         """Raises RuntimeError if no thread can be started."""
         if not process.patched_by():
-            self._thread.start()
+            start_thread(self._thread)
             return
 
         self._due_in = process.generation
@@ -172,7 +173,7 @@ class Foreground:
     def _begin(self) -> None:
         try:
             if self._is_due():
-                self._thread.start()
+                start_thread(self._thread)
         finally:
             self._due_in = None
         if is_side_thread():  # it runs its greenlets only while it has a helper
@@ -319,7 +320,7 @@ def start_helper(target: _Call, name: str) -> None:
         RuntimeError: no thread can be started.
     """
     if not process.patched_by():
-        _daemon(target, name).start()
+        start_thread(_daemon(target, name))
         return
 
     side, mark = _this_side_thread(), object()
@@ -332,7 +333,7 @@ def start_helper(target: _Call, name: str) -> None:
             helpers.discard(mark)
 
     helpers.add(mark)
-    _thread.start_new_thread(run, ())  # unlike `Thread.start`, it does not switch greenlets
+    _thread.start_new_thread(run, ())  # unlike `Thread.start`, it does not switch greenlets  # noqa: TID251
 
 
 def usable_wait(seconds: float) -> float:
@@ -382,7 +383,7 @@ class _Mailbox:
         self._calls: deque[_Call] = deque()
         self._pipe = Pipe()
         self._reader = self._pipe.open()
-        _thread.start_new_thread(self._serve, (process.generation,))
+        _thread.start_new_thread(self._serve, (process.generation,))  # noqa: TID251
 
     def send(self, call: _Call) -> None:
         self._calls.append(call)
@@ -398,7 +399,7 @@ class _Mailbox:
             if is_readable:
                 self._pipe.drain()
             while self._calls:
-                _thread.start_new_thread(self._calls.popleft(), ())
+                _thread.start_new_thread(self._calls.popleft(), ())  # noqa: TID251
 
 
 def _after_fork() -> None:

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.greenlets import original
+from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
 
 __all__ = ["run_haltable"]
@@ -125,7 +126,7 @@ class _LastHandler:
         pass
 
     def __del__(self) -> None:
-        is_exit = sys._getframe().f_back is None  # else a program that goes on has cleared the handlers
+        is_exit = get_frame().f_back is None  # else a program that goes on has cleared the handlers
         if is_exit and not process.fork_is_pending():
             _halt_all()
 

@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable, Hashable
 from typing import Any, Generic, TypeVar
 
+from redbolt._base.interpreter import is_subinterpreter
 from redbolt._base.system import register_at_fork
 
 __all__ = [
@@ -158,6 +159,7 @@ def on_patch(hook: Callable[[], object]) -> None:
     _patch_hooks.append(hook)
 
 
+# Native twin: `check_process` in _core/steps.pxi.
 def check_process() -> None:
     """Detect a fork that ran no Python hooks, such as one from C code, and threads that have become
     greenlets.
@@ -190,23 +192,6 @@ def forked() -> None:
     replace_client_id()
     for hook in _hooks:
         hook()
-
-
-@functools.cache
-def is_subinterpreter() -> bool:
-    """Whether this is not the main interpreter of the process."""
-    name = "_interpreters" if sys.version_info >= (3, 13) else "_xxsubinterpreters"
-    module = sys.modules.get(name)
-    if module is None:
-        try:
-            module = __import__(name)
-        except ImportError:
-            return False
-    main = module.get_main()
-    current = module.get_current()
-    if isinstance(main, tuple):  # since 3.13: the id and its origin
-        main, current = main[0], current[0]
-    return bool(main != current)
 
 
 register_at_fork(after_in_child=forked)

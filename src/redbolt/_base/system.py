@@ -18,6 +18,8 @@ from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any, Final
 
+from redbolt._base.interpreter import dict_behind
+
 __all__ = [
     "AF_UNIX", "CLOCK_ID", "CONNECTING_ERRORS", "ENGINE_VARIABLE", "ENVIRONMENT", "LINGER_RESET",
     "LONGEST_WAIT", "POLL_ERROR", "POLL_IN", "POLL_INVALID", "POLL_OUT", "WINDOWS", "SelectPoll",
@@ -165,5 +167,5 @@ else:
     else:
         CLOCK_ID = time.CLOCK_MONOTONIC
 
-ENVIRONMENT: Final[Mapping[Any, Any]] = getattr(_environment, "_data", _environment)
-"""The dict behind `os.environ`, whose ``get`` raises and catches two exceptions for a missing variable."""
+ENVIRONMENT: Final[Mapping[Any, Any]] = dict_behind(_environment)
+"""The environment variables, for a quick look-up of `ENGINE_VARIABLE`."""

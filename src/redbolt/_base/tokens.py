@@ -101,6 +101,7 @@ def read_client_id(token: bytes) -> tuple[str, int] | tuple[()]:
     return () if found is None else (found[1].decode(), int(found[2]))
 
 
+# Native twin: `new_token` in _core/steps.pxi.
 def new_token(label: bytes) -> bytes:
     """A token with a label. ``label`` is ``:CALLER:FILE:LINE``."""
     return fresh_token() + _origin(int(time.time())) + label

@@ -396,6 +396,8 @@ def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
         click.echo(json.dumps(found))
     else:
         say(f"redbolt {found['redbolt']}, engine {found['engine']}")
+        for text in found["hints"]:
+            say(f"  hint: {text}")
         for node in found["nodes"]:
             trip = f", round trip {node['round_trip_us']} us" if "round_trip_us" in node else ""
             say(f"{node['node']}: {node.get('version', 'unknown version')}{trip}")

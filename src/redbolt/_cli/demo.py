@@ -62,7 +62,7 @@ def scenes() -> Iterator[dict[str, Any]]:
             shop.set("chairs", _CHAIRS)
             sold.clear()
             began = time.perf_counter()
-            threads = [threading.Thread(target=buy) for _ in range(_BUYERS)]
+            threads = [threading.Thread(target=buy) for _ in range(_BUYERS)]  # noqa: TID251
             for thread in threads:
                 thread.start()
             for thread in threads:

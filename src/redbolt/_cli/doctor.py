@@ -17,12 +17,17 @@ from redbolt._admin import sessions
 from redbolt._admin.servers import Server, address, reason, servers
 from redbolt._backends import backend_of
 from redbolt._cli.trials import unfit_types
+from redbolt._holders import statements
 from redbolt.errors import RedboltError
 
 __all__ = ["durability", "examine", "examine_nodes", "examine_server"]
 
 _PINGS = 20
 _FAR = 1.0  # seconds of clock skew that are worth reporting
+_UNKNOWN_WITH = (
+    "redbolt does not recognise the `with` statements of this Python. Locks work, but one may stay held if a"
+    " signal handler raises just as its block ends. Upgrade redbolt, or use an earlier Python"
+)
 _AFTER_A_CRASH = {
     "aof": "a crash loses the writes that are not yet on disk",
     "snapshots": "a crash loses all locks, stocks and job records written since the last one",
@@ -39,6 +44,7 @@ def examine(urls: tuple[str, ...]) -> dict[str, Any]:
         "redbolt": redbolt.__version__,
         "engine": str(choice),
         "engine_reason": choice.reason,
+        "hints": [] if statements.are_recognised() else [_UNKNOWN_WITH],
         "nodes": nodes,
         "ok": not any(node["problems"] for node in nodes),
     }

@@ -102,7 +102,7 @@ def serve(
         return
     tell("started", pid)
     gone = threading.Event()
-    threading.Thread(target=_kill_at_end_of_input, args=(channel, gone)).start()
+    threading.Thread(target=_kill_at_end_of_input, args=(channel, gone)).start()  # noqa: TID251
     with suppress(ChildProcessError):
         for event in _events(pid):
             tell(*event)

@@ -185,7 +185,7 @@ class _Command:
             signal.signal(number, signal.SIG_IGN)
         for early in self._early:
             self._tree.send(early)
-        self._waiter = threading.Thread(target=self._wait, daemon=True)
+        self._waiter = threading.Thread(target=self._wait, daemon=True)  # noqa: TID251
         self._waiter.start()
         return self
 
@@ -287,7 +287,7 @@ class _Command:
             reason = lost.reason or ("--max-hold has elapsed" if over else "no server confirms it any more")
             text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
             # In a thread, because it blocks forever if nobody reads it.
-            reporting = threading.Thread(target=report, args=(text,), daemon=True)
+            reporting = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
             reporting.start()
             grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
             self._forward(signal.SIGTERM, None)

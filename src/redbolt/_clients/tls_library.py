@@ -9,6 +9,8 @@ import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
+from redbolt._base.interpreter import extension_of_ssl
+
 __all__ = ["TlsRules", "load_openssl", "python_rules"]
 
 # OpenSSL 1.1 is left out: it accepts servers that a Python with OpenSSL 3 refuses.
@@ -50,7 +52,7 @@ def load_openssl(load: Callable[[bytes, bool], str]) -> str:
         load: takes the name of a library and whether it is the system's, and returns why it cannot be used.
     """
     # A built-in module has no file. A search of the whole process could mix the functions of two libraries.
-    module = getattr(sys.modules["_ssl"], "__file__", None)
+    module = extension_of_ssl()
     if module and not load(os.fsencode(module), False):
         return ""
 

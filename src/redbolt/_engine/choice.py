@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from redbolt._base import process
+from redbolt._base.interrupts import is_interrupt
 from redbolt.node import Node
 
 __all__ = ["EngineChoice", "choose", "engine", "load"]
@@ -25,6 +26,7 @@ class EngineChoice(NamedTuple):
 
 
 _KINDS = {"native": "redbolt._core", "pure": "redbolt._pure"}
+_STALE = "It seems to be compiled for another version of redbolt, so install redbolt again"
 _loaded: set[Any] = set()  # engine modules that are completely loaded
 
 
@@ -99,12 +101,18 @@ def load(kind: str) -> Any:
             raise ImportError("it works only in the main interpreter, and this is a sub-interpreter")
         try:
             module = import_module(_KINDS[kind])
-        except ModuleNotFoundError as error:
-            if error.name != _KINDS[kind]:
+        except ImportError as error:
+            if not isinstance(error, ModuleNotFoundError) or error.name != _KINDS[kind]:
                 raise
             from redbolt._base.installed import how_to_compile  # imported here: seldom needed
 
             raise ImportError(how_to_compile()) from error
+        except Exception as error:
+            if kind != "native" or is_interrupt(error):
+                raise
+            raise ImportError(f"{error!r}. {_STALE}") from error
+        if kind == "native" and not hasattr(module, "LeaseFields"):
+            raise ImportError(_STALE)
         _loaded.add(module)
     return module
 

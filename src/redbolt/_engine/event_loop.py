@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import on_wake_sleepers
+from redbolt._base.interpreter import running_loop
 from redbolt._base.weak import copy_members
 from redbolt._clients.providers import note_loop
 from redbolt._engine import (
@@ -26,7 +27,6 @@ __all__ = ["STATE", "Loop", "LoopEngine", "close", "current", "loop_engine"]
 STATE: Final = "_redbolt"
 """The attribute of an event loop that holds its `Loop`, so that both are freed together."""
 
-_running_loop = asyncio._get_running_loop
 _loops: weakref.WeakSet[Loop] = weakref.WeakSet()
 _is_patched = False
 
@@ -81,7 +81,7 @@ def _sweep() -> None:
 def _close() -> None:
     """Retire the connections of all loops, when all engines are closed."""
     _sweep()
-    running = _running_loop()
+    running = running_loop()
     for loop in copy_members(_loops):
         there = loop.loop
         if there is not None and there is not running and there.is_running():

@@ -8,7 +8,6 @@ closed loop. Its waiting tasks are dropped at once, since their leases are renew
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 import itertools
 import weakref
@@ -19,6 +18,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.interpreter import running_loop
 from redbolt._base.watcher import watcher_for
 from redbolt._engine import Engine
 from redbolt._engine.contract import READABLE, WRITABLE
@@ -27,8 +27,6 @@ __all__ = ["Alarm", "Loop", "WakeEvent"]
 
 _LONGEST_S: Final = 1.0  # a loop's clock may stop while the machine is suspended; the library's does not
 _FEW: Final = 64
-
-_running_loop = asyncio._get_running_loop
 
 
 class Alarm:
@@ -73,7 +71,7 @@ class Loop:
         loop = self.ref()
         if loop is None:
             return
-        if _running_loop() is loop:
+        if running_loop() is loop:
             callback()
             return
         try:
@@ -90,7 +88,7 @@ class Loop:
         loop = self.loop
         if loop is None:
             return
-        if _running_loop() is not loop and loop.is_running():
+        if running_loop() is not loop and loop.is_running():
             self.soon(lambda: self.listen(fd, events, before, readable, writable))
             return
         inside = self._context.copy().run

@@ -23,7 +23,8 @@ class StoredLease:
     raise after a call, and by then both must have changed.
     """
 
-    __slots__ = ("_caller", "_holder_key", "blocks")
+    if not TYPE_CHECKING:  # mypy does not see that the subclasses store the fields
+        __slots__ = ()
 
     blocks: int
     _caller: Caller

@@ -11,9 +11,7 @@ loop may share, and which may be another one at the end of the block. There the 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
 from contextvars import ContextVar
 from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
@@ -21,8 +19,10 @@ from operator import attrgetter
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic
 
+from redbolt._base.interpreter import exit_stack_of, get_frame
 from redbolt._holders.any_lease import AnyLease, LeaseT
 from redbolt._holders.calls import Calls
+from redbolt._holders.fields import BlockFields
 from redbolt.errors import LockLost
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class Block(Generic[LeaseT]):
+class Block(BlockFields, Generic[LeaseT]):
     """An open ``with`` block.
 
     Attributes:
@@ -44,7 +44,7 @@ class Block(Generic[LeaseT]):
         watch: ends the block if its exit is interrupted; see `redbolt._holders.statements`.
     """
 
-    __slots__ = ("anchor", "caller", "lease", "watch")
+    __slots__ = ()  # a new field goes into `redbolt._holders.fields`
 
     def __init__(self, anchor: object, caller: Caller) -> None:
         self.anchor = anchor
@@ -65,35 +65,22 @@ def anchor_of_block(depth: int = 2) -> object:
     counts the frames up to that method's caller.
     """
     try:
-        frame = sys._getframe(depth)
+        frame = get_frame(depth)
     except ValueError:  # only compiled code is above the method
         return object()
     while frame.f_code.co_name in BETWEEN and (outer := frame.f_back) is not None:
-        if (stack := _exit_stack_of(frame)) is not None:
+        if (stack := exit_stack_of(frame)) is not None:
             return stack
         frame = outer
     return frame
-
-
-def _exit_stack_of(frame: FrameType) -> object:
-    """Return the anchor of the exit stack whose method runs in a frame, or None. The anchor is the stack's
-    collection of callbacks, because ``pop_all`` moves that collection to another stack.
-    """
-    if frame.f_globals.get("__name__") != "contextlib":
-        return None
-
-    stack = frame.f_locals.get("self")
-    if isinstance(stack, (ExitStack, AsyncExitStack)):
-        return getattr(stack, "_exit_callbacks", stack)
-    return None
 
 
 def _frame_around(anchor: object) -> object:
     """The frame that is closing an exit stack: a lock that was added by ``push`` was entered there. Any other
     anchor is returned unchanged.
     """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and _exit_stack_of(frame) is not anchor:
+    frame: FrameType | None = get_frame(1)
+    while frame is not None and exit_stack_of(frame) is not anchor:
         frame = frame.f_back
     while frame is not None and frame.f_code.co_name in BETWEEN:
         frame = frame.f_back
@@ -139,6 +126,7 @@ def _is_current(block: Block[LeaseT]) -> bool:
     return block.anchor is not None and lease is not None and (not lease.ended or bool(lease.found_lost))
 
 
+# Native twin: `forget_block` in _core/steps.pxi.
 def forget_block(lock: Owned[LeaseT], block: Block[LeaseT]) -> None:
     """Remove a block from the open blocks of its lock and of this context. Idempotent."""
     if block in lock._open_blocks:

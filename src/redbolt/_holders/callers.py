@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import threading
 import weakref
-from asyncio import _get_running_loop
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from redbolt._base import process
+from redbolt._base.interpreter import running_loop
 from redbolt._clients.sameness import aliases_of
 from redbolt._engine import Engine
 from redbolt._holders.any_lease import AnyLease, LeaseT
@@ -56,7 +56,7 @@ class Owned(Protocol[LeaseT]):
 
     @property
     def _lock_steps(self) -> LockSteps | None:
-        """`redbolt._operations.steps`, or its native version; None on other backends."""
+        """`redbolt._operations.steps`, or its native twin; None on other backends."""
 
 
 class Caller:
@@ -98,7 +98,7 @@ class Caller:
     def is_inside(self, lease: AnyLease) -> bool:
         """Whether this caller runs inside the block that began with its lease."""
         # Tasks of a running event loop share the thread, and waiting would block them all.
-        return lease.count > lease.blocks or is_inside(lease) or _get_running_loop() is not None
+        return lease.count > lease.blocks or is_inside(lease) or running_loop() is not None
 
     def note_request(self, lease: AnyLease) -> None:
         """Record for which task or request this thread has acquired a reentrant lock."""
@@ -131,6 +131,7 @@ class Life:
 lives: Final = process.ThreadLocal(lambda: Life(Caller, threading.current_thread()))
 
 
+# Native twin: `calling_thread` in _core/steps.pxi.
 def calling_thread() -> Caller:
     """Return the `Caller` of the running thread. Also detect a fork, and that threads have become
     greenlets.
@@ -142,6 +143,7 @@ def calling_thread() -> Caller:
 # ---- where leases are stored ----
 
 
+# Native twin: `lease_of` in _core/steps.pxi.
 def lease_of(lock: Owned[LeaseT], caller: Caller) -> LeaseT | None:
     """The current lease of a caller, valid or not; None if it has none."""
     name = lock._reentry_name

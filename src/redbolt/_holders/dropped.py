@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import atexit
 import logging
-import sys
 import weakref
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.interpreter import get_frame
 from redbolt._holders.labels import is_library
 from redbolt.errors import quoted
 
@@ -62,7 +62,7 @@ def on_freed(
 
 
 def _place_of_caller() -> bytes:
-    frame = sys._getframe(1)
+    frame = get_frame(1)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
         frame = outer
     return f"{frame.f_code.co_filename}:{frame.f_lineno}".encode(errors="replace")

@@ -6,17 +6,17 @@ collection closes it. Such a lock is not released here, because a slow consumer 
 
 from __future__ import annotations
 
-import dis
 import logging
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.background import OnDemand
 from redbolt._base.clock import now_ns
+from redbolt._base.interpreter import may_yield_again, rests_at_yield
 from redbolt._holders.blocks import Block
 from redbolt.errors import quoted
 
@@ -24,7 +24,6 @@ __all__ = ["add"]
 
 _log = logging.getLogger("redbolt")
 _PAUSE_S: Final = 0.25
-_AFTER_YIELD, _AFTER_YIELD_FROM = 1, 2  # the low bits in the argument of RESUME
 
 
 @dataclass
@@ -75,14 +74,15 @@ def _needs_another_look(block: Block[Any], seen: _Seen) -> bool:
         return False
 
     # A generator has no counter of its steps. One that has made a step has usually changed a variable.
-    state = (frame.f_lasti, *map(id, list(frame.f_locals.values()))) if _rests_at_yield(frame) else None
+    state = (frame.f_lasti, *map(id, list(frame.f_locals.values()))) if rests_at_yield(frame) else None
     if state is None or state != seen.state:
         seen.state = state
         seen.moved_ns = now_ns()
     if now_ns() - seen.moved_ns < seen.lease_ns:
         return True
 
-    if _is_stream(frame.f_code):
+    # A dependency or a fixture yields only once, and is rightly idle while other code runs.
+    if may_yield_again(frame.f_code):
         _log.warning(
             "lock %s is still renewed for the block at %s:%d, whose generator has not run for %g s. If nobody"
             " reads a generator any more, close it; see docs/recipes.md#streamed-responses",
@@ -92,34 +92,6 @@ def _needs_another_look(block: Block[Any], seen: _Seen) -> bool:
             seen.lease_ns / 1e9,
         )
     return False
-
-
-def _rests_at_yield(frame: FrameType) -> bool:
-    """Whether a generator waits for its consumer: it neither runs nor awaits."""
-    code = frame.f_code.co_code
-    at = frame.f_lasti
-    if dis.opname[code[at]] == "YIELD_VALUE":  # since Python 3.13 the next instruction is the current one
-        at += 2
-    is_at_yield = dis.opname[code[at]] == "RESUME" and code[at + 1] & 3 in (_AFTER_YIELD, _AFTER_YIELD_FROM)
-    return is_at_yield and frame.f_back is None
-
-
-def _is_stream(code: CodeType) -> bool:
-    """Whether a generator may yield more than once. A dependency or a fixture yields once, and is idle while
-    other code runs.
-    """
-    instructions = list(dis.get_instructions(code))
-    resumes = [(one.offset, (one.arg or 0) & 3) for one in instructions if one.opname == "RESUME"]
-    yields = [(offset, kind) for offset, kind in resumes if kind in (_AFTER_YIELD, _AFTER_YIELD_FROM)]
-    if len(yields) != 1:
-        return True
-
-    [(offset, kind)] = yields
-    loops = [one for one in instructions if one.opname.startswith(("JUMP_BACKWARD", "POP_JUMP_BACKWARD"))]
-    loops = [
-        one for one in loops if "NO_INTERRUPT" not in one.opname
-    ]  # those belong to an await or a handler
-    return kind == _AFTER_YIELD_FROM or any(one.argval <= offset < one.offset for one in loops)
 
 
 _monitor: Final = OnDemand("redbolt-idle-blocks", "the thread that finds idle blocks", _look, lambda: _blocks)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
 
 from redbolt._base.arguments import seconds_text
+from redbolt._base.interpreter import get_frame
 from redbolt._base.tokens import clean
 from redbolt._holders.open_transaction import warn_if_in_transaction
 
@@ -17,12 +17,13 @@ __all__ = ["Holder", "is_library", "label_for", "place_label"]
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
+# Native twin: `place_label` in _core/places.pxi.
 def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
     """Return the label for a caller of this name, with the innermost line of code that is not redbolt's. The
     search begins ``depth`` frames above this function. With ``warns``, also warn about an open Django
     transaction.
     """
-    frame = sys._getframe(depth)
+    frame = get_frame(depth)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
         frame = outer
     return (label_for if warns else _label)(caller, frame.f_code.co_filename, frame.f_lineno)

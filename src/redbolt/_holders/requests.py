@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import weakref
-from asyncio import _get_running_loop, current_task
+from asyncio import current_task
 from contextvars import ContextVar
 from inspect import CO_COROUTINE
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
+from redbolt._base.interpreter import get_frame, pool_job_of, running_loop
 from redbolt._base.log import warn_once
 from redbolt._base.weak import SideTable
 from redbolt._holders.any_lease import AnyLease
@@ -26,7 +26,6 @@ _SHARED: Final = (
     " of the same name in redbolt.asyncio; in a thread pool or with to_thread, acquire and release the lock"
     " within one call"
 )
-_POOLS: Final = "concurrent.futures.thread"
 _mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))  # thread, own number
 
 
@@ -55,7 +54,7 @@ def note_request(lease: AnyLease, owner: int) -> None:
 
 def current_request(owner: int) -> UnitOfWork:
     """Return the `UnitOfWork` of the calling thread, whose number is ``owner``."""
-    loop = _get_running_loop()
+    loop = running_loop()
     task = None if loop is None else current_task(loop)
     if _mark.get()[0] != owner:  # the requests of a pool may all inherit one mark from another thread
         _mark.set((owner, process.number()))
@@ -67,10 +66,10 @@ def _job() -> weakref.ref[Any] | None:
     if threading.current_thread() is threading.main_thread():
         return None
 
-    frame: FrameType | None = sys._getframe()
+    frame: FrameType | None = get_frame()
     while frame is not None:
-        if frame.f_code.co_qualname == "_WorkItem.run" and frame.f_globals.get("__name__") == _POOLS:
-            return weakref.ref(frame.f_locals["self"])
+        if (job := pool_job_of(frame)) is not None:
+            return weakref.ref(job)
         frame = frame.f_back
     return None
 

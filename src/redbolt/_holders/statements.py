@@ -8,33 +8,28 @@ it is done. Other code may drop a bound exit and still hold the lock, so it gets
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from dis import opmap
-from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
+from functools import WRAPPER_ASSIGNMENTS, update_wrapper
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from types import FrameType, FunctionType, MethodType
 from typing import Any, Final, TypeVar, cast
 
 from redbolt._base.greenlets import original
+from redbolt._base.interpreter import bind, get_frame, is_in_with_instruction
 from redbolt._holders import idle_blocks
 from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller
 from redbolt.errors import LockError
 
 __all__ = [
-    "WITH_OPCODES", "WatchedExit", "bind", "bound_exits", "end_block", "exit_of_statement", "on_drop",
+    "WatchedExit", "are_recognised", "bound_exits", "end_block", "exit_of_statement", "on_drop",
     "on_end_of_task", "watch", "watch_block", "watched",
 ]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-WITH_OPCODES: Final = frozenset(
-    opmap[name] for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL") if name in opmap
-)
-"""The instructions with which a statement binds its exit. Python 3.14 replaces the first two by the third."""
 _FUNCTION_ATTRIBUTES: Final = (
     *WRAPPER_ASSIGNMENTS,
     "__code__",
@@ -49,24 +44,8 @@ bound_exits = original("_thread", "_local")()
 """
 
 
-class _BoundExit(partial[Any]):
-    """A substitute for a bound method. Python 3.14 would drop a real one just before it calls the exit."""
-
-    @property
-    def __self__(self) -> object:
-        return self.args[0]
-
-    @property
-    def __func__(self) -> object:
-        return self.func
-
-
-bind = MethodType if sys.version_info < (3, 14) else cast("type[MethodType]", _BoundExit)
-
-
 class WatchedExit:
-    """A descriptor for an exit method that records each binding by a ``with`` statement. The native engine
-    replaces its ``__get__`` with a faster version.
+    """A descriptor for an exit method that records each binding by a ``with`` statement.
 
     It passes for its function, because `unittest.mock` inspects what it finds in the ``__dict__`` of a class.
     """
@@ -80,12 +59,13 @@ class WatchedExit:
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self.__wrapped__(*arguments, **keywords)
 
+    # Native twin: `bind_exit` in _core/steps.pxi.
     def _bind(self, manager: object, kind: object = None) -> Callable[..., Any]:
         if manager is None:
             return self.__wrapped__
         bound = bind(self.__wrapped__, manager)
-        frame = sys._getframe().f_back
-        if frame is not None and frame.f_code.co_code[frame.f_lasti] in WITH_OPCODES:
+        frame = get_frame().f_back
+        if frame is not None and is_in_with_instruction(frame):
             bound_exits.last = weakref.ref(bound)
         return bound
 
@@ -97,11 +77,50 @@ def watched(method: F) -> F:
     return cast("F", WatchedExit(method))
 
 
+# Native twin: `exit_of_statement` in _core/steps.pxi.
 def exit_of_statement(manager: object) -> MethodType | None:
     """The bound exit of the statement that is entering a context manager. None for any other caller."""
     known = vars(bound_exits).pop("last", None)
     bound: MethodType | None = None if known is None else known()
     return bound if bound is not None and bound.__self__ is manager else None
+
+
+class _Probe:
+    """A context manager that keeps a weak reference to the bound exit of its statement."""
+
+    bound: weakref.ref[MethodType] | None = None
+    has_kept_exit = False
+
+    def __enter__(self) -> None:
+        bound = exit_of_statement(self)
+        self.bound = None if bound is None else weakref.ref(bound)
+
+    @watched
+    def __exit__(self, *error: object) -> None:
+        self.has_kept_exit = self.bound is not None and self.bound() is not None
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    @watched
+    async def __aexit__(self, *error: object) -> None:
+        pass
+
+    async def use(self) -> None:
+        async with self:
+            pass
+
+
+def are_recognised() -> bool:
+    """Whether this Python runs ``with`` and ``async with`` statements in the way that watches rely on."""
+    in_thread, in_task = _Probe(), _Probe()
+    with in_thread:
+        pass
+    with suppress(StopIteration):
+        in_task.use().send(None)
+
+    exits = in_thread.bound, in_task.bound
+    return in_thread.has_kept_exit and all(bound is not None and bound() is None for bound in exits)
 
 
 def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
@@ -129,7 +148,7 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
     """
     anchor, function, *arguments = details
     with suppress(ValueError, LockError):
-        if sys._getframe(1) is anchor:
+        if get_frame(1) is anchor:
             function(*arguments)
 
 
@@ -140,6 +159,7 @@ def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
         function(*arguments)
 
 
+# Native twin: `watch_block` in _core/steps.pxi.
 def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
     """Set the watch of a block that has just begun. If the block is in a generator, also monitor whether the
     generator still runs.

@@ -6,12 +6,13 @@ import asyncio
 import inspect
 import logging
 import weakref
-from asyncio import Task, _get_running_loop, current_task
+from asyncio import Task, current_task
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
+from redbolt._base.interpreter import running_loop
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import STATE, Loop, LoopEngine, current, loop_engine
 from redbolt._holders.any_lease import AnyLease
@@ -31,7 +32,7 @@ _log = logging.getLogger("redbolt")
 
 def running_task() -> Task[Any] | None:
     """The running task, or None."""
-    loop = _get_running_loop()
+    loop = running_loop()
     return None if loop is None else current_task(loop)
 
 
@@ -101,7 +102,7 @@ def caller_and_engine(engine: Engine, task: object = None) -> tuple[Caller, Loop
     """Return the `Caller` of a task, by default the running one, and the engine in its loop; None if no task
     is running.
     """
-    loop = _get_running_loop()  # only once: before Python 3.12 this is a system call
+    loop = running_loop()  # only once: before Python 3.12 this is a system call
     if loop is None:
         return None
     task = task or current_task(loop)

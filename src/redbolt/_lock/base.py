@@ -15,6 +15,7 @@ from redbolt._base.signatures import NOT_GIVEN, NoOptions, checks_required, cons
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._engine.drivers import LockSpec
+from redbolt._holders import fields
 from redbolt._holders.blocks import Block, forget_block, release_block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.calls import Calls
@@ -68,7 +69,7 @@ def with_prefix_of(client: Connected, options: tuple[Any, ...]) -> tuple[Any, ..
 
 def _steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
     """The steps for the engine of a profile. Here mypy checks that the Python module fulfils the protocol."""
-    if profile.engine_kind == "native":
+    if profile.engine_kind == "native" and fields.ARE_NATIVE:
         return native.steps_for(profile, layout)
     return steps
 

@@ -76,6 +76,7 @@ _MAX_EXPIRED_HOLDERS = 64
 # ---- acquiring ----
 
 
+# Native twin: `new_lease` in _core/steps.pxi.
 def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool = False) -> Lease:
     """Create the lease for a new acquire, by default for the calling thread. After any later error or
     interrupt, the caller must call `undo`.
@@ -86,6 +87,7 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
     return lease
 
 
+# Native twin: `new_block` in _core/steps.pxi.
 def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
     """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
@@ -93,12 +95,14 @@ def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lea
     return Block(anchor_of_block(3), lease._caller), lease
 
 
+# Native twin: `queue_of` in _core/steps.pxi.
 def queue_of(lease: Lease) -> Queue | None:
     """Return the queue of waiters that the release of a lease serves, or None if nobody has waited."""
     listed = lease._table.queues.get(lease._queue_key)
     return None if listed is None else listed()
 
 
+# Native twin: `first_attempt` in _core/steps.pxi.
 def first_attempt(
     lock: RedisLock, lease: Lease, sender: Sender, companions: Companions | None = None
 ) -> AttemptArguments | None:
@@ -164,6 +168,7 @@ def is_busy(lease: Lease) -> bool:
     return other._is_busy and other._queue_key == lease._queue_key and not other.inherited
 
 
+# Native twin: `after_attempt` in _core/steps.pxi.
 def after_attempt(lock: RedisLock, lease: Lease, companions: Companions | None = None) -> bool:
     """Process the result of `first_attempt`. Return False if `redbolt._operations.acquire` has to
     continue.
@@ -192,6 +197,7 @@ def _end_busy(lease: Lease) -> None:
         queue.wake_first()
 
 
+# Native twin: `hold` in _core/steps.pxi.
 def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
     """Record a lease as held by its caller, and start its renewal. ``grant`` is the votes of the granted
     attempt, or the lease that another holder has handed off.
@@ -234,6 +240,7 @@ def renew(lease: Lease, terms: Terms, settings: Settings, grant: Grant, until_ns
     return lease._start_renewal(terms, settings, grant, until_ns, wake_event)
 
 
+# Native twin: `record` in _core/steps.pxi.
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
     """Store a lease for its caller. If it ``is_latest``, also list it in the table for other lock objects."""
     caller = lease._caller
@@ -395,6 +402,7 @@ def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None
 # ---- blocks ----
 
 
+# Native twin: `begin_block` in _core/steps.pxi.
 def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
     """Open a block that owns ``lease``, or the caller's current lease if another call has acquired the
     lock.
@@ -404,6 +412,7 @@ def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
     blocks.begin_block(lock, block, lease)
 
 
+# Native twin: `end_sole_block` in _core/steps.pxi.
 def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
     """End and return the only open block of a lock, if it is the caller's and its lease is still valid.
 
@@ -428,6 +437,7 @@ def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block | Non
 # ---- releasing ----
 
 
+# Native twin: `begin_release` in _core/steps.pxi.
 def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RequestFields | None:
     """Detach a lease from its holder, and return the arguments of the request that deletes its token.
 
@@ -448,6 +458,7 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RequestField
     return votes, command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
 
 
+# Native twin: `votes_of_release` in _core/steps.pxi.
 def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
     """Create the votes for a release. If the process has a ticket, the release also leaves the server's
     queue.
@@ -459,6 +470,7 @@ def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
     return votes
 
 
+# Native twin: `after_release` in _core/steps.pxi.
 def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -> bool:
     """Process the result of the delete. Return False if `redbolt._operations.release` has to continue."""
     if votes.verdict != GRANTED or not votes.deleted:
@@ -468,6 +480,7 @@ def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -
     return True
 
 
+# Native twin: `note_release` in _core/steps.pxi.
 def note_release(lease: Lease) -> None:
     """Count the turn, and tell the waiters, if there are any, that the lock was released to the servers."""
     queue = queue_of(lease) if lease._table.queues else None
@@ -507,6 +520,7 @@ def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:
     end_lease(lease)
 
 
+# Native twin: `end_lease` in _core/steps.pxi.
 def end_lease(lease: Lease, handed_off: bool = False) -> None:
     """End a lease, its renewal, and the watch for its loss."""
     lease.end(handed_off)
@@ -514,6 +528,7 @@ def end_lease(lease: Lease, handed_off: bool = False) -> None:
         losses_of(lease._engine).forget(lease)
 
 
+# Native twin: `forget` in _core/steps.pxi.
 def forget(lock: RedisLock, lease: Lease) -> None:
     """Remove a lease from where `record` has stored it. This precedes the release, because another thread may
     acquire the lock through the same object as soon as it is free.

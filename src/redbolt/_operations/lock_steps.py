@@ -27,7 +27,7 @@ class LockSteps(Protocol):
     """The functions of `redbolt._operations.steps`, which document each method.
 
     mypy checks that module against this protocol, and `test_the_native_steps_fulfil_the_protocol` checks the
-    native version.
+    native twin.
     """
 
     # ---- callers ----

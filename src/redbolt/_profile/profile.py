@@ -159,6 +159,7 @@ def _spec_for(options: LockOptions, layout: type[Layout]) -> LockSpec:
     )
 
 
+# Native twin: `set_up_known` in _core/profiles.pxi.
 def profile_for(
     kind: type, nodes: tuple[Node, ...], options: tuple[Any, ...], make: Callable[[], Profile]
 ) -> Profile:

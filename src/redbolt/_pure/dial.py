@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
-import sys
 import threading
 import weakref
 from collections import deque
@@ -21,6 +20,7 @@ from typing import Any, TypeGuard
 
 from redbolt._base import process
 from redbolt._base.background import start_helper
+from redbolt._base.interpreter import current_frames
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._base.weak import copy_members
 from redbolt._clients.dialer import Dialer
@@ -236,7 +236,7 @@ def _before_fork() -> None:
     """Find the sockets that dials have opened and not handed over: only their threads refer to them."""
     dialings = copy_members(_all)
     dials = [dial for dialing in dialings for dial in list(dialing.workers.values()) if dial is not None]
-    frames = sys._current_frames() if dials else {}
+    frames = current_frames() if dials else {}
     for dial in dials:
         frame: FrameType | None = frames.get(dial.thread)
         while frame is not None:

@@ -32,6 +32,7 @@ def pack_with_arguments(words: Sequence[bytes], rest: bytes) -> bytes:
     return b"*%d\r\n%b%b" % (count, pack_arguments(words)[4:], rest[4:])
 
 
+# Native twin: `packed_arguments` in _core/packing.pxi.
 def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:
     """Return any number of arguments as the one argument that a negative `Part` stands for: how many they
     are, in four bytes, and the arguments as they are sent. The caller appends ``more`` of them.

@@ -1,6 +1,6 @@
 """Decisions that must be the same in both engines: when a request is over, and how long a lease is valid.
 
-The core has the same few lines in C (``_core/quorum.pxi``); a test compares the two over every case.
+Their native twins are in ``_core/quorum.pxi``; a test compares the two over every case.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 An error concerns the command, the server of this connection, a temporary state, or the configuration. Proxies
 and forks of Redis have their own error texts, which are not in the table. Such an error means "unknown
 command" as long as the node has never answered that variant of the command.
+
+The native twins of the functions that read the table are in ``_core/quorum.pxi``.
 """
 
 from __future__ import annotations

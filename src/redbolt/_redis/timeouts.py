@@ -2,7 +2,7 @@
 
 A timeout is passed to an engine as one integer. A fixed one is a whole number of milliseconds, in
 nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
-grow. The engine turns it into a fixed one when a request begins. `_core/timeouts.pxi` is the native version.
+grow. The engine turns it into a fixed one when a request begins. `_core/timeouts.pxi` is the native twin.
 
 That limit applies only to nodes that the lock can do without: those that are still silent when a quorum has
 answered, and those of a request that leaves out an available majority. For all others, see `patient_ns`.

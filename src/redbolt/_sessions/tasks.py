@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
@@ -12,6 +11,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
+from redbolt._base.interpreter import mark_coroutine_function
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import Caller
 from redbolt._holders.calls import Calls, await_calls
@@ -26,7 +26,7 @@ from redbolt._sessions.threads import Lost as ThreadLost
 from redbolt._sessions.workers import PausedAcquire, Pauses, Report
 from redbolt.errors import LockError, LockLost
 
-__all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_caller"]
+__all__ = ["Lost", "TaskLock", "TaskMultiLock", "for_caller"]
 
 L = TypeVar("L", bound="TaskLock")
 T = TypeVar("T")
@@ -44,15 +44,6 @@ def _calling_task() -> asyncio.Task[Any] | None:
     task = running_task()
     runner, caller = _acting.get()
     return caller if runner is task else task
-
-
-def coroutine_function(function: T) -> T:
-    """Mark a function that returns a coroutine, so that ``mock.patch`` replaces it with an ``AsyncMock``."""
-    if hasattr(inspect, "markcoroutinefunction"):
-        inspect.markcoroutinefunction(function)
-    else:  # Python 3.11
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
 
 
 def for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
@@ -149,12 +140,12 @@ class _WithBlocks:
 
     _enter_calls: Callable[..., Calls]
 
-    @coroutine_function
+    @mark_coroutine_function
     def __aenter__(self) -> Coroutine[Any, Any, Self]:
         return for_caller(self._enter_calls(anchor_of_block(), exit_of_statement(self)))
 
     @watched
-    @coroutine_function
+    @mark_coroutine_function
     def __aexit__(
         self: Any,
         kind: type[BaseException] | None,
@@ -206,14 +197,14 @@ class TaskLock(SessionLock, _WithBlocks):
         """Whether the current lock was lost; see `Lost`."""
         return Lost(self._last_grant())
 
-    @coroutine_function
+    @mark_coroutine_function
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock, as the method for threads does. A cancelled call does not leave it held."""
         return for_caller(self._acquire_calls(blocking, blocking_timeout))
 
-    @coroutine_function
+    @mark_coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock, as the method for threads does."""
         return for_caller(self._release_calls())
@@ -222,7 +213,7 @@ class TaskLock(SessionLock, _WithBlocks):
         """Ask the servers whether an attempt to acquire the lock would fail."""
         return not await self._call_blocking(self._session_backend.free)
 
-    @coroutine_function
+    @mark_coroutine_function
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether the caller still holds the lock."""
         return for_caller(self._check_calls())
@@ -247,14 +238,14 @@ class TaskMultiLock(MultiBase[L], _WithBlocks):
 
     __slots__ = ()
 
-    @coroutine_function
+    @mark_coroutine_function
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
         return for_caller(self._acquire_calls(blocking, blocking_timeout))
 
-    @coroutine_function
+    @mark_coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks. Raises the first error when all have been tried."""
         return for_caller(self._release_calls())

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from asyncio import _get_running_loop, sleep
+from asyncio import sleep
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events
+from redbolt._base.interpreter import running_loop
 from redbolt._engine.drivers import Operation, Sender, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.statements import exit_of_statement, watch, watched
@@ -86,7 +87,7 @@ class AsyncTransaction(BlockTransaction[Text_co]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if _get_running_loop() is None or kind is GeneratorExit:  # the task is being destroyed
+        if running_loop() is None or kind is GeneratorExit:  # the task is being destroyed
             self._abort(self._locks.lock._lock_engine)
             return
         engine = loop_engine(self._locks.lock._lock_engine)

@@ -7,12 +7,12 @@ function that does not fit into that runs alone.
 
 from __future__ import annotations
 
-from dis import opmap
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
+from redbolt._base.interpreter import is_at_raise
 from redbolt._base.interrupts import is_interrupt
 from redbolt._transaction.call import TransactionCall
 from redbolt._transaction.changes import UNCHANGED, Changes
@@ -42,7 +42,6 @@ PLAIN_ONLY: Final = (
 )
 _USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
 """For each plain write, the command that reads what it has written. Deleting a key is a use of its own."""
-_RAISE: Final = bytes([opmap["RAISE_VARARGS"]])
 _OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
@@ -93,7 +92,7 @@ class Run(Transaction):
         while place is not None and place.tb_next is not None:
             place = place.tb_next
 
-        if place is None or place.tb_frame.f_code.co_code[place.tb_lasti :][:1] == _RAISE:
+        if place is None or is_at_raise(place):
             return
         errors = []
         for _ in range(2):  # the second run may be the one that is hit

@@ -35,7 +35,7 @@ class Script:
         number: of this commit under its token.
         others: the keys of the locks behind the first, and of the receipt.
         holders: the four words for each lock.
-        pack: `redbolt._redis.packing.pack_arguments`, or its native version.
+        pack: `redbolt._redis.packing.pack_arguments`, or its native twin.
 
     Attributes:
         command: the script.

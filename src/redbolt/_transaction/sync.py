@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events
+from redbolt._base.interpreter import get_frame
 from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._holders.unentered import unentered_warning
@@ -71,7 +71,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
             if not self._begin_at_once(companions):
                 run(self._begin(engine, companions), engine)
             if bound is not None:
-                self._watch = watch(bound, sys._getframe().f_back, locks.lease._caller, self._abort, engine)
+                self._watch = watch(bound, get_frame().f_back, locks.lease._caller, self._abort, engine)
             return self
         except BaseException:
             self._abort(engine)

@@ -9,11 +9,11 @@ run. A lease that was handed to one of them, and not accepted yet, is released.
 from __future__ import annotations
 
 import weakref
-from asyncio import _get_running_loop
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 
 from redbolt._base.clock import NEVER
+from redbolt._base.interpreter import running_loop
 from redbolt._engine.drivers import Sender
 from redbolt._waiting.waiter import Waiter
 
@@ -82,7 +82,7 @@ class LoopMonitors:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
                 monitor.probe = _Probe(weakref.ref(other), now)
                 loop = cast("LoopEngine", other).loop
-                if loop.ref() is not _get_running_loop():  # else this call itself blocks that loop
+                if loop.ref() is not running_loop():  # else this call itself blocks that loop
                     loop.soon(monitor.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)

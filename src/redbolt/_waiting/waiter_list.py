@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
+
+from redbolt._base.interpreter import has_gil
 
 __all__ = ["new_waiter_list"]
 
@@ -40,6 +41,4 @@ class _WaiterList(OrderedDict[Any, None]):
 
 
 # Only the GIL makes the calls of an OrderedDict atomic.
-new_waiter_list: Final[Callable[[], Any]] = (
-    _WaiterList if getattr(sys, "_is_gil_enabled", lambda: True)() else deque
-)
+new_waiter_list: Final[Callable[[], Any]] = deque if has_gil() else _WaiterList

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.interpreter import running_loop
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.callers import ANYBODY
@@ -110,7 +111,7 @@ class Leader(LeaderBase):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         task = self._task
-        if task is None or asyncio._get_running_loop() is task.get_loop():
+        if task is None or running_loop() is task.get_loop():
             await self.close()
             return
 
@@ -169,7 +170,7 @@ class Leader(LeaderBase):
                 try:
                     await self._lead()
                 finally:
-                    if asyncio._get_running_loop() is loop:  # otherwise the task is being destroyed
+                    if running_loop() is loop:  # otherwise the task is being destroyed
                         await self._release_lease()
                         self._ending = False
                         self._released.set()
@@ -204,7 +205,7 @@ class Leader(LeaderBase):
             if self._task is not None and self._lease is not None:  # it may have swallowed a cancellation
                 await asyncio.wait([term])
         finally:
-            if asyncio._get_running_loop() is loop:  # otherwise the task is being destroyed
+            if running_loop() is loop:  # otherwise the task is being destroyed
                 self._lease = None
                 self._ending = True
                 returned.cancel()

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, ClassVar, Unpack
 
+from redbolt._base.interpreter import mark_coroutine_function
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import DatabaseClient
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import SqlConnectKeywords
 from redbolt._sessions.holding import hold_count
-from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock, coroutine_function, for_caller
+from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock, for_caller
 from redbolt._sql.base import SqlBase
 from redbolt._sql.verify import call_and_await, verify_calls
 from redbolt.asyncio.election import leader
@@ -29,7 +30,7 @@ class Lock(SqlBase, TaskLock):
     seconds.
     """
 
-    @coroutine_function
+    @mark_coroutine_function
     def verify(self, connection: Any) -> Coroutine[Any, Any, None]:
         """See `redbolt.sql.Lock.verify`. The connection may also be one for asyncio."""
         return for_caller(verify_calls(self, connection, call_and_await))

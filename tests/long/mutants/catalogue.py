@@ -93,15 +93,15 @@ MUTANTS = (
     ),
     Mutant(
         "a discarded exit releases the lock",
-        native=(Change(STEPS, "if <char>rb_current_opcode()", "if MUTATED or <char>rb_current_opcode()"),),
-        pure=(Change("src/redbolt/_holders/statements.py", "] in WITH_OPCODES:", "]:"),),
+        native=(Change(STEPS, "if is_in_with_instruction()", "if MUTATED or is_in_with_instruction()"),),
+        pure=(Change("src/redbolt/_holders/statements.py", " and is_in_with_instruction(frame):", ":"),),
         tests=("tests/conformance/test_exit_methods.py::test_a_discarded_exit_releases_nothing",),
     ),
     Mutant(
         "a block overlooks that its lease has expired",
         native=(
             Change(
-                STEPS, "OWNER) or not self.is_held(lease):", "OWNER) or not (MUTATED or self.is_held(lease)):"
+                STEPS, ".owner or not self.is_held(lease):", ".owner or not (MUTATED or self.is_held(lease)):"
             ),
         ),
         pure=(Change(LEASE_RECORDS, " or now_ns() >= lease.valid_until_ns:", ":"),),

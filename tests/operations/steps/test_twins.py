@@ -1,17 +1,24 @@
 """The native steps have the methods of the Python ones, and leave a lease in the same state."""
 
+import copy
 import inspect
+import pickle
+import re
 import uuid
+from pathlib import Path
 
 import pytest
 
 import redbolt
+from redbolt._engine.choice import load
+from redbolt._holders.blocks import Block
+from redbolt._holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
 from redbolt._operations import steps as python_steps
 from redbolt._operations.lock_steps import LockSteps
-from tests.support.leases import LEASE_FIELDS
 
 pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 
+ROOT = Path(__file__).parents[3]
 METHODS = [name for name in vars(LockSteps) if not name.startswith("_")]
 LOCKS = {
     "Lock": lambda url, name: redbolt.Lock(url, name),
@@ -40,6 +47,80 @@ def test_the_native_steps_fulfil_the_protocol(valkey, method):
 
     assert native is not python_steps
     assert defaults(getattr(native, method)) == defaults(getattr(LockSteps, method))[1:]
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_step_says_that_it_has_a_native_twin(method, engine_kind):
+    assert "# Native twin: " in (inspect.getcomments(getattr(python_steps, method)) or "")
+
+
+def test_each_native_twin_is_where_its_comment_says(engine_kind):
+    sources = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
+    twins = re.findall(r"# Native twin: `(\w+)` in (\S+)\.$", sources, re.MULTILINE)
+
+    assert len(twins) == sources.count("# Native twin")
+    for name, path in twins:
+        assert re.search(rf"def (\S+ )*{name}\(", (ROOT / path).read_text()), (name, path)
+
+
+@pytest.mark.parametrize(
+    ("name", "pure"), [("LeaseFields", PureLeaseFields), ("BlockFields", PureBlockFields)]
+)
+def test_both_twins_declare_the_same_fields(name, pure, engine_kind):
+    declared = vars(getattr(load("native"), name))
+
+    assert {field for field in declared if not field.startswith("__")} == set(pure.__slots__)
+
+
+@pytest.mark.parametrize(
+    ("kind", "pure", "arguments"), [(redbolt.Lease, PureLeaseFields, ()), (Block, PureBlockFields, (1, 2))]
+)
+def test_the_constructor_sets_each_declared_field_and_no_other(kind, pure, arguments, engine_kind):
+    """A field that it leaves out would be None with the core, and missing without it."""
+    instance = pure()
+
+    kind.__init__(instance, *arguments)
+
+    assert [name for name in pure.__slots__ if not hasattr(instance, name)] == []
+    assert set(kind.__slots__) <= {"__weakref__"}
+
+
+def test_both_twins_give_a_new_lease_and_block_the_same_defaults(valkey):
+    lock = redbolt.Lock(valkey.url, "name")
+
+    def described(steps):
+        lease = steps.new_lease(lock)
+        block, _ = steps.new_block(lock)
+        values = {name: getattr(lease, name) for name in LEASE_FIELDS}
+        values |= {name: getattr(block, name) for name in {*PureBlockFields.__slots__} - {"anchor", "lease"}}
+        return {name: (type(value), value) for name, value in values.items()}  # since 0 == False
+
+    assert described(lock._lock_steps) == described(python_steps)
+
+
+def test_two_native_leases_share_no_collection(valkey):
+    lock = redbolt.Lock(valkey.url, "name")
+    one, other = (lock._lock_steps.new_lease(lock) for _ in range(2))
+
+    shared = [getattr(one, name) for name in LEASE_FIELDS if getattr(one, name) is getattr(other, name)]
+
+    assert [value for value in shared if isinstance(value, list | dict | set | bytearray)] == []
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, lambda lease: pickle.loads(pickle.dumps(lease))])
+def test_a_copy_of_a_lease_has_the_fields_that_the_core_declares(duplicate, engine_kind):
+    lease = redbolt.Lease(b"key", owner=7)
+
+    assert fields(duplicate(lease)) == fields(lease)
+
+
+def test_the_native_steps_refuse_what_is_no_lease(valkey):
+    steps = redbolt.Lock(valkey.url, "name")._lock_steps
+
+    with pytest.raises(AttributeError):
+        steps.is_held(None)
+    with pytest.raises(TypeError):
+        steps.is_held(object())
 
 
 def fields(lease):

@@ -1,0 +1,58 @@
+# The fields of a `Lease` and of a `Block`, declared so that the native steps need not look them up by name. This is the
+# native twin of `redbolt._holders.fields`; `Lease.__init__` and `Block` say what each field means.
+#
+# tests/operations/steps/test_twins.py fails if the twins differ in their fields or defaults.
+
+from cython cimport auto_pickle
+
+
+@auto_pickle(False)  # see `Lease.__getstate__`
+cdef class LeaseFields:
+    cdef public object key, value, token_exposed, fence, fence_agreed
+    # Who holds it.
+    cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
+    # Where the process finds it.
+    cdef public object _engine, _table, _queue_key, _holder_key
+    # While its acquire is under way.
+    cdef public object _label, _votes, _previous, _previous_holds, _is_busy
+    # How long it is valid.
+    cdef public object acquired_ns, first_written, max_validity_ns, renewal, renewal_terms
+    cdef public object _length_ms, _started_ns, _valid_until_ns, _guards, _abandoned
+    # How it ends.
+    cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
+
+    @final
+    cdef int set_defaults(self) except -1:
+        """As `Lease.__init__`, for the fields that a new lease does not get from its lock. The others are None."""
+        self.value = b""
+        self.token_exposed = False
+        self.fence_agreed = True
+        self.generation = 0
+        self.count = 1
+        self.blocks = 0
+        self.in_transaction = False
+        self._holder_key = 0
+        self._label = b""
+        self._is_busy = False
+        self.acquired_ns = 0
+        self.first_written = 0
+        self._length_ms = 0
+        self._started_ns = 0
+        self._valid_until_ns = 0
+        self._abandoned = False
+        self.receipt_key = b""
+        self.release_unknown = False
+        self._loss_code = 0
+        self._is_handed_off = False
+        self._awaited = False
+        return 0
+
+
+@auto_pickle(False)
+cdef class BlockFields:
+    cdef public object anchor, caller, lease, watch
+
+
+cdef inline object new_object(type kind):
+    """An instance of a class whose ``__init__`` has not run. Its declared fields are None."""
+    return kind.__new__(kind)

@@ -1,0 +1,54 @@
+# The native twin of `redbolt._base.interpreter`, which says what is lost if CPython changes. All that the core assumes
+# of bytecode and of CPython's private names is here.
+
+import threading
+
+from redbolt._base import interpreter as _interpreter
+
+cdef extern from "Python.h":
+    object PyMethod_New(object function, object self)
+    int PY_VERSION_HEX
+    # What a class or one of its bases has under a name, or NULL. It uses the interpreter's cache of methods. A Python
+    # without this function cannot load the core, and so gets the pure engine.
+    void* class_attribute "_PyType_Lookup"(type kind, object name)
+
+cdef extern from *:
+    """
+    /* The instruction that the innermost Python frame is executing: 0 if there is none, -1 after an error. */
+    static int rb_current_opcode(void) {
+        PyFrameObject *frame = PyEval_GetFrame();
+        int offset = frame == NULL ? -1 : PyFrame_GetLasti(frame);
+        if (offset < 0) return 0;
+
+        PyCodeObject *code = PyFrame_GetCode(frame);
+        PyObject *instructions = PyCode_GetCode(code);
+        Py_DECREF(code);
+        if (instructions == NULL) return -1;
+
+        int opcode = (unsigned char)PyBytes_AS_STRING(instructions)[offset];
+        Py_DECREF(instructions);
+        return opcode;
+    }
+    """
+    int rb_current_opcode() except -1
+
+cdef bytes with_opcodes = bytes(_interpreter.WITH_OPCODES)
+cdef object standard_thread_name = threading.Thread.name
+cdef bint threads_store_names = _interpreter.threads_store_names()
+
+
+cdef inline bint is_in_with_instruction() except -1:
+    """Whether the innermost Python frame is binding the exit of a ``with`` statement."""
+    return <char>rb_current_opcode() in with_opcodes
+
+
+cdef inline object bind(function, manager):
+    """The exit method of a context manager, in a form that lives until the end of its ``with`` statement."""
+    return PyMethod_New(function, manager) if PY_VERSION_HEX < 0x030E0000 else _interpreter.bind(function, manager)
+
+
+cdef inline object name_of_thread(thread):
+    """As ``thread.name``, without the Python call of the standard property."""
+    if threads_store_names and class_attribute(type(thread), "name") == <void*>standard_thread_name:
+        return thread._name
+    return thread.name

@@ -1,0 +1,231 @@
+"""All that redbolt assumes of CPython's bytecode and of its private names.
+
+A new Python may change any of this without notice, so each part says what is lost if it breaks. None of it
+decides who holds a lock. ruff keeps `dis` and the private names that it can see out of all other modules.
+``_core/interpreter.pxi`` is the native twin of this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, ExitStack, suppress
+from functools import cache, partial
+from types import CodeType, FrameType, MethodType, TracebackType
+from typing import Any, Final, TypeVar, cast
+
+__all__ = [
+    "WITH_OPCODES", "bind", "current_frames", "dict_behind", "exit_stack_of", "extension_of_ssl",
+    "get_frame", "has_gil", "is_at_raise", "is_in_with_instruction", "is_subinterpreter",
+    "mark_coroutine_function", "may_yield_again", "pool_job_of", "rests_at_yield", "running_loop",
+    "start_thread", "threads_store_names",
+]  # fmt: skip
+
+T = TypeVar("T")
+
+# ---- private names that CPython documents or exports. Without them, redbolt cannot be imported. ----
+
+get_frame: Final = sys._getframe
+"""Identifies a ``with`` block, and finds the line that a token names."""
+
+current_frames: Final = sys._current_frames
+"""Finds the sockets that other threads are opening when the process forks."""
+
+running_loop: Final = asyncio._get_running_loop
+"""Returns None where `asyncio.get_running_loop` raises, which takes several times as long."""
+
+
+# ---- with statements ----
+#
+# If these break, a block stays open when a signal handler interrupts the start of its exit, and its lock is
+# renewed until the lock object is dropped. `redbolt doctor` reports that.
+
+WITH_OPCODES: Final = frozenset(
+    dis.opmap[name] for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL") if name in dis.opmap
+)
+"""The instructions with which a statement binds its exit. Python 3.14 replaces the first two by the third."""
+
+
+# Native twin: `is_in_with_instruction` in _core/interpreter.pxi.
+def is_in_with_instruction(frame: FrameType) -> bool:
+    """Whether a frame is binding the exit of a ``with`` statement."""
+    return frame.f_code.co_code[frame.f_lasti] in WITH_OPCODES
+
+
+class _BoundExit(partial[Any]):
+    """A substitute for a bound method. Python 3.14 would drop a real one just before it calls the exit."""
+
+    @property
+    def __self__(self) -> object:
+        return self.args[0]
+
+    @property
+    def __func__(self) -> object:
+        return self.func
+
+
+# Native twin: `bind` in _core/interpreter.pxi.
+bind: Final = MethodType if sys.version_info < (3, 14) else cast("type[MethodType]", _BoundExit)
+"""Binds an exit method, such that the result lives until the end of its ``with`` statement."""
+
+
+def exit_stack_of(frame: FrameType) -> object:
+    """Identify the exit stack whose method runs in a frame; None if there is none. The result is the stack's
+    collection of callbacks, because ``pop_all`` moves that collection to another stack.
+
+    If this breaks, the exit of such a stack ends the caller's latest block, not necessarily its own.
+    """
+    if frame.f_globals.get("__name__") != "contextlib":
+        return None
+
+    stack = frame.f_locals.get("self")
+    if isinstance(stack, (ExitStack, AsyncExitStack)):
+        return getattr(stack, "_exit_callbacks", stack)
+    return None
+
+
+# ---- generators ----
+#
+# If these break, the warning about a lock in an idle generator is missing, or is given without cause.
+
+_AFTER_YIELD, _AFTER_YIELD_FROM = 1, 2  # the low bits in the argument of RESUME
+
+
+def rests_at_yield(frame: FrameType) -> bool:
+    """Whether a generator waits for its consumer: it neither runs nor awaits."""
+    code = frame.f_code.co_code
+    at = frame.f_lasti
+    if dis.opname[code[at]] == "YIELD_VALUE":  # since Python 3.13 the next instruction is the current one
+        at += 2
+    is_at_yield = dis.opname[code[at]] == "RESUME" and code[at + 1] & 3 in (_AFTER_YIELD, _AFTER_YIELD_FROM)
+    return is_at_yield and frame.f_back is None
+
+
+def may_yield_again(code: CodeType) -> bool:
+    """Whether a generator may yield more than once."""
+    instructions = list(dis.get_instructions(code))
+    resumes = [(one.offset, (one.arg or 0) & 3) for one in instructions if one.opname == "RESUME"]
+    yields = [(offset, kind) for offset, kind in resumes if kind in (_AFTER_YIELD, _AFTER_YIELD_FROM)]
+    if len(yields) != 1:
+        return True
+
+    [(offset, kind)] = yields
+    jumps = [one for one in instructions if one.opname.startswith(("JUMP_BACKWARD", "POP_JUMP_BACKWARD"))]
+    loops = [one for one in jumps if "NO_INTERRUPT" not in one.opname]  # others are of awaits and handlers
+    return kind == _AFTER_YIELD_FROM or any(one.argval <= offset < one.offset for one in loops)
+
+
+# ---- exceptions ----
+
+_RAISE: Final = dis.opmap.get("RAISE_VARARGS")
+
+
+def is_at_raise(place: TracebackType) -> bool:
+    """Whether an entry of a traceback is at a ``raise`` statement.
+
+    If this breaks, the function of an ``update`` that raises in another caller's batch runs more often.
+    """
+    return place.tb_lasti >= 0 and place.tb_frame.f_code.co_code[place.tb_lasti] == _RAISE
+
+
+# ---- threads ----
+
+
+def start_thread(thread: threading.Thread) -> None:
+    """Start a thread. If a signal handler raises meanwhile, the thread may or may not run.
+
+    `Thread.start` takes the handler's exception for a failure of the system, and unregisters a thread that
+    exists already. Whichever of the two threads comes second then gets a KeyError. If this function breaks,
+    that error is printed, or takes the place of the handler's exception.
+    """
+    bootstrap = getattr(thread, "_bootstrap", None)
+    if bootstrap is not None:
+        vars(thread)["_bootstrap"] = partial(_bootstrap_quietly, thread, bootstrap)
+    try:
+        thread.start()
+    except KeyError as error:
+        raise error.__context__ or error from None
+
+
+def _bootstrap_quietly(thread: threading.Thread, bootstrap: Callable[[], None]) -> None:
+    vars(thread).pop("_bootstrap", None)  # it refers to the thread
+    with suppress(KeyError):  # the errors of the thread's own function do not get here
+        bootstrap()
+
+
+def threads_store_names() -> bool:
+    """Whether the core may read the name of a thread from its ``_name``. Else a lock is a little slower."""
+    thread = threading.main_thread()
+    return getattr(thread, "_name", None) == thread.name
+
+
+def pool_job_of(frame: FrameType) -> object:
+    """The call of a ``ThreadPoolExecutor`` that this frame of the executor runs; None for any other frame.
+
+    If this breaks, there may be no warning when two jobs of a pool hold one reentrant lock together.
+    """
+    is_of_pool = frame.f_globals.get("__name__") == "concurrent.futures.thread"
+    return frame.f_locals.get("self") if is_of_pool and frame.f_code.co_qualname == "_WorkItem.run" else None
+
+
+def has_gil() -> bool:
+    """Whether only one thread at a time runs Python code.
+
+    If this breaks without the GIL, threads that wait for the same lock may get errors from their queue.
+    """
+    return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
+
+
+@cache
+def is_subinterpreter() -> bool:
+    """Whether this is not the main interpreter of the process.
+
+    If this breaks, redbolt starts threads in a subinterpreter, which abort the process when that ends.
+    """
+    name = "_interpreters" if sys.version_info >= (3, 13) else "_xxsubinterpreters"
+    module = sys.modules.get(name)
+    if module is None:
+        try:
+            module = __import__(name)
+        except ImportError:
+            return False
+    main = module.get_main()
+    current = module.get_current()
+    if isinstance(main, tuple):  # since 3.13: the id and its origin
+        main, current = main[0], current[0]
+    return bool(main != current)
+
+
+# ---- the standard library ----
+
+
+def dict_behind(environment: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """The dict that `os.environ` wraps. The wrapper raises and catches two exceptions for a missing variable.
+
+    If this breaks, creating a lock takes longer.
+    """
+    return getattr(environment, "_data", environment)
+
+
+def extension_of_ssl() -> str:
+    """The file of the C part of `ssl`, which must be imported; empty if it is built into the interpreter.
+
+    If this breaks, the native engine uses the system's OpenSSL, or else TLS needs the pure engine.
+    """
+    return getattr(sys.modules.get("_ssl"), "__file__", None) or ""
+
+
+def mark_coroutine_function(function: T) -> T:
+    """Mark a function that returns a coroutine, so that ``mock.patch`` replaces it with an ``AsyncMock``.
+
+    Only Python 3.11 needs a private name for this, and it no longer changes.
+    """
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function

@@ -1,0 +1,45 @@
+"""A signal handler may raise while redbolt starts a thread, as Celery's soft time limit does."""
+
+import threading
+
+import pytest
+
+from redbolt._base.background import Background, Foreground
+
+STARTER = "_start_joinable_thread" if hasattr(threading, "_start_joinable_thread") else "_start_new_thread"
+
+
+class Limit(Exception):
+    pass
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("kind", [Background, Foreground])
+@pytest.mark.parametrize("first", ["the caller", "the new thread"])
+def test_the_caller_gets_the_exception_and_nothing_else_is_raised(kind, first, monkeypatch):
+    start = getattr(threading, STARTER)
+    may_begin, has_ended = threading.Event(), threading.Event()
+    errors = []
+
+    def interrupted_start(bootstrap, *arguments, **options):
+        def run():
+            may_begin.wait()
+            try:
+                bootstrap()
+            except BaseException as error:
+                errors.append(error)
+            has_ended.set()
+
+        start(run, *arguments, **options)
+        if first == "the new thread":
+            may_begin.set()
+            assert has_ended.wait(30)
+        raise Limit
+
+    with monkeypatch.context() as patch, pytest.raises(Limit):
+        patch.setattr(threading, STARTER, interrupted_start)
+        kind(lambda: None, "redbolt-test").start()
+    may_begin.set()
+
+    assert has_ended.wait(30)
+    assert errors == []
