@@ -1,5 +1,5 @@
 # The fields of a `Lease` and of a `Block`, declared so that the native steps need not look them up by name. This is the
-# native twin of `redbolt._holders.fields`; `Lease.__init__` and `Block` say what each field means.
+# native twin of `redbolt._holders.fields`, which says what each field means.
 #
 # tests/operations/steps/test_twins.py fails if the twins differ in their fields or defaults.
 
@@ -21,16 +21,22 @@ cdef class LeaseFields:
     # How it ends.
     cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
 
+    def _set_defaults(self):
+        self.set_defaults()
+
     @final
     cdef int set_defaults(self) except -1:
-        """As `Lease.__init__`, for the fields that a new lease does not get from its lock. The others are None."""
+        """Give a new object the defaults that are not None."""
+        self.key = b""
         self.value = b""
         self.token_exposed = False
         self.fence_agreed = True
+        self.owner = 0
         self.generation = 0
         self.count = 1
         self.blocks = 0
         self.in_transaction = False
+        self._is_of_block = False
         self._holder_key = 0
         self._label = b""
         self._is_busy = False

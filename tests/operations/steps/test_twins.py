@@ -11,6 +11,7 @@ import pytest
 
 import redbolt
 from redbolt._engine.choice import load
+from redbolt._holders.any_lease import StoredLease
 from redbolt._holders.blocks import Block
 from redbolt._holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
 from redbolt._operations import steps as python_steps
@@ -72,30 +73,30 @@ def test_both_twins_declare_the_same_fields(name, pure, engine_kind):
     assert {field for field in declared if not field.startswith("__")} == set(pure.__slots__)
 
 
-@pytest.mark.parametrize(
-    ("kind", "pure", "arguments"), [(redbolt.Lease, PureLeaseFields, ()), (Block, PureBlockFields, (1, 2))]
-)
-def test_the_constructor_sets_each_declared_field_and_no_other(kind, pure, arguments, engine_kind):
-    """A field that it leaves out would be None with the core, and missing without it."""
-    instance = pure()
-
-    kind.__init__(instance, *arguments)
-
-    assert [name for name in pure.__slots__ if not hasattr(instance, name)] == []
-    assert set(kind.__slots__) <= {"__weakref__"}
+def described(instance, names):
+    return {name: (type(value := getattr(instance, name)), value) for name in names}  # since 0 == False
 
 
-def test_both_twins_give_a_new_lease_and_block_the_same_defaults(valkey):
+def test_both_twins_give_a_lease_the_same_defaults(engine_kind):
+    native, pure = load("native").LeaseFields(), PureLeaseFields()
+
+    native._set_defaults()
+    pure._set_defaults()
+
+    assert described(native, LEASE_FIELDS) == described(pure, LEASE_FIELDS)
+
+
+def test_both_twins_give_a_block_the_same_defaults(valkey):
     lock = redbolt.Lock(valkey.url, "name")
+    names = {*PureBlockFields.__slots__} - {"anchor", "lease"}
 
-    def described(steps):
-        lease = steps.new_lease(lock)
-        block, _ = steps.new_block(lock)
-        values = {name: getattr(lease, name) for name in LEASE_FIELDS}
-        values |= {name: getattr(block, name) for name in {*PureBlockFields.__slots__} - {"anchor", "lease"}}
-        return {name: (type(value), value) for name, value in values.items()}  # since 0 == False
+    (native, _), (pure, _) = lock._lock_steps.new_block(lock), python_steps.new_block(lock)
 
-    assert described(lock._lock_steps) == described(python_steps)
+    assert described(native, names) == described(pure, names)
+
+
+def test_no_class_has_a_field_that_the_core_does_not_know(engine_kind):
+    assert (redbolt.Lease.__slots__, StoredLease.__slots__, Block.__slots__) == (("__weakref__",), (), ())
 
 
 def test_two_native_leases_share_no_collection(valkey):
