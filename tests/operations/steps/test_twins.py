@@ -50,6 +50,7 @@ def test_the_native_steps_fulfil_the_protocol(valkey, method):
     assert defaults(getattr(native, method)) == defaults(getattr(LockSteps, method))[1:]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("method", METHODS)
 def test_a_step_says_that_it_has_a_native_twin(method, engine_kind):
     assert "# Native twin: " in (inspect.getcomments(getattr(python_steps, method)) or "")
@@ -64,13 +65,14 @@ def test_each_native_twin_is_where_its_comment_says(engine_kind):
         assert re.search(rf"def (\S+ )*{name}\(", (ROOT / path).read_text()), (name, path)
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("name", "pure"), [("LeaseFields", PureLeaseFields), ("BlockFields", PureBlockFields)]
 )
 def test_both_twins_declare_the_same_fields(name, pure, engine_kind):
-    declared = vars(getattr(load("native"), name))
+    declared = inspect.getmembers(getattr(load("native"), name), inspect.isgetsetdescriptor)
 
-    assert {field for field in declared if not field.startswith("__")} == set(pure.__slots__)
+    assert {field for field, _ in declared} == set(pure.__slots__)
 
 
 def described(instance, names):
