@@ -49,6 +49,9 @@ def idempotent(
     does not answer then, the call keeps trying while its lease lasts, and for at least ten seconds. The call
     that runs the function takes three round trips, and a later call takes one.
 
+    If a decorator below this one turns a coroutine into a future, as Tornado's ``gen.coroutine`` does, the
+    call raises TypeError: use ``async def`` instead.
+
     **Results.** A result that ``json`` can encode comes back as ``json`` decodes it: tuples become lists,
     integer keys become strings, and NaN and infinities are preserved. Decimals, dates, times, timedeltas,
     UUIDs, paths, IP addresses, bytes and sets come back as equal values, with a time zone as a fixed offset.

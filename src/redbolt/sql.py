@@ -35,6 +35,24 @@ class Lock(SqlBase, ThreadLock):
     If your application sets a ``search_path`` without the table, and the login's own path has one, the lock
     raises ``SetupError`` and asks for ``schema=``. It does not create a second table.
 
+    The logger ``redbolt`` warns when processes may be using different tables:
+
+    - You gave no ``schema``, and another schema has the table too (PostgreSQL only; once in each process).
+      Give all processes the same ``schema``.
+    - redbolt has just created a table in ``schema``, but the user finds another one by default. Check that no
+      process still uses the other table.
+    - A table that this process has used has vanished, and was created again. Find what dropped it. On
+      PostgreSQL, a process also warns when it next connects, if another process has recreated the table. A
+      process that starts after the drop cannot notice it.
+
+    A server setting with which a crash of the database can lose leases is logged as a warning, and so is
+    ``binlog_format = STATEMENT``. One that is unsafe only in a crash of the machine is logged as ``INFO``.
+
+    The connection for calls closes a minute after its last use, and the one for renewals after about three
+    seconds without a lock. Behind a pooler, both close after those three seconds. On PostgreSQL, an idle
+    connection also closes in time for a ``DROP DATABASE``. A process that was refused a connection keeps only
+    one. While a reply is late, each connection may briefly have a second one beside it.
+
     All callers of a process take turns on one connection, and a call fails only if the database has answered
     none of them in time. In a burst of calls, an acquire may therefore return later than ``blocking=False``
     or its ``blocking_timeout`` suggests.

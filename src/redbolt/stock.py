@@ -192,7 +192,8 @@ class Stock(StockBase):
     ) -> dict[Article, int]:
         """Put part of a sold order back on sale. Returns the new counts.
 
-        The returned goods no longer count towards the customer's limit.
+        The returned goods no longer count towards the customer's limit. If nothing is left of the order, it
+        becomes cancelled.
 
         Args:
             order: the id of the sale.

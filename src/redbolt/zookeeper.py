@@ -50,7 +50,8 @@ class Lock(ZooKeeperBase, ThreadLock):
     Args:
         servers: ``zk://host:2181,other:2181``, with ``/folder`` after it for a chroot, and
             ``user:password@`` before it if the servers require a login (the scheme ``digest``).
-            ``zks://`` uses TLS. Or a ``KazooClient``, whose settings are used for a session of redbolt's own.
+            ``zks://`` uses TLS. Or a ``KazooClient``, whose settings are used for a session of redbolt's own:
+            its hosts, chroot, timeout, logins, default ACL, SASL and TLS.
         name: the name of the lock.
         timeout: the length of the session in seconds: the lock stays held this long if the process dies.
             None (the default): 10. All locks with the same servers and timeout share a session.
