@@ -175,7 +175,7 @@ def pool_job_of(frame: FrameType) -> object:
 def has_gil() -> bool:
     """Whether only one thread at a time runs Python code.
 
-    If this breaks without the GIL, threads that wait for the same lock may get errors from their queue.
+    If this breaks without the GIL, a thread may get an error from a queue that another one changes.
     """
     return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
 

@@ -32,11 +32,11 @@ class SideTable(Generic[T]):
 
 
 def copy_members(items: WeakSet[T]) -> list[T]:
-    """Return the members of a weak set. Iterating over it fails if another thread adds to it meanwhile."""
+    """Return the members of a weak set. Iterating over it fails if another thread adds or frees one."""
     while True:
         try:
             return list(items)
-        except RuntimeError:  # another thread has added one meanwhile
+        except RuntimeError:  # another thread has changed it meanwhile
             continue
 
 

@@ -72,7 +72,7 @@ def is_in_use(node: Node) -> bool:
 def close_engines() -> None:
     """Retire the connections of all engines of this process. Locks that are held expire with their lease."""
     with _lock:
-        engines = list(_all)
+        engines = copy_members(_all)
         _engines.clear()
     for hook in _closing:
         hook()

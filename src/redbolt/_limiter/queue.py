@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import WakeEvent
 from redbolt._limiter.requests import Answer
@@ -111,7 +112,7 @@ class CallQueue:
         """Return how late waiters typically are, because the server is far away or the process is busy. This
         is the lesser of the last two delays, so that a single stall does not count.
         """
-        delays = list(self._delays_ns) or [0]
+        delays = snapshot(self._delays_ns) or [0]
         if len(delays) == 1:
             delays.append(booking.latest_ns - booking.earliest_ns)
         return min(*delays, _MAX_TYPICAL_DELAY_NS)

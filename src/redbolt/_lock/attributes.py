@@ -200,7 +200,8 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
     if given.get("confirm_release"):  # the default, which version 0.2.0 does not know
         del given["confirm_release"]
     ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
-    changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}
+    state = vars(lock).copy()  # another thread may use the lock
+    changed = {name: value for name, value in state.items() if name not in ours or name in _CHANGEABLE}
     return remade, (type(lock), given, changed)
 
 

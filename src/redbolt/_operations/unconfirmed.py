@@ -18,6 +18,7 @@ from typing import Final
 from redbolt._base import events, process
 from redbolt._base.background import OnDemand, real_lock
 from redbolt._base.clock import now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._engine.registry import on_close
 from redbolt._holders.loss_messages import log_loss
@@ -152,7 +153,7 @@ def _add_exit_hook() -> None:
 
 def _wait_at_exit() -> None:
     until_ns = now_ns() + _EXIT_NS
-    for one in _state.pending.copy():
+    for one in snapshot(_state.pending):
         while now_ns() < min(until_ns, one.limit_ns) and one.is_unanswered:
             time.sleep(_POLL_NS / 1e9)
 
@@ -163,13 +164,13 @@ def _wait_at_exit() -> None:
 def may_have_met(key: bytes, sent_ns: int) -> bool:
     """Whether a request that was sent at that time may have overtaken a release of this process."""
     state = _state
-    is_listed = bool(state.pending) and any(one.lease.key == key for one in state.pending.copy())
+    is_listed = bool(state.pending) and any(one.lease.key == key for one in snapshot(state.pending))
     return is_listed or state.settled_ns >= sent_ns  # last, since it is set before the list changes
 
 
 def wait_for_releases(key: bytes) -> Operation[None]:
     """Wait until the releases of a key are answered, or overdue."""
-    for one in _state.pending.copy():
+    for one in snapshot(_state.pending):
         if one.lease.key != key:
             continue
         until_ns = one.limit_ns
@@ -194,7 +195,7 @@ def _settle(state: _State, oldest_only: bool = False) -> None:
     if not state.settling.acquire(blocking=False):
         return
     try:
-        listed = list(state.pending)
+        listed = snapshot(state.pending)
         answered = []
         for one in listed:
             if one.is_over or not one.is_unanswered:
@@ -218,7 +219,7 @@ def _note_misses(listed: list[_Pending]) -> None:
     """Ask the engines which nodes did not have the token."""
     for engine in {one.lease._engine for one in listed}:
         for key_id, token_id, index, sent_ns in engine.missed_undos():
-            for one in reversed([*listed, *_state.pending.copy()]):  # a reentrant lock uses its token again
+            for one in reversed(listed + snapshot(_state.pending)):  # a reentrant lock uses its token again
                 lease = one.lease
                 if one.sent_ns <= sent_ns and (engine.key_id(lease.key), engine.key_id(lease.value)) == (
                     key_id,

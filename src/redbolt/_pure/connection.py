@@ -19,6 +19,7 @@ from operator import is_not
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine import contract
 from redbolt._engine.contract import TRUSTED_NS
@@ -483,7 +484,7 @@ class Connection(Opening):
             return
 
         now = now_ns()
-        for request, _, size in reversed(self.unanswered.copy()):
+        for request, _, size in reversed(snapshot(self.unanswered)):
             if (sent := sent - size) < 0:
                 break
             if not request.begun_ns:  # no caller waits for it
@@ -829,7 +830,7 @@ class Connection(Opening):
         those as faults.
         """
         key, *tokens = undo[1]
-        for later, _, _ in list(self.unanswered)[1:]:
+        for later, _, _ in snapshot(self.unanswered)[1:]:
             promises = later.command.tries or later.command.extends
             if promises and later.key == key and later.token in tokens and (later is current or later.kept):
                 later.count_vote(self.node.index, LATE_UNDO)
@@ -874,7 +875,7 @@ class Connection(Opening):
         token = request.token
         return any(
             other is not request and token in (other.token, other.follows)
-            for other, _, _ in self.unanswered.copy()
+            for other, _, _ in snapshot(self.unanswered)
         )
 
     def _unasked(self, reply: Reply) -> str:
@@ -916,7 +917,7 @@ class Connection(Opening):
         """Return whether an unanswered write may have to be repeated in another variant. Its reply should
         then be read at once.
         """
-        for request, variant, _ in self.unanswered.copy():
+        for request, variant, _ in snapshot(self.unanswered):
             if request.command.writes and request.command.proofs[variant] & ~self.proven:
                 return True
         return False
@@ -982,7 +983,7 @@ class Connection(Opening):
     def unanswered_undos(self) -> dict[PendingUndo, int]:
         """Return the deletes that undo its unanswered writes, each with the time when it becomes useless."""
         undos = dict(self.carried)
-        for request, _, _ in self.unanswered.copy():
+        for request, _, _ in snapshot(self.unanswered):
             if request.command.undone:
                 pending_undo = request.pending_undo()
                 undos[pending_undo] = max(request.expires_ns, undos.get(pending_undo, 0))
@@ -993,7 +994,7 @@ class Connection(Opening):
         delete follows here. One that is sent on another connection may be executed before the write.
         """
         deleted: set[PendingUndo] = set()
-        for request, _, _ in reversed(self.unanswered.copy()):
+        for request, _, _ in reversed(snapshot(self.unanswered)):
             if request.command.undone:
                 pending_undo = request.pending_undo()
                 if request.command.deletes:
@@ -1003,7 +1004,7 @@ class Connection(Opening):
 
     def may_undo(self, lock: tuple[bytes, bytes | None]) -> bool:
         """Return whether a delete of this key and token is unanswered here, or follows if it ends."""
-        for request, _, _ in self.unanswered.copy():
+        for request, _, _ in snapshot(self.unanswered):
             if request.command.undone and request.arguments[:2] == lock:
                 return True
         return any(arguments[:2] == lock for _, arguments in list(self.carried))
@@ -1016,7 +1017,7 @@ class Connection(Opening):
         """Return whether a write of this token is unanswered here. Deletes count only with ``deletes``."""
         if not self.unanswered and not self.carried:
             return False
-        if any(request.is_write_of(token, deletes) for request, _, _ in self.unanswered.copy()):
+        if any(request.is_write_of(token, deletes) for request, _, _ in snapshot(self.unanswered)):
             return True
         return any(arguments[1] == token for _, arguments in list(self.carried))
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import greenlets
 from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._engine import Event
 from redbolt._pure.connection import (
     READY,
@@ -188,5 +189,7 @@ class ConnectionSet:
         return (
             (conn is not None and conn.holds(token, deletes))
             or self.writes(index, token, deletes)
-            or any(at == index and request.is_write_of(token, deletes) for at, request in self.outbox.copy())
+            or any(
+                at == index and request.is_write_of(token, deletes) for at, request in snapshot(self.outbox)
+            )
         )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt import _engine
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import errors_for_any_client
@@ -688,7 +689,7 @@ class Engine:
         """Mark an overdue node as unresponsive and notify the key tracker. Return when to check again."""
         due_ns = conn.due_ns()
         if conn.state == READY:  # a later reply may be due before the oldest one
-            due_ns = min(slot[0].due_ns for slot in conn.unanswered.copy())
+            due_ns = min(slot[0].due_ns for slot in snapshot(conn.unanswered))
         if due_ns > now:
             return due_ns
         if conn.open() and not conn.reader.skips and _is_readable(conn.fd):
@@ -837,7 +838,7 @@ def _limit_ms(conn: Connection) -> int:
     """Return the node timeout; of several unanswered requests, the shortest."""
     if conn.state != READY:
         return conn.node_timeout_ns // _MS
-    return min(request.node_timeout_ns for request, _, _ in conn.unanswered.copy()) // _MS
+    return min(request.node_timeout_ns for request, _, _ in snapshot(conn.unanswered)) // _MS
 
 
 def _is_readable(fd: int) -> bool:

@@ -9,6 +9,7 @@ from collections import deque
 from typing import Final
 
 from redbolt._base.clock import now_ns
+from redbolt._base.snapshots import snapshot
 
 __all__ = ["has_late_delete", "note_late_delete"]
 
@@ -21,4 +22,4 @@ def note_late_delete(key: bytes, token: bytes) -> None:
 
 def has_late_delete(key: bytes, token: bytes, since_ns: int) -> bool:
     wanted = hash((key, token))
-    return any(deleted == wanted and at_ns >= since_ns for deleted, at_ns in _latest.copy())
+    return any(deleted == wanted and at_ns >= since_ns for deleted, at_ns in snapshot(_latest))

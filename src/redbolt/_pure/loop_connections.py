@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import LoopAdapter
@@ -534,7 +535,7 @@ class LoopConnections:
         for index, conn in enumerate(conn_set.conns):
             if conn is not None and conn.room_ns:
                 requests: list[Request] = [each for each in self._requests if each.answers[index] is None]
-                for request in requests + [request for request, _, _ in conn.unanswered.copy()]:
+                for request in requests + [request for request, _, _ in snapshot(conn.unanswered)]:
                     request.due_ns = max(request.due_ns, conn.room_ns + request.node_timeout_ns)
                 conn.room_ns = 0
 

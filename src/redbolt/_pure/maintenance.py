@@ -11,6 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine.contract import SPARE_NS
 from redbolt._pure.agent import AGENT
@@ -62,12 +63,12 @@ class Maintenance:
 
     def has(self, token: bytes) -> bool:
         """Say whether a write of this token, or its undo, is queued here."""
-        requests: list[Request] = [*self.interrupted.copy(), *[request for _, request in self.to_undo.copy()]]
-        for request in self.interrupted.copy():
+        requests = snapshot(self.interrupted) + [request for _, request in snapshot(self.to_undo)]
+        for request in snapshot(self.interrupted):
             if isinstance(request, Placeholder):
                 requests += request.requests
         return any(request.token == token for request in requests) or any(
-            arguments[1] == token for (_, arguments), _ in list(self.undos)
+            arguments[1] == token for (_, arguments), _ in snapshot(self.undos)
         )
 
     def owes(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from redbolt._base import process
@@ -259,7 +260,8 @@ class NodeState:
         pending_undos = self.pending_undos
         pending_undos[pending_undo] = max(expires_ns, pending_undos.get(pending_undo, 0))
         while len(pending_undos) > _MAX_UNDOS:
-            pending_undos.pop(next(iter(pending_undos)), None)
+            with suppress(RuntimeError, StopIteration):  # another thread has changed them: look again
+                pending_undos.pop(next(iter(pending_undos)), None)
 
     def repeat_later(self, undo: PendingUndo, expires_ns: int, now: int) -> None:
         """Have the agent repeat a delete that has failed. The more there are, the longer each one waits. The

@@ -290,7 +290,7 @@ class Pool:
                 node.failed(conn.cause, now)
                 node.first_address = conn.place + 1
             if conn.wrong:
-                for other in self.connections:
+                for other in list(self.connections):  # `open` adds to them without the lock
                     if other.node is node:
                         other.doubt()
             if not conn.lost or conn.useless:
@@ -541,7 +541,7 @@ def _after_fork() -> None:
 def _after_patch() -> None:
     """eventlet has replaced the locks of all pools by its own, for which the agent cannot wait."""
     if process.patched_by() == "eventlet" and not AGENT.refusal:
-        for pool in list(_pools):
+        for pool in copy_members(_pools):
             if type(pool.lock) is not type(real_rlock()):
                 pool.after_fork()
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT
@@ -626,7 +627,7 @@ class RenewalScheduler:
         index = conn.node.index
         if conn.state > READY:
             cause: Answer = (FAULT, 0, conn.cause)
-            for request, _, _ in conn.unanswered.copy():
+            for request, _, _ in snapshot(conn.unanswered):
                 if request.kept:
                     request.count_vote(index, cause)
             self._pool.clean_up_after(conn)

@@ -94,7 +94,7 @@ class SessionBase(GuardsOptions):
         return name in ("timeout", "blocking", "blocking_timeout")  # each acquire reads them
 
     def __getstate__(self) -> dict[str, Any]:
-        state = {name: value for name, value in vars(self).items() if name not in _NOT_PICKLED}
+        state = {name: value for name, value in vars(self).copy().items() if name not in _NOT_PICKLED}
         return with_former_names(self, state, _FORMER_NAMES)
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -43,7 +43,7 @@ from redbolt._base import process
 from redbolt._base.background import Background, Signal, in_foreground, real_rlock
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import Survivor
-from redbolt._base.weak import copy_values
+from redbolt._base.weak import copy_members, copy_values
 from redbolt._engine.registry import on_close
 from redbolt._sessions.backend import NoEffect, PendingAcquire, Unavailable
 from redbolt._sessions.workers import Lane, Workers
@@ -277,7 +277,7 @@ class Database:
                 self._serve_callers()
                 self._close_spare()
             with self._mutex:
-                dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
+                dues = [lease.due_ns for lease in (*copy_members(self._held), *self._abandoned)]
                 now = now_ns()
                 look_ns = NEVER if dues or self.lines else max(self._used_ns, self._looked_ns) + _LOOK_NS
                 self._wake_ns = min(*dues, look_ns, now + _SECOND)  # a wait does not count a suspend
@@ -326,7 +326,7 @@ class Database:
     def _tend(self, slice_ns: int) -> None:
         """Renew what is due, and then remove abandoned leases for a while."""
         with self._mutex:
-            held = sorted(self._held, key=_due_ns)
+            held = sorted(copy_members(self._held), key=_due_ns)
             abandoned = sorted(self._abandoned, key=_due_ns)
 
         try:

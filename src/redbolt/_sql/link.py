@@ -34,6 +34,7 @@ from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
 from redbolt._base.clock import now_ns
+from redbolt._base.snapshots import snapshot
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.address import Address
 from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
@@ -313,7 +314,7 @@ class Link:
 
     def _check(self, session: Session, until_ns: int) -> None:
         """Before the first statement of a connection: look after those of earlier ones."""
-        for session_id in list(self._left_behind):
+        for session_id in snapshot(self._left_behind):
             if _is_running(session, session_id, until_ns):
                 with suppress(SetupError):
                     session.stop(session_id, until_ns)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
+from redbolt._base.snapshots import snapshot
 from redbolt._base.weak import copy_members
 from redbolt._engine import Engine, Votes, on_close, on_idle
 from redbolt._engine.contract import common_order
@@ -256,7 +257,7 @@ class Queue:
         reported together cost only one pass over the queue.
         """
         if now >= self._swept_ns + _SWEEP_NS:
-            for waiter in list(self.waiters)[1:]:
+            for waiter in snapshot(self.waiters)[1:]:
                 if outage.tried_ns >= waiter.gives_up_ns(outage.since_ns):
                     waiter.wake()
             self._swept_ns = now_ns()
@@ -431,13 +432,13 @@ _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
 
 def _on_offset(offset_ns: int) -> None:
     for queue in copy_members(_queues):
-        for waiter in list(queue.waiters):
+        for waiter in snapshot(queue.waiters):
             waiter.wake()
 
 
 def _after_fork() -> None:
     for queue in list(_queues):
-        waiters = list(queue.waiters)
+        waiters = snapshot(queue.waiters)
         queue.reset()
         for waiter in waiters:  # one may belong to the thread that forked, in a signal handler
             waiter.wake()

@@ -41,4 +41,4 @@ class _WaiterList(OrderedDict[Any, None]):
 
 
 # Only the GIL makes the calls of an OrderedDict atomic.
-new_waiter_list: Final[Callable[[], Any]] = deque if has_gil() else _WaiterList
+new_waiter_list: Final[Callable[[], Any]] = _WaiterList if has_gil() else deque

@@ -135,9 +135,8 @@ class _Installation:
             name = kind.__module__.partition(".")[0]
             if kind.__name__ == "Lock" and name in self._unknown:
                 return EngineChoice(name, self._unknown[name])
-        return next(
-            (each.choice_for(lock) for kind, each in self._locks.items() if isinstance(lock, kind)), None
-        )
+        replaced = self._locks.copy().items()  # another thread may be in `install`
+        return next((each.choice_for(lock) for kind, each in replaced if isinstance(lock, kind)), None)
 
     def undo(self) -> None:
         """Restore the libraries. A method that somebody has wrapped since stays, but no engine sends for

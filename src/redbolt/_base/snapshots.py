@@ -1,0 +1,52 @@
+"""Copies of collections that other threads change without a mutex.
+
+With or without the GIL, ``list(x)`` and ``x.copy()`` are atomic for a plain list, set or dict, and ``list``
+is for the views of a dict. Without the GIL, ``tuple(x)`` of a set or dict is not, nor is ``list`` of a deque:
+use `snapshot` for that. `redbolt._base.weak` copies weak collections.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from typing import Any, Final, Protocol, TypeVar, cast
+
+from redbolt._base.interpreter import has_gil
+
+__all__ = ["snapshot"]
+
+T = TypeVar("T")
+
+
+class _Snapshot(Protocol):
+    def __call__(self, items: deque[T], /) -> list[T]: ...
+
+
+class _Collector(list[T]):
+    """Collects all that it is compared with."""
+
+    def __eq__(self, item: Any) -> bool:
+        self.append(item)
+        return False
+
+
+def _snapshot_without_gil(items: deque[T]) -> list[T]:
+    while True:
+        try:
+            if sys.version_info >= (3, 14):
+                return list(items.copy())
+            # In 3.13, `copy` lets other threads in after each item, and may never succeed. `count` keeps
+            # them out, unless the garbage collector or a signal handler runs.
+            collector: _Collector[Any] = _Collector()
+            items.count(cast("T", collector))
+            return list(collector)
+        except RuntimeError as error:
+            if "mutated" not in str(error):  # it comes from a signal handler
+                raise
+
+
+# An extension may turn the GIL on later, but nothing turns it off.
+snapshot: Final[_Snapshot] = list if has_gil() else _snapshot_without_gil
+"""Return the items that a deque had at one moment. Their class must not have its own ``__eq__``,
+unless it is built in.
+"""
