@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ PAGES = {
 }
 """The files outside docs/, and their paths on the site."""
 EXAMPLE_ROW = re.compile(r"^\| \[(\w+)\.py\]\S+ \| (.*) \|$", re.MULTILINE)
+SOURCE_LINK = re.compile(r"\[([^]]+)\]\((?:\.\./)+((?:src|_core|tests)/[^)]+)\)")
 
 
 def _listings(index: str) -> str:
@@ -50,7 +52,17 @@ def _site_link(page: str, link: re.Match[str]) -> str:
     return "](" + (to_top + PAGES[path] if path in PAGES else link[1].removeprefix("docs/"))
 
 
+def _source_link(link: re.Match[str]) -> str:
+    """The site has no source files. On GitHub, link to the commit; elsewhere, keep only the text."""
+    text, path = link.groups()
+    if "GITHUB_SHA" not in os.environ:
+        return text
+    commit = "{GITHUB_SERVER_URL}/{GITHUB_REPOSITORY}/blob/{GITHUB_SHA}".format_map(os.environ)
+    return f"[{text}]({commit}/{path})"
+
+
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Point links at the site's pages, and unescape the pipes that GitHub needs escaped in table cells."""
+    markdown = SOURCE_LINK.sub(_source_link, markdown)
     markdown = re.sub(r"\]\(([^)#\s]+)", partial(_site_link, page.file.src_uri), markdown)
     return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), markdown)
