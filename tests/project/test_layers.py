@@ -1,12 +1,14 @@
 """Modules import only from their own layer and from lower ones, and there are no import cycles.
 
 Imports inside functions count. Those under ``TYPE_CHECKING`` serve only annotations, and may point anywhere.
+The public modules, such as ``lease.py``, belong to no layer. The native engine has the layer of the pure one.
 """
 
 from __future__ import annotations
 
 import ast
 import graphlib
+import re
 from collections.abc import Iterator
 from importlib.util import resolve_name
 from pathlib import Path
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import redbolt
+from tests.support.docs import ROOT
 
 SOURCES = Path(redbolt.__file__).parent
 PURE = "redbolt._pure"
@@ -44,6 +47,15 @@ LAYERS = [
     "_pyinstaller",
 ]
 """From the lowest to the highest layer."""
+
+OPEN_TO_THE_CORE = {*LAYERS[: LAYERS.index("_pure")], "node"}
+UPWARD_FROM_THE_CORE = {
+    "places.pxi": {"_holders"},
+    "steps.pxi": {"_waiting", "_holders", "_operations", "lease"},
+}
+"""These files are the native twins of code in higher layers, and import from those inside a function."""
+
+CYTHON_IMPORT = re.compile(r"^( *)((?:from \S+ )?import (?:\([^)]*\)|[\w., ]+(?=$|#)))", re.MULTILINE)
 
 
 def name_of(path: Path) -> str:
@@ -93,6 +105,34 @@ def test_imports_go_downward(graph) -> None:
         if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
     ]
     assert not upward, "\n".join(upward)
+
+
+def upward_imports(cython: str) -> Iterator[tuple[str, bool]]:
+    """Each higher layer or public module that Cython code imports, and whether the statement is indented."""
+    for indent, statement in CYTHON_IMPORT.findall(cython):
+        for module in imports(ast.parse(statement), "redbolt"):
+            package, _, inner = module.partition(".")
+            part = inner.partition(".")[0]
+            if package == "redbolt" and part not in OPEN_TO_THE_CORE:
+                yield part, bool(indent)
+
+
+def test_the_core_imports_upward_only_where_it_is_listed_and_not_while_it_loads() -> None:
+    found = {path.name: set(upward_imports(path.read_text())) for path in ROOT.glob("_core/*.p[xy][idx]")}
+    listed = {file: {(part, True) for part in parts} for file, parts in UPWARD_FROM_THE_CORE.items()}
+    assert {file: upward for file, upward in found.items() if upward} == listed
+
+
+@pytest.mark.parametrize(
+    ("cython", "expected"),
+    [
+        ("from redbolt._redis import commands\nimport os\nfrom data cimport *", []),
+        ("import redbolt._lock.base as base  # why", [("_lock", False)]),
+        ("cdef f():\n    from redbolt import (\n        node,\n        lease,\n    )", [("lease", True)]),
+    ],
+)
+def test_which_imports_of_the_core_count(cython, expected) -> None:
+    assert list(upward_imports(cython)) == expected
 
 
 def test_each_package_is_a_layer() -> None:
