@@ -55,7 +55,8 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     grant. The attribute ``locks`` has the individual locks, where you can read ``lost``.
 
     Each lock keeps its options. The end of a ``with`` block logs a failed release instead of raising the
-    error if all locks have ``raise_on_release_error=False``.
+    error if all locks have ``raise_on_release_error=False``. `LockTimeout` names the lock that stayed taken,
+    and its holder.
 
     Args:
         locks: locks of any classes and on any servers.

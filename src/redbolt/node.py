@@ -272,6 +272,21 @@ class Node:
         A wrapper must have its client when you create the lock. One with its own ``set``, ``get``,
         ``evalsha`` or ``execute_command`` raises ``TypeError``, since it may change keys.
 
+        If the client would use another key than redbolt does, creating the lock raises ``ValueError``. With a
+        cluster client it only logs a warning, but the keys of transactions are still checked. What to pass
+        depends on the client:
+
+        - It puts ``shop:`` before each key: give the lock ``prefix="shop:"``, and write the keys of a
+          transaction in full.
+        - It puts ``shop:`` before each key that lacks it: the same, or begin the name with ``shop:`` instead
+          of passing a prefix.
+        - Its encoding gives other bytes than UTF-8: pass the name as bytes. In a transaction, do the same for
+          the keys, the name in a ``Field`` or a ``Member``, and the keys in ``tx.run``.
+
+        Values are not checked, nor are the other arguments of ``tx.run``, such as the field of an ``HSET``.
+        Pass them as bytes if the client has another encoding. In a transaction of a ``MultiLock``, each key
+        must pass the check for the client of at least one of its locks.
+
         The ``address_remap`` of a ``RedisCluster`` and the ``min_other_sentinels`` of a ``Sentinel`` are
         honoured. A ``Sentinel`` with custom discovery, such as a subclass or ``force_master_ip``, is refused:
         pass a ``sentinel://`` URL instead.

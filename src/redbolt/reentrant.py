@@ -30,6 +30,11 @@ class ReentrantLock(SyncLock):
     and it is renewed if any of them asks for that. After a loss, the count starts again at 1. A warning is
     logged if several tasks or requests are found to share the holding thread.
 
+    Redisson differs in these ways. Its holder cannot re-enter through another client. It applies the latest
+    of nested leases, and goes on renewing after the holding thread has ended, although nobody can then
+    release the lock. Its waiters listen to the channel, whereas redbolt prefers ``CLIENT TRACKING``, which
+    also reports a ``DEL``.
+
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
         retry, node_timeout,
@@ -80,8 +85,9 @@ class FencedLock(ReentrantLock):
 class FairLock(ReentrantLock):
     """A `ReentrantLock` that threads and processes get in the order in which they asked for it.
 
-    The queue is on the server. A waiter that dies delays the others by 3 seconds at most. The data is that of
-    Redisson's RFairLock. The order holds only if all clients of the name use a fair lock.
+    The queue is on the server. A waiter that dies delays the others by 3 seconds at most. One that is paused
+    for more than 1.5 seconds may have to rejoin the queue at the back. The data is that of Redisson's
+    RFairLock. The order holds only if all clients of the name use a fair lock.
 
     The arguments and errors are those of `ReentrantLock`. The lock is never handed off within the process, so
     ``max_handoffs`` and ``local_queue`` have no effect.

@@ -65,8 +65,10 @@ def connect(
         with r.lock("order:17"):
             ...
 
-    A ``timeout`` that you give here does not apply to jobs and leaders. With several servers, only the types
-    that use a majority are available, and methods such as ``lock`` raise ``ValueError``.
+    A default applies to each object that has such an option. If it affects safety or waiting, an object that
+    cannot follow it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders take neither
+    ``timeout`` nor ``blocking_timeout`` from here. With several servers, only the types that use a majority
+    are available, and methods such as ``lock`` raise ``ValueError``.
 
     You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock
     then uses its server and prefix, and logs a warning for each other option that it lacks, such as

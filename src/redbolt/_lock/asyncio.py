@@ -86,6 +86,10 @@ class AsyncLock(LockBase, AsyncTransactions):
 
         If the call is cancelled, the lock is not held, and no token is left on any node that can be reached.
 
+        All tasks of an event loop share a connection. With ``replicas``, each confirmation therefore delays
+        later requests by one round trip to the replica. Requests with the same replica options share one
+        confirmation per iteration of the loop.
+
         Args:
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
             token: the value to store in the key; it must be unique to this acquisition. Default: a random
@@ -190,6 +194,8 @@ class AsyncLock(LockBase, AsyncTransactions):
         Returns:
             True. After an extension that was not answered (`NodesUnavailable`) or was cancelled, the lease is
             valid for no longer than that extension asked for, since the nodes may still execute it.
+            So a cancelled call leaves the lease with its previous end or the requested one, whichever is
+            sooner.
 
         Raises:
             LockNotOwned: the calling task does not hold the lock; nothing was sent.
@@ -249,6 +255,8 @@ class AsyncLock(LockBase, AsyncTransactions):
         The lock is acquired for the block, unless the task already holds it. When the lease is lost, the body
         is cancelled at its current ``await``, and the block raises `LockLost` instead of `CancelledError`. If
         other code has cancelled the task as well, the block raises `CancelledError`.
+
+        A guard that is never entered does nothing, and one warning is logged.
         """
         return Guard(self)
 

@@ -370,6 +370,16 @@ class LockBase(ABC):
         Unless it polls, a process sends at most two requests a second for a lock that stays taken, however
         many of its threads wait. Each renewal by the holder causes one more, or three for a read-write lock
         or a semaphore.
+
+        In the queue of a `Lock`, the next thread sends its attempt before the release, which saves a round
+        trip, also for a transaction. The lease then counts from before that attempt was sent. If no release
+        comes within about 0.1 seconds, the thread waits for a message as usual. The user needs ``BZPOPMIN``,
+        and the holder must run redbolt 0.5.0 or later. No attempt is sent early:
+
+        - by a task, or by a lock with ``fence``, ``replicas`` or ``restart_grace``;
+        - with a lease under 3 seconds, or a node timeout under 1 second;
+        - when less than the node timeout plus 0.25 seconds is left of ``blocking_timeout``;
+        - while the server refuses further connections.
         """
         return self._wait_queue.method
 

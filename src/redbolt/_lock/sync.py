@@ -70,6 +70,9 @@ class SyncLock(LockBase, SyncTransactions):
         within a second. A request to a frozen server must time out first, which takes up to 3 seconds by
         default. If the key holds data instead of a lock, the waiter logs a warning.
 
+        If an outage lasts longer than a second, the logger ``redbolt`` gets a warning with the cause for each
+        server, at most once a minute for each lock.
+
         Args:
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
             token: the value of the key for this acquisition. Use each token only once. Default: a random one.

@@ -51,6 +51,8 @@ def install() -> Callable[[], None]:
       before the first such call, one warning says so.
     - Its user lacks a right that redbolt needs, or redbolt's connection has just failed.
     - Its server has agreed to announce maintenance to it, as Redis Cloud does. Its waiters are still woken.
+      redbolt learns of this only when the client connects after this call. So if the client is used only for
+      locks, call ``client.ping()`` first.
     - The library has a major version, a lock method or a script that redbolt does not know. It is left as it
       is, with a warning. In a frozen program without sources, the methods are not compared.
     - The program has replaced a ``lua_...`` script. The client then sends only that script.
