@@ -1,0 +1,396 @@
+"""``python -m bench``: compares redbolt with other lock libraries and with a C baseline."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import resource
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+
+import redis
+
+import redbolt
+from bench.cycles import aio
+from bench.cycles.lock_types import LockTypes, LockTypesOnNodes
+from bench.cycles.scenarios import (
+    Imports,
+    ManyNodes,
+    OneNode,
+    OneStopped,
+    Result,
+    Scenario,
+    Setup,
+    ThreadsOnKeys,
+)
+from bench.harness import environments
+from bench.harness.cores import HOW, Cores, can_pin
+from bench.harness.report import (
+    Progress,
+    draw,
+    head,
+    json_file,
+    picture,
+    publish,
+    unwritable,
+    without_credentials,
+)
+from bench.harness.runner import Plan
+from bench.peers import PEERS
+from bench.usage import blocks, rates, sales
+from bench.usage.table import Table
+from bench.workers import tables as workers
+from redbolt.local import LocalNodes
+
+FULL = Plan(passes=30, seconds=0.25)
+QUICK = Plan(passes=12, seconds=0.09)
+FULL_WORKERS, QUICK_WORKERS = Plan(passes=3, seconds=1.0), Plan(passes=1, seconds=0.5)
+EMBEDDED = 5
+OPEN_FILES = 4096
+OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
+"""Without a command, any other option asks for the detailed tables."""
+COMMANDS = """\
+commands:
+  overview      should I switch? One screen, in 80 s. It is the default, and takes --nodes,
+                --engine, and if it is named also --json and --seconds (of a busy row; 4)
+  tables        all detailed tables of single locks; the default with any other option
+  usage         a new lock and name each time, as applications write it, and a rate limiter
+                beside its peers; half a minute. Its passes and slices are multiples of --passes
+                and --seconds
+  sales         transactions of 100 contenders beside a Lua script; half a minute, likewise
+  workers       processes sell one article, also behind gunicorn; four minutes, --quick seconds
+
+commands with options of their own:
+  python -m bench switch --help        each way of switching from redis-py; confirm_release=False
+  python -m bench stock --help         many contenders for one lock
+  python -m bench handoff --help       how fast a lock is passed on
+  python -m bench renew --help         what it costs that leases are renewed
+  python -m bench instructions --help  what each usual line costs, counted by valgrind
+"""
+
+
+def arguments(argv: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench",
+        description=__doc__,
+        epilog=COMMANDS,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add(
+        "tables",
+        nargs="?",
+        choices=("overview", "tables", "usage", "sales", "workers"),
+        metavar="COMMAND",
+        help="see below",
+    )
+    add(
+        "--rows",
+        type=pattern,
+        metavar="REGEX",
+        help='with a table: only the rows of redbolt whose "table: row" matches, and their peers',
+    )
+    add("--quick", action="store_true", help="the tables in about a minute; without it about seven")
+    add(
+        "--peers",
+        action="store_true",
+        help="more peers, each installed below build/peers when first needed; one that is missing ends the "
+        "run, with --quick it is left out",
+    )
+    add(
+        "--asyncio",
+        nargs="*",
+        choices=aio.GROUPS,
+        metavar="|".join(aio.GROUPS),
+        help="tasks instead of threads: cycles of one, of many, and many for one lock; about eight minutes "
+        "in all, --quick two. Its peers are installed as those of --peers are, and always run",
+    )
+    add(
+        "--types",
+        action="store_true",
+        help="cycles of every type of lock, beside those of Redisson; about five minutes, --quick two. "
+        "Redisson needs Java and Maven; with --quick it is left out where these are missing",
+    )
+    add(
+        "--zookeeper",
+        action="store_true",
+        help="cycles on one server, on a quorum, and on one and three ZooKeeper servers; about two minutes",
+    )
+    add(
+        "--sql",
+        action="store_true",
+        help="cycles on PostgreSQL and MariaDB, beside their bare statements and peers; about two minutes",
+    )
+    add(
+        "--ways",
+        action="store_true",
+        help="cycles over TLS, by Sentinel, in a cluster and with latency; about two minutes",
+    )
+    add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
+    add("--nodes", nargs="+", metavar="URL", help="servers to use, the first one for one node")
+    add("--unix", action="store_true", help="reach the throwaway servers by unix sockets")
+    add(
+        "--pin",
+        choices=HOW,
+        help="servers on other cores (apart), all on one core (together), as the system "
+        "likes (free), or what suits each scenario (best); default: best, on throwaway servers",
+    )
+    add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
+    add("--seconds", type=float, metavar="S", help=f"a slice; {FULL.seconds}; quick: {QUICK.seconds}")
+    add(
+        "--cycles",
+        type=int,
+        metavar="N",
+        help="most cycles in a slice, and no workers; default: as many as fit",
+    )
+    add(
+        "--json",
+        type=json_file,
+        metavar="FILE",
+        help="write all figures; - for stdout, the table then goes to stderr",
+    )
+    add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
+    add(
+        "--plot",
+        metavar="FILE.svg",
+        type=Path,
+        help="draw how the durations of the cycles are distributed; with workers: their sales and fairness",
+    )
+    args = parser.parse_args(argv)
+    given = {name for name, value in vars(args).items() if value != parser.get_default(name)}
+    if args.tables == "overview" and (unknown := given - OF_OVERVIEW - {"json", "seconds"}):
+        parser.error(f"overview does not take --{min(unknown)}")
+    args.is_overview = args.tables == "overview" or (not args.tables and given <= OF_OVERVIEW)
+    if args.tables in ("overview", "tables"):
+        args.tables = None
+    if args.rows and not args.tables:
+        parser.error("--rows is for `python -m bench usage`, `sales` and `workers`")
+    others = args.peers, args.types, args.zookeeper, args.sql, args.ways, args.asyncio is not None
+    if args.tables and any(others):
+        parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --sql, --ways, --asyncio")
+    if args.plot and args.tables == "sales":
+        parser.error(f"{args.tables} has no --plot")
+    if args.plot and args.tables == "usage" and args.rows:
+        parser.error("the plot of usage has fixed rows: leave out --rows")
+    if args.cycles and args.tables == "workers":
+        parser.error("workers sell for a time: give --seconds instead of --cycles")
+    if args.unix and args.nodes:
+        parser.error("--unix is for the throwaway servers; give --nodes unix:// URLs")
+    if args.types + args.zookeeper + args.sql + args.ways + (args.asyncio is not None) > 1:
+        parser.error("--types, --zookeeper, --sql, --ways and --asyncio are different runs")
+    if any(value is not None and value <= 0 for value in (args.passes, args.seconds, args.cycles)):
+        parser.error("--passes, --seconds and --cycles must be above 0")
+    if args.plot and (why := unfit(args.plot)):
+        parser.error(f"--plot {args.plot}: {why}")
+    return args
+
+
+def pattern(text: str) -> re.Pattern[str]:
+    """Compile the argument of ``--rows``. A row's name also matches as it is, with its parentheses."""
+    try:
+        return re.compile(f"{text}|{re.escape(text)}", re.IGNORECASE)
+    except re.error as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a regular expression: {error}") from None
+
+
+def allow_open_files() -> None:
+    """Raise the soft limit of open files: the rows with 256 threads need more than the usual 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < OPEN_FILES else OPEN_FILES, hard))
+
+
+def unfit(plot: Path) -> str:
+    """Return why the plot cannot be written there, or an empty string."""
+    if plot.suffix != ".svg":
+        return "the name must end in .svg"
+    return unwritable(plot)
+
+
+def check(urls: Sequence[str]) -> None:
+    """Raise an error that names a server that does not answer."""
+    for url in urls:
+        try:
+            with redis.Redis.from_url(url, socket_timeout=5, retry=None) as client:
+                client.ping()
+        except (ValueError, redis.RedisError) as error:
+            raise environments.Unavailable(f"--nodes {without_credentials(url)}: {error}") from error
+
+
+def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
+    base = base or (QUICK if args.quick or args.tables else FULL)
+    return Plan(args.passes or base.passes, args.seconds or base.seconds, args.cycles or base.limit)
+
+
+def worker_tables(args: argparse.Namespace, setup: Setup) -> list[workers.Workers]:
+    """Return the tables of worker processes, which have a plan of their own."""
+    setup = replace(setup, plan=plan(args, QUICK_WORKERS if args.quick else FULL_WORKERS))
+    return workers.tables(
+        setup, args.quick, plotted=bool(args.tables and args.plot), can_delay=not (args.nodes or args.unix)
+    )
+
+
+def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
+    """Return the tables of typical uses that the arguments ask for."""
+    tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
+    if args.tables == "usage":  # on request only, since it installs its peers
+        tables = [*tables, rates.Rates(setup)]
+    return tables
+
+
+def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
+    """Yield the default scenarios of acquiring and releasing, as far as these nodes allow them."""
+    yield OneNode(setup)
+    if len(setup.urls) > 1:
+        yield ManyNodes(setup)
+    if nodes:
+        yield OneStopped(setup, nodes)
+    yield ThreadsOnKeys(setup)
+
+
+def choose(
+    args: argparse.Namespace, setup: Setup, nodes: LocalNodes | None, stack: ExitStack
+) -> Iterator[Scenario]:
+    """Yield the scenarios that these nodes allow; the stack closes them."""
+
+    def closed(scenario: Scenario) -> Scenario:
+        return stack.enter_context(closing(scenario))
+
+    if args.asyncio is not None:
+        for make in aio.scenarios(setup, args.asyncio, args.quick):
+            yield closed(make())
+        return
+    if args.zookeeper:
+        from bench.cycles.zookeeper import OnZooKeeper
+
+        yield closed(OnZooKeeper(setup))
+        return
+    if args.sql:
+        from bench.cycles import sql
+
+        yield from (closed(sql.OnDatabase(setup, server)) for server in sql.SERVERS)
+        return
+    if args.ways:
+        from bench.cycles.connections import FarAway, Ways
+
+        yield closed(Ways(setup))
+        yield closed(FarAway(setup))
+        return
+    if args.types:
+        yield closed(LockTypes(setup))
+        if len(setup.urls) > 1:
+            yield closed(LockTypesOnNodes(setup))
+        return
+    if args.tables == "workers":
+        yield from worker_tables(args, setup)
+        return
+    yield from (table for table in map(closed, usage_tables(args, setup)) if table.rows)
+    if args.tables:
+        return
+    yield from map(closed, lock_cycles(setup, nodes))
+    if not args.cycles:
+        yield from worker_tables(args, setup)
+    yield closed(Imports(setup))
+
+
+def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
+    """Run all scenarios and print the report."""
+    check(args.nodes or ())
+    allow_open_files()
+    plotter = environments.python("matplotlib") if args.plot else None
+    with ExitStack() as stack:
+        nodes = None if args.nodes else stack.enter_context(LocalNodes(EMBEDDED))
+        urls = args.nodes or [node.unix_url if args.unix else node.url for node in nodes or ()]
+        stack.callback(redbolt.close)
+        pin = args.pin or ("best" if nodes and can_pin() else None)
+        cores = stack.enter_context(closing(Cores(urls))) if pin else None
+        engines = ("native", "pure") if args.engine == "both" else (args.engine,)
+        setup = Setup(urls, engines, plan(args), forced=args.engine != "both")
+        if args.peers or args.types or args.zookeeper or args.asyncio is not None:
+            setup.peers, setup.required = PEERS, not args.quick
+        setup.rows = args.rows or setup.rows
+        scenarios = list(choose(args, setup, nodes, stack))
+        if args.tables and not scenarios:
+            raise environments.Unavailable("no row of redbolt matches; run without --rows to see the names")
+
+        where = f"{len(urls)} by {'--nodes' if args.nodes else 'unix socket' if args.unix else 'TCP'}"
+        peers = dict.fromkeys(version for scenario in scenarios for version in scenario.versions if version)
+        released_by = next((each.released_by for each in scenarios if each.released_by), "each as it does")
+        top = head(urls, where, released_by, argv, [*peers])
+        progress = Progress(sum(scenario.steps for scenario in scenarios))
+        results: list[Result] = []
+        stopped = False
+        for scenario in scenarios:
+            if cores and pin and scenario.fastest:
+                how = scenario.fastest if pin == "best" else pin
+                cores.pin(how)
+                scenario.title += f" ({'cores as they come' if how == 'free' else f'pinned {how}'})"
+            progress.begin(scenario.title)
+            try:
+                results.append(scenario.outcome(progress.step))
+            except KeyboardInterrupt:  # the report shows what is finished
+                stopped = True
+                break
+        progress.end()
+
+        notes = [] if args.asyncio is None else [aio.NOTE]
+        notes += dict.fromkeys(each.note for each in scenarios if isinstance(each, (Table, workers.Workers)))
+        publish(top, results, args.json, *notes, targets=args.targets)
+        if stopped:
+            return 130
+        if plotter and args.tables == "usage":
+            draw(plotter, picture(top, [(results[0], blocks.plotted(scenarios[0].slices))]), args.plot)
+        elif plotter and args.tables:
+            draw(plotter, {**top, "curves": workers.curves(scenarios)}, args.plot)
+        elif plotter:
+            each = zip(results, scenarios, strict=True)
+            panels = [(result, scenario.slices) for result, scenario in each if scenario.drawn]
+            draw(plotter, picture(top, panels), args.plot)
+    return int(any(row.get("wrong") for result in results for row in result["rows"]))
+
+
+def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
+    from bench.overview import command, sections
+
+    check(args.nodes or ())
+    if args.engine != "both":
+        os.environ["REDBOLT_ENGINE"] = args.engine
+    try:
+        return command.run(
+            args.nodes or (), (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS, args.json, argv
+        )
+    except (redis.RedisError, RuntimeError) as error:  # a server has refused or failed, or a worker says so
+        raise environments.Unavailable(" ".join(str(error).split())) from error
+
+
+def main(argv: Sequence[str]) -> int:
+    if argv[:1] == ["stock"]:
+        from bench.stock import command as stock
+
+        return stock.main(list(argv[1:]))
+    if argv[:1] == ["handoff"]:
+        from bench.handoff import command as handoff
+
+        return handoff.main(list(argv[1:]))
+    if argv[:1] == ["switch"]:
+        from bench.switch import command as switch
+
+        return switch.main(list(argv[1:]))
+    if argv[:1] == ["renew"]:
+        from bench.renew import command as renew
+
+        return renew.main(list(argv[1:]))
+    if argv[:1] == ["instructions"]:
+        from bench.instructions import command as instructions
+
+        return instructions.main(list(argv[1:]))
+    args = arguments(argv)
+    try:
+        return overview(args, argv) if args.is_overview else measure(args, argv)
+    except environments.Unavailable as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1
