@@ -17,6 +17,11 @@ __all__ = ["Grant", "Lock", "RedLock"]
 class Lock(SyncLock):
     """A mutual exclusion lock on one Redis or Valkey server, with a lease.
 
+        import redbolt
+
+        with redbolt.Lock("redis://localhost:6379", "lock:order:17"):  # or pass a redis-py client
+            print("only one holder at a time gets here")
+
     The key is exactly ``prefix + name``, and its value is a random token. redis-py, redlock-py, redsync and
     node-redlock use the same layout, so their locks and this one exclude one another.
 
@@ -115,6 +120,11 @@ class Lock(SyncLock):
 
 class RedLock(QuorumLock, Lock):
     """A mutual exclusion lock on a quorum of independent Redis or Valkey servers.
+
+        import redbolt
+
+        with redbolt.RedLock(["redis://a", "redis://b", "redis://c"], "lock:order:17"):
+            print("at least two of the three servers agree")
 
     A majority grants the lock, so it survives the loss of a minority. The source of the algorithm is
     https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all nodes at

@@ -20,6 +20,15 @@ __all__ = ["Grant", "Lock", "RedLock"]
 class Lock(AsyncLock):
     """A mutual exclusion lock on one Redis or Valkey server, with a lease, for tasks; see `redbolt.Lock`.
 
+        import asyncio
+        import redbolt.asyncio
+
+        async def main():
+            async with redbolt.asyncio.Lock("redis://localhost:6379", "lock:order:17"):
+                print("only one holder at a time gets here")
+
+        asyncio.run(main())
+
     Commands that are issued in the same iteration of the event loop are sent together. While the loop is
     blocked, leases are still renewed, but after about a second its waiting tasks lose their places to other
     threads and loops. If a signal handler raises an exception at the very end of a block, the lock is given
@@ -56,6 +65,15 @@ class Lock(AsyncLock):
 
 class RedLock(QuorumLock, Lock):
     """A mutual exclusion lock on a quorum of independent servers, for tasks; see `redbolt.RedLock`.
+
+        import asyncio
+        import redbolt.asyncio
+
+        async def main():
+            async with redbolt.asyncio.RedLock(["redis://a", "redis://b", "redis://c"], "lock:order:17"):
+                print("at least two of the three servers agree")
+
+        asyncio.run(main())
 
     Args:
         clients: the nodes, each as for `Lock`; an odd number is best.
