@@ -8,6 +8,8 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
+import textwrap
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,6 +17,7 @@ from typing import Any
 
 from bench.harness import environments
 from bench.harness.report import draw
+from bench.overview import front_page
 from bench.switch.shapes import WAYS
 from bench.workers.shop import LUA_WITH_ID
 
@@ -62,15 +65,10 @@ ON_THE_SERVER = {
 }
 """The rows of ``instructions`` that are sales, and their labels in the manual."""
 SCREEN = re.compile(r"(?s)(?<=```text\n).*?(?=```)")
-HEADLINE = re.compile(r"(?m)^- \*\*(?:Speed|速度快).*\n(?:  .*\n)*")
-FACTOR = re.compile(r"[\d.]+(?=\s+times|\s*倍)|(?<=1/)\d+")
-PANELS = {
-    "A busy lock, 0.5 ms away": "Wait for a busy lock: median / 99th percentile (bar)",
-    "A free lock, 0.5 ms away": "Acquire and release a free lock",
-    "A free lock, on loopback": "Acquire and release a free lock",
-    "Sales a second": "Sales per second of one article, by 16 processes",
-}
-"""The sections of ``make bench`` that the plot shows, and their titles there."""
+ORIGIN = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
+"""The paragraph that says when and where the figures were measured."""
+READMES = "README.md", "README.zh-CN.md"
+PERFORMANCE = "docs/performance.md"
 
 Rows = Mapping[str, Mapping[str, Any]]
 Cells = Sequence[str]
@@ -141,7 +139,7 @@ def workers() -> str:
     beside, away, behind_gunicorn = (
         rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")
     )
-    on_screen = {row["name"] for row in section("Sales a second")["rows"]}
+    on_screen = {row["name"] for row in front_page.section(read("overview"), "Sales a second")["rows"]}
 
     def cell(row: Mapping[str, Any]) -> str:
         return f"{row['sales']:,.0f} ({row['share']:.0%})"
@@ -173,7 +171,7 @@ def switching() -> str:
     body = (
         (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
         for kind, row in read("switch")["clients"].items()
-        if kind not in ("plain", "subclass")
+        if kind != "plain"
     )
     return markdown(("speed vs. redis-py on the same client", *ways), body)
 
@@ -222,95 +220,79 @@ def tables() -> Iterator[str]:
     yield times("connection", rows("ways", "ways"))
 
 
-def section(title: str) -> Mapping[str, Any]:
-    """Return the section of ``make bench`` whose title begins like this."""
-    [found] = (each for each in read("overview")["sections"] if each["title"].startswith(title))
-    return found
-
-
-def factor(title: str, name: str) -> float:
-    """Return how many times as fast as redis-py's lock a row of ``make bench`` is."""
-    values = {row["name"]: row["value"] for row in section(title)["rows"]}
-    return values["redis-py"] / values[name]
-
-
-def headline(old: str) -> str:
-    """Return a README's sentences on speed with new factors. Their words stay."""
-    factors = (
-        f"{factor('A busy lock', 'Lock'):.0f}",
-        f"{factor('A free lock, 0.5', 'Lock'):.1f}",
-        f"{factor('A free lock, 0.5', 'Lock, confirm_release=False'):.1f}",
-        f"{factor('A free lock, on', 'Lock'):.1f}",
-        f"{factor('Workers that lock', 'Lock'):.1f}",
-    )
-    *words, end = FACTOR.split(old)
-    return "".join(before + figure for before, figure in zip(words, factors, strict=True)) + end
-
-
 def screen() -> str:
     """Return the output of ``make bench``, without its head and its foot."""
-    _, *sections, _ = (FOLDER / "overview.txt").read_text().strip().split("\n\n")
+    _, *sections, _ = (FOLDER / "overview.txt").read_text(encoding="utf-8").strip().split("\n\n")
     return "".join(f"{line.rstrip()}\n" for line in "\n\n".join(sections).splitlines())
 
 
-def draw_overview() -> None:
-    """Draw the main sections of ``make bench`` into `FOLDER`."""
-    bars = []
-    for begins, title in PANELS.items():
-        found = section(begins)
-        where = "on loopback" if "on loopback" in found["title"] else "0.5 ms away"
-        better = "Longer" if begins.startswith("Sales") else "Shorter"
-        bars.append({"title": title, "note": f"Server {where}. {better} is better.", "rows": found["rows"]})
-    draw(
-        environments.python("matplotlib"), {**read("overview")["head"], "bars": bars}, FOLDER / "overview.svg"
+def is_optimised() -> bool:
+    """Whether this Python was built with profile-guided optimisation. Debian's is, without that option."""
+    is_debians = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
+    return is_debians or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+
+
+def origin() -> str:
+    """Return the paragraph that says when and where the figures were measured."""
+    head = read("usage")["head"]
+    build = "an optimised build" if is_optimised() else "not an optimised build"
+    server = head["servers"].partition(";")[0]
+    clients = ", ".join(head["peers"].split(", ")[:2])
+    text = (
+        f"All figures of this page and of the README are from one run, on {head['date'][:10]}: "
+        f"{head['machine']}; {head['python']}, {build}; {server}; {clients}."
     )
+    return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
-def write_tables(into: Path) -> None:
-    """Write the manual's page with its new tables below a folder."""
+def performance(old: str) -> str:
+    """Return docs/performance.md with new figures. Its prose stays."""
+    *prose, end = TABLE.split(old)
+    page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
+    for place, text in (SCREEN, screen()), (ORIGIN, origin()):
+        before, after = place.split(page)
+        page = before + text + after
+    return page
+
+
+def write_pages(into: Path) -> None:
+    """Write the manual's page and the READMEs, with new figures, below a folder."""
+    old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
+    new = {name: front_page.with_figures(old[name], read("overview")) for name in READMES}
+    new[PERFORMANCE] = performance(old[PERFORMANCE])
+
     (into / "docs").mkdir(exist_ok=True)
-    head, new = read("usage")["head"], [*tables()]
-    machine = f"Measured on {head['date'][:10]}: {head['machine']}; {head['python']}; "
-    machine += f"{head['servers'].partition(';')[0]}; {', '.join(head['peers'].split(', ')[:2])}."
-    page = re.sub(r"(?m)^Measured on .*", machine, (ROOT / "docs/performance.md").read_text())
-    *prose, end = TABLE.split(page)
-    text = "".join(before + table for before, table in zip(prose, new, strict=True)) + end
-    (into / "docs/performance.md").write_text(text)
+    for name, text in new.items():
+        (into / name).write_text(text, encoding="utf-8")
 
 
-def write_overview(into: Path) -> None:
-    """Put the results of ``make bench`` into the manual and the READMEs, and copy all new plots."""
-    page = into / "docs/performance.md"
-    page.write_text(SCREEN.sub(lambda _: screen(), page.read_text(), 1))
-    for name in ("README.md", "README.zh-CN.md"):
-        (into / name).write_text(HEADLINE.sub(lambda old: headline(old[0]), (ROOT / name).read_text(), 1))
-    draw_overview()
+def write_plots(into: Path) -> None:
+    """Draw the overview, and copy all plots of the run into the manual below a folder."""
+    results = read("overview")
+    picture = {**results["head"], "bars": front_page.panels(results)}
+    draw(environments.python("matplotlib"), picture, FOLDER / "overview.svg")
     for plot in FOLDER.glob("*.svg"):
         shutil.copy(plot, into / "docs")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.manual", description=__doc__)
-    add = parser.add_mutually_exclusive_group().add_argument
-    add("--overview", action="store_true", help="measure and rewrite only what `make bench` shows")
+    add = parser.add_argument
     add("--trial", action="store_true", help="install the peers, measure briefly, write to build/manual")
-    parser.add_argument(
-        "--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted"
-    )
+    add("--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted")
     args = parser.parse_args()
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    for name in ["overview"] if args.overview else RUNS:
+    for name in RUNS:
         if not (FOLDER / f"{name}.json").exists():
             started = time.monotonic()
             measure(name, args.trial)
             print(f"bench: {name} took {time.monotonic() - started:.0f} s", file=sys.stderr)
 
     into = FOLDER if args.trial else ROOT
-    if not args.overview:
-        write_tables(into)
-    write_overview(into)
+    write_pages(into)
+    write_plots(into)
 
 
 if __name__ == "__main__":

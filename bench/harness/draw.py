@@ -12,6 +12,7 @@ import numpy as np  # type: ignore[import-not-found]
 from matplotlib import rc_context  # type: ignore[import-not-found]
 from matplotlib.figure import Figure  # type: ignore[import-not-found]
 from matplotlib.font_manager import FontProperties  # type: ignore[import-not-found]
+from matplotlib.patches import Patch  # type: ignore[import-not-found]
 from matplotlib.textpath import TextPath  # type: ignore[import-not-found]
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter  # type: ignore[import-not-found]
 
@@ -28,6 +29,8 @@ STYLE = {
 ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # inches
 PLOT, RIGHT = 3.7, 1.55  # inches; a wider plot would be shrunk, with its labels, to fit a page
 MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT  # the right edges of the columns, in widths of the plot
+BAR_ROW, BAR_HEAD, BAR_LABEL, BAR_PLOT, MARGIN = 0.33, 0.6, 1.65, 2.35, 0.2  # inches
+TINTS = {"ours": OURS[0], "peer": PEERS[0], "limit": "#6e7781"}
 BINS = 220
 BASELINE_ROW = "C baseline"
 
@@ -170,33 +173,54 @@ def sales_figure(data: dict[str, Any]) -> Any:
 
 
 def bars(axes: Any, data: dict[str, Any]) -> None:
-    """Draw one section of ``make bench``: a bar and a figure for each row that has run."""
-    rows = [row for row in data["rows"] if row["value"]]
-    tints = {"ours": OURS[0], "peer": PEERS[0], "limit": BASELINE}
-    drawn = axes.barh(
-        [row["name"].replace(", ", ",\n") for row in rows],
-        [row["value"] for row in rows],
-        color=[tints[row["kind"]] for row in rows],
-        height=0.62,
-    )
-    axes.bar_label(drawn, [row["text"].replace(" us", " µs") for row in rows], padding=4)
-    axes.set(xlim=(0, 1.7 * max(row["value"] for row in rows)), xticks=[])
-    axes.invert_yaxis()
-    axes.tick_params(length=0, labelsize=9)
-    axes.spines[["right", "top", "bottom"]].set_visible(False)
+    """Draw one panel of the overview: a label, a bar and a figure for each row."""
+    for number, row in enumerate(data["rows"]):
+        tint, length = TINTS[row["kind"]], row["length"]
+        axes.barh(number, length, color=tint, height=0.66)
+        if row["is_cut"]:
+            for at in (0.3, 0.335):
+                axes.plot([at, at + 0.035], [number + 0.4, number - 0.4], color="white", lw=2.4)
 
-    above = {"xy": (0, 1), "xycoords": "axes fraction", "textcoords": "offset points"}
-    axes.annotate(data["title"], xytext=(-110, 21), size=10, weight="bold", **above)
-    axes.annotate(data["note"], xytext=(-110, 7), color=FAINT, **above)
+        look = {"color": tint, "weight": "bold"} if row["kind"] == "ours" else {}
+        axes.text(-0.03, number, row["label"], ha="right", va="center", size=8.5, linespacing=1, **look)
+        if length > 0.52:  # the figure would not fit behind the bar
+            axes.text(length - 0.02, number, row["text"], ha="right", va="center_baseline", color="white")
+        else:
+            axes.text(length + 0.02, number, row["text"], va="center_baseline")
+
+    axes.set(xlim=(0, 1), ylim=(len(data["rows"]) - 0.5, -0.5))
+    axes.set_axis_off()
 
 
 def overview_figure(data: dict[str, Any]) -> Any:
-    """Draw four sections of ``make bench``."""
-    drawn = Figure(figsize=(9.2, 6.2))
-    grid = {"left": 0.185, "right": 0.99, "top": 0.9, "bottom": 0.07, "wspace": 0.62, "hspace": 0.36}
-    for axes, section in zip(drawn.subplots(2, 2, gridspec_kw=grid).flat, data["bars"], strict=True):
-        bars(axes, section)
-    drawn.text(0.018, 0.02, f"Red: redbolt. Blue: other locks. Measured on {machine(data)}.", color=FAINT)
+    """Draw the main sections of ``make bench``, two in each line."""
+    lines = [data["bars"][start : start + 2] for start in range(0, len(data["bars"]), 2)]
+    heights = [BAR_HEAD + BAR_ROW * max(len(one["rows"]) for one in line) for line in lines]
+    wide, total = 2 * (BAR_LABEL + BAR_PLOT + MARGIN) + MARGIN, sum(heights) + 1.15
+    drawn = Figure(figsize=(wide, total), facecolor="white")  # opaque, to stay legible on a dark page
+
+    def say(text: str, left: float, top: float, **how: Any) -> None:
+        drawn.text(left / wide, 1 - top / total, text, va="top", **how)
+
+    top = 0.42
+    for line, height in zip(lines, heights, strict=True):
+        for column, one in enumerate(line):
+            left = MARGIN + column * (wide - MARGIN) / 2
+            say(one["title"], left, top + 0.18, size=10.5, weight="bold")
+            say(one["note"], left, top + 0.39, size=9, color=FAINT)
+            rows = BAR_ROW * len(one["rows"])
+            place = (left + BAR_LABEL) / wide, 1 - (top + BAR_HEAD + rows) / total
+            bars(drawn.add_axes((*place, BAR_PLOT / wide, rows / total)), one)
+        top += height
+
+    names = {"ours": "redbolt", "peer": "other libraries", "limit": "the bare commands, sent from C"}
+    key = [Patch(color=TINTS[kind], label=name) for kind, name in names.items()]
+    drawn.legend(handles=key, loc="upper center", ncols=3, frameon=False, fontsize=10.5)
+    foot = (
+        "Shorter is better, except for sales. A broken bar is too long for its panel.\n"
+        f"Fair: sales of the slowest process ÷ those of the fastest. Measured on {machine(data)}."
+    )
+    say(foot, MARGIN, top + 0.2, size=8.5, color=FAINT, linespacing=1.5)
     return drawn
 
 

@@ -101,7 +101,7 @@ class Run:
             finally:
                 spare.resume()
             section.rows += [
-                Row("redlock-py, one server stopped", "peer", None, "it hangs for over 8 s"),
+                Row("redlock-py, one server stopped", "peer", None, "it waits for that server"),
                 stopped,
             ]
         return section
@@ -153,7 +153,7 @@ class Run:
                     passes[name].append(self._sell(sell, name, store.stock, client))
                     self._steps(8)
 
-        title = f"Sales a second of one article, {tables.DISTANT} processes, {where}; least / most of one"
+        title = f"Sales a second of one article, {tables.DISTANT} processes, {where}"
         section = Section(title, more_is_better=True)
         kind: Any
         for name, kind in names.items():

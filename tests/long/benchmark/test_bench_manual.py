@@ -1,43 +1,135 @@
 """``python -m bench.manual`` puts each figure into its place in the READMEs and in the manual."""
 
+import re
+import sys
+from unittest.mock import Mock
+
 import pytest
 
 from bench import manual
+from bench.overview import front_page
+from tests.long.benchmark.results import overview, write_results
+
+PAGES = *manual.READMES, manual.PERFORMANCE
+RESULT = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
+"""How prose would state a result."""
 
 
-def section(title, values):
-    return {"title": title, "rows": [{"name": name, "value": value} for name, value in values.items()]}
+def read(folder, page):
+    return (folder / page).read_text(encoding="utf-8")
 
 
-OVERVIEW = {
-    "sections": [
-        section("A free lock, on loopback", {"redis-py": 340, "Lock": 100}),
-        section(
-            "A free lock, 0.5 ms away", {"redis-py": 1800, "Lock": 1200, "Lock, confirm_release=False": 1000}
-        ),
-        section("Workers that lock every 3 seconds", {"redis-py": 2600, "Lock": 2000}),
-        section("A busy lock, 0.5 ms away", {"redis-py": 990, "Lock": 10}),
+def prose(text):
+    """A page without the parts that a run rewrites."""
+    if "## Method" not in text:
+        return front_page.SPEED_TABLE.sub("", text)
+    for part in manual.TABLE, manual.SCREEN, manual.ORIGIN:
+        text = part.sub("", text)
+    return text
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """The results of a finished run."""
+    write_results(tmp_path / "manual")
+    monkeypatch.setattr(manual, "FOLDER", tmp_path / "manual")
+    monkeypatch.setattr(manual, "measure", Mock(side_effect=AssertionError("a part has no results")))
+    monkeypatch.setattr(sys, "argv", ["manual", "--resume", "--trial"])
+    return tmp_path / "manual"
+
+
+@pytest.fixture
+def rewritten(folder):
+    manual.write_pages(folder)
+    return folder
+
+
+@pytest.mark.parametrize("page", manual.READMES)
+def test_a_run_gives_a_readme_its_figures(page, rewritten):
+    [table] = front_page.SPEED_TABLE.findall(read(rewritten, page))
+
+    assert [row.strip("| ").split(" | ")[2:] for row in table.splitlines()] == [
+        ["redlock-py: 12,266 µs", "1,906 µs", "6.4x"],
+        ["redis-py: 298 µs", "92 µs", "3.2x"],
+        ["redis-py: 2,310 µs", "1,392 µs", "1.7x"],
+        ["redis-py: 277 ms<br>`sleep=0.005`: 36 ms", "31 ms", "8.8x<br>1.2x"],
+        ["redis-py: 171", "`Lock`: 143<br>`Stock`: 2,686", "0.8x<br>16x"],
     ]
-}
 
 
-@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
-def test_the_headline_of_a_readme_gets_the_factors_of_make_bench(page, monkeypatch):
-    monkeypatch.setattr(manual, "read", lambda run: OVERVIEW)
-    [old] = manual.HEADLINE.findall((manual.ROOT / page).read_text(encoding="utf-8"))
+def test_a_run_leaves_no_old_figure_in_the_manual(rewritten):
+    old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten))
 
-    new = manual.headline(old)
-
-    assert manual.FACTOR.findall(new) == ["99", "1.5", "1.8", "3.4", "1.3"]
-    assert manual.FACTOR.split(new) == manual.FACTOR.split(old)
+    assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
+    assert "12,266 us" in manual.SCREEN.search(new)[0]
+    assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
 
 
-def test_both_readmes_have_the_same_factors():
-    pages = [(manual.ROOT / page).read_text(encoding="utf-8") for page in ("README.md", "README.zh-CN.md")]
+@pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
+def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, folder, monkeypatch):
+    monkeypatch.setattr(manual, "is_optimised", lambda: is_optimised)
 
-    english, chinese = (manual.FACTOR.findall(manual.HEADLINE.search(page)[0]) for page in pages)
+    manual.write_pages(folder)
 
-    assert english == chinese
+    said = " ".join(manual.ORIGIN.search(read(folder, manual.PERFORMANCE))[0].split())
+    assert said.startswith("All figures of this page and of the README are from one run, on 2026-12-31: AMD")
+    assert f"CPython 3.11.7, {build} optimised build; valkey 9.1.2" in said
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_prose_stays_and_states_no_result(page, rewritten):
+    old = prose(read(manual.ROOT, page))
+
+    assert prose(read(rewritten, page)) == old
+    assert RESULT.findall(old) == []
+
+
+def test_rewritten_pages_can_be_rewritten_again(rewritten, tmp_path, monkeypatch):
+    monkeypatch.setattr(manual, "ROOT", rewritten)
+
+    manual.write_pages(tmp_path)
+
+    assert [read(tmp_path, page) for page in PAGES] == [read(rewritten, page) for page in PAGES]
+
+
+@pytest.mark.peers
+def test_a_run_writes_the_pages_and_both_plots(folder):
+    manual.main()
+
+    plot = read(folder, "docs/overview.svg")
+    assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "12,266 µs", "other libraries"))
+    assert read(folder, "docs/workers.svg") == "the new plot"
+    assert all("12,266" in read(folder, page) for page in PAGES)
+
+
+@pytest.mark.parametrize("theirs", [1 / 3, 1, 3])
+@pytest.mark.parametrize("ours", [1 / 3, 1, 3])
+def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
+    results = overview()
+    for section in results["sections"]:
+        for row in section["rows"]:
+            row["value"] = row["value"] and row["value"] * (ours if row["kind"] == "ours" else theirs)
+            row["text"] = str(row["value"])
+
+    for panel in front_page.panels(results):
+        bars = panel["rows"]
+        shortest = min(bars, key=lambda bar: bar["length"])
+        full_width = float(shortest["text"]) / shortest["length"]
+        assert shortest["length"] >= 0.12
+        for bar in bars:
+            length = float(bar["text"]) / full_width
+            assert bar["length"] == pytest.approx(min(length, 1))
+            assert bar["is_cut"] == (length > 1.000001)
+
+
+def test_the_plot_names_redbolt_at_its_bars_and_leaves_out_a_row_that_did_not_run():
+    results = overview()
+    front_page.section(results, "Sales")["rows"][1]["value"] = None
+
+    quorum, *_, sales = ([bar["label"] for bar in panel["rows"]] for panel in front_page.panels(results))
+
+    assert quorum == ["redlock-py", "redbolt RedLock"]
+    assert sales == ["redis-py", "redbolt Lock", "redbolt transaction", "redbolt Stock.take"]
 
 
 def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):

@@ -97,8 +97,16 @@ def engine_of(python: Path, folder: Path) -> str:
     return run(python, "-c", "import redbolt; print(redbolt.engine())", cwd=folder).strip()
 
 
+def readme_extras() -> str:
+    """The extras that the README's line for installing names, with their brackets."""
+    [extras] = re.findall(r'^pip install "\.(\[.*\])"', (ROOT / "README.md").read_text(), re.MULTILINE)
+    return extras
+
+
 def run_readme(python: Path, folder: Path) -> None:
-    """Run the programs of the README in an environment. A comment behind a ``print`` is its output."""
+    """Run the README's demo and programs in an environment. A comment behind a ``print`` is its output."""
+    run(python.with_name("redbolt"), "demo", cwd=folder)
+
     programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     if not programs:
         raise Failure("the README has no programs")

@@ -1,0 +1,120 @@
+"""The table and the plot of the README, from the results of ``python -m bench overview --json``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+__all__ = ["PANELS", "SPEED_TABLE", "WIDEST_RATIO", "panels", "section", "with_figures"]
+
+Results = Mapping[str, Any]
+
+NEAR_QUORUM, DISTANT_QUORUM = "A free RedLock on 5 servers, on loopback", "A free RedLock on 5 servers, 0.5"
+NEAR_LOCK, DISTANT_LOCK = "A free lock, on loopback", "A free lock, 0.5"
+BUSY, SALES = "A busy lock", "Sales a second"
+TUNED = "redis-py, sleep=0.005"
+
+SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
+"""The rows of a README's table of speeds. Their first two cells are words, and the others are figures."""
+WIDEST_RATIO = 8
+"""No bar is drawn more than this many times as long as the shortest of its panel."""
+
+
+class Panel(NamedTuple):
+    """A part of the plot. It shows the rows of ``section`` that ``rows`` matches."""
+
+    section: str
+    title: str
+    note: str
+    rows: str = ".*"
+
+
+PANELS = (
+    Panel(DISTANT_QUORUM, "A free RedLock on 5 servers, 0.5 ms away", "Time to acquire and release"),
+    Panel(NEAR_QUORUM, "The same on loopback", "Time to acquire and release", "redlock-py|RedLock"),
+    Panel(DISTANT_LOCK, "A free lock, 0.5 ms away", "Time to acquire and release"),
+    Panel(NEAR_LOCK, "The same on loopback", "Time to acquire and release"),
+    Panel(BUSY, "A busy lock, 0.5 ms away", "The wait, 99th percentile"),
+    Panel(SALES, "Sales of one article, 0.5 ms away", "Per second, by 16 processes; longer is better"),
+)
+
+
+def section(results: Results, title: str) -> Mapping[str, Any]:
+    """Return the section whose title begins like this."""
+    [found] = (each for each in results["sections"] if each["title"].startswith(title))
+    return found
+
+
+def with_figures(readme: str, results: Results) -> str:
+    """Return a README, in any language, with new figures in its table of speeds."""
+    [old] = SPEED_TABLE.findall(readme)
+    figures = [
+        _free(results, DISTANT_QUORUM, "redlock-py", "RedLock"),
+        _free(results, NEAR_LOCK, "redis-py", "Lock"),
+        _free(results, DISTANT_LOCK, "redis-py", "Lock"),
+        _busy(results),
+        _sales(results),
+    ]
+
+    new = ""
+    for row, cells in zip(old.splitlines(), figures, strict=True):
+        words = [cell.strip() for cell in row.split("|")[1:3]]
+        new += f"| {' | '.join([*words, *cells])} |\n"
+    return readme.replace(old, new)
+
+
+def _values(results: Results, title: str) -> dict[str, float]:
+    return {row["name"]: row["value"] for row in section(results, title)["rows"]}
+
+
+def _factors(*ratios: float) -> str:
+    return "<br>".join(f"{ratio:.0f}x" if ratio >= 10 else f"{ratio:.1f}x" for ratio in ratios)
+
+
+def _free(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+    took = _values(results, title)
+    return f"{peer}: {took[peer]:,.0f} µs", f"{took[ours]:,.0f} µs", _factors(took[peer] / took[ours])
+
+
+def _busy(results: Results) -> tuple[str, str, str]:
+    waits = _values(results, BUSY)
+    default, tuned, ours = waits["redis-py"], waits[TUNED], waits["Lock"]
+    peers = f"redis-py: {default:,.0f} ms<br>`sleep=0.005`: {tuned:,.0f} ms"
+    return peers, f"{ours:,.0f} ms", _factors(default / ours, tuned / ours)
+
+
+def _sales(results: Results) -> tuple[str, str, str]:
+    rates = _values(results, SALES)
+    peer, lock, stock = rates["redis-py"], rates["Lock"], rates["Stock.take"]
+    ours = f"`Lock`: {lock:,.0f}<br>`Stock`: {stock:,.0f}"
+    return f"redis-py: {peer:,.0f}", ours, _factors(lock / peer, stock / peer)
+
+
+def panels(results: Results) -> list[dict[str, Any]]:
+    """Return the panels of the plot, as ``bench/harness/draw.py`` takes them."""
+    return [{"title": panel.title, "note": panel.note, "rows": _bars(results, panel)} for panel in PANELS]
+
+
+def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
+    """Return a bar for each row that has run. Its length is a share of the panel's width."""
+    rows = section(results, panel.section)["rows"]
+    shown = [row for row in rows if row["value"] and re.fullmatch(panel.rows, row["name"])]
+    values = [row["value"] for row in shown]
+    full_width = min(max(values), WIDEST_RATIO * min(values))
+
+    return [
+        {
+            "label": _label(row),
+            "kind": row["kind"],
+            "text": row["text"].rpartition(" / ")[2].replace(" us", " µs"),  # of a wait, only the percentile
+            "length": min(row["value"] / full_width, 1),
+            "is_cut": row["value"] > full_width,
+        }
+        for row in shown
+    ]
+
+
+def _label(row: Mapping[str, Any]) -> str:
+    name = row["name"].replace(", ", ",\n")
+    return f"redbolt {name.removeprefix('after ')}" if row["kind"] == "ours" else name

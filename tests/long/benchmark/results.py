@@ -1,0 +1,58 @@
+"""Stands in for a run of ``python -m bench.manual``.
+
+The overview is a short run, recorded on a busy machine. The other parts have made-up figures.
+"""
+
+import json
+import shutil
+from pathlib import Path
+
+from bench import manual
+
+RECORDED = Path(__file__).with_name("recorded")
+ROWS = {
+    "usage": {
+        "a new lock": {
+            "redis-py": None,
+            manual.PLAIN_LOCK: "redis-py",
+            "redis-py: a sale": None,
+            "a sale": "redis-py: a sale",
+        },
+        "a granted call": {"a limiter": None},
+    },
+    "workers": {title: {"update": None} for title in ("32 workers", "16 workers,", "32 gunicorn")},
+    "sales": {"100 contenders": {"a script": None, "update": "a script"}},
+    "peers": {"one node": {"a lock": None}, "5 nodes": {"a RedLock": None}},
+    "types": {"types of locks, one node": {"Redisson": None, "FairLock": "Redisson"}},
+    "zookeeper": {"where": {"kazoo": None}},
+    "sql": {server: dict.fromkeys(manual.ON_DATABASES) for server in ("PostgreSQL", "MariaDB")},
+    "ways": {"ways": {"TLS": None}},
+}
+"""By part and table: the rows, each with its peer."""
+
+
+def overview():
+    return json.loads((RECORDED / "overview.json").read_text(encoding="utf-8"))
+
+
+def row(name, peer):
+    figures = {"row": name, "p50_us": 77_777, "sales": 77_777, "share": 0.5}
+    return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
+
+
+def write_results(folder):
+    """Fill a folder as a finished run does."""
+    shutil.copytree(RECORDED, folder)
+    parts = {
+        "switch": {"clients": {"plain": {"install()": 7.7}, "subclass": {"install()": 7.7}}},
+        "server": {"rows": {f"server: {name}": {"instructions": 7_777_000} for name in manual.ON_THE_SERVER}},
+    }
+    for part, tables in ROWS.items():
+        scenarios = [
+            {"title": title, "rows": [row(*each) for each in rows.items()]} for title, rows in tables.items()
+        ]
+        parts[part] = {"head": overview()["head"], "scenarios": scenarios}
+
+    for part, results in parts.items():
+        (folder / f"{part}.json").write_text(json.dumps(results))
+    (folder / "workers.svg").write_text("the new plot")
