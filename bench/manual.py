@@ -232,34 +232,42 @@ def is_optimised() -> bool:
     return is_debians or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
 
 
-def origin() -> str:
-    """Return the paragraph that says when and where the figures were measured."""
-    head = read("usage")["head"]
+def circumstances() -> str:
+    """Return when and where the figures were measured."""
+    head = read("overview")["head"]
     build = "an optimised build" if is_optimised() else "not an optimised build"
     server = head["servers"].partition(";")[0]
     clients = ", ".join(head["peers"].split(", ")[:2])
-    text = (
-        f"All figures of this page and of the README are from one run, on {head['date'][:10]}: "
-        f"{head['machine']}; {head['python']}, {build}; {server}; {clients}."
-    )
+    return f"on {head['date'][:10]}: {head['machine']}; {head['python']}, {build}; {server}; {clients}."
+
+
+def origin(old: str, only_overview: bool) -> str:
+    """Return the paragraph that says which run the figures are from, in the place of the ``old`` one."""
+    text = f"All figures of this page and of the README are from one run, {circumstances()}"
+    if only_overview:
+        of_tables = " ".join(old.split()).rpartition(" run, ")[2]
+        text = f"The first section and the README are from one run, {circumstances()}"
+        text += f" All other figures are from an earlier run, {of_tables}"
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
-def performance(old: str) -> str:
+def performance(page: str, only_overview: bool) -> str:
     """Return docs/performance.md with new figures. Its prose stays."""
-    *prose, end = TABLE.split(old)
-    page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
-    for place, text in (SCREEN, screen()), (ORIGIN, origin()):
+    if not only_overview:
+        *prose, end = TABLE.split(page)
+        page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
+    [old_origin] = ORIGIN.findall(page)
+    for place, text in (SCREEN, screen()), (ORIGIN, origin(old_origin, only_overview)):
         before, after = place.split(page)
         page = before + text + after
     return page
 
 
-def write_pages(into: Path) -> None:
+def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's page and the READMEs, with new figures, below a folder."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
     new = {name: front_page.with_figures(old[name], read("overview")) for name in READMES}
-    new[PERFORMANCE] = performance(old[PERFORMANCE])
+    new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
 
     (into / "docs").mkdir(exist_ok=True)
     for name, text in new.items():
@@ -278,20 +286,21 @@ def write_plots(into: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.manual", description=__doc__)
     add = parser.add_argument
+    add("--overview", action="store_true", help="measure and rewrite only what `make bench` shows")
     add("--trial", action="store_true", help="install the peers, measure briefly, write to build/manual")
     add("--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted")
     args = parser.parse_args()
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    for name in RUNS:
+    for name in ["overview"] if args.overview else RUNS:
         if not (FOLDER / f"{name}.json").exists():
             started = time.monotonic()
             measure(name, args.trial)
             print(f"bench: {name} took {time.monotonic() - started:.0f} s", file=sys.stderr)
 
     into = FOLDER if args.trial else ROOT
-    write_pages(into)
+    write_pages(into, args.overview)
     write_plots(into)
 
 

@@ -76,6 +76,21 @@ def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, 
     assert f"CPython 3.11.7, {build} optimised build; valkey 9.1.2" in said
 
 
+def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rewritten, monkeypatch):
+    whole = read(rewritten, manual.PERFORMANCE)
+    monkeypatch.setattr(manual, "ROOT", rewritten)
+    monkeypatch.setattr(manual, "circumstances", lambda: "on another day.")
+    monkeypatch.setattr(manual, "tables", Mock(side_effect=AssertionError("they were not measured")))
+
+    for _ in range(2):
+        manual.write_pages(rewritten, only_overview=True)
+
+    page = read(rewritten, manual.PERFORMANCE)
+    assert manual.TABLE.findall(page) == manual.TABLE.findall(whole)
+    said = " ".join(manual.ORIGIN.search(page)[0].split())
+    assert "one run, on another day. All other figures are from an earlier run, on 2026-12-31: AMD" in said
+
+
 @pytest.mark.parametrize("page", PAGES)
 def test_prose_stays_and_states_no_result(page, rewritten):
     old = prose(read(manual.ROOT, page))
