@@ -23,6 +23,7 @@ from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
+from redbolt._local import server_program
 from redbolt._waiting import outage, table, wait_loop
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import WAYS, Actors
@@ -51,6 +52,11 @@ pytest.register_assert_rewrite(
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}
+
+# The path of a program that takes the place of both. All servers that the test process starts run it.
+if _ONLY_SERVER := os.environ.get("REDBOLT_TEST_REDIS"):
+    SERVERS["redis"] = _ONLY_SERVER
+    server_program._embedded_server = lambda: _ONLY_SERVER
 
 # In debug mode, asyncio records a traceback for each future and callback, which takes most of a test's time.
 asyncio.constants.DEBUG_STACK_DEPTH = 2

@@ -44,6 +44,7 @@ STAGES = (
     Stage("peers", "peer-suites"),
     Stage("oldest", "test-oldest", "test-oldest ARGS={}"),
     Stage("newest", "test-newest", "test-newest ARGS={}"),
+    Stage("newest-servers", "test-newest-servers", "test-newest-servers ARGS={}"),
     Stage("mysql", "test-mysql", "test-mysql ARGS={}", needs="micromamba"),
     Stage("windows", "test-windows", needs="wine"),
     Stage("meter", "instructions", kind="cost", needs="valgrind"),

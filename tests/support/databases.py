@@ -1,5 +1,6 @@
 """Real PostgreSQL, PgBouncer and MariaDB servers. Each has the database ``shop``, whose owner ``shop`` has
-the password ``secret``. REDBOLT_TEST_MYSQLD names a ``mysqld`` of MySQL to use in place of MariaDB.
+the password ``secret``. REDBOLT_TEST_MYSQLD names a ``mysqld`` of MySQL to use in place of MariaDB, and
+REDBOLT_TEST_INITDB the ``initdb`` of another PostgreSQL.
 """
 
 import os
@@ -31,6 +32,11 @@ def program(name, package):
     if os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"):
         raise RuntimeError(why)
     pytest.skip(why)
+
+
+def _initdb():
+    """Its folder has the other programs of PostgreSQL."""
+    return Path(os.environ.get("REDBOLT_TEST_INITDB") or program("initdb", "postgresql")).resolve()
 
 
 class Server:
@@ -102,7 +108,7 @@ class PostgreSQL(Server):
         self._options = options
 
     def create(self):
-        initdb = Path(program("initdb", "postgresql")).resolve()
+        initdb = _initdb()
         self._call(initdb, "-D", "data", "-U", "admin", "--no-sync", "--no-locale", "-E", "UTF8")
         rules = "host all,replication admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
         (self.home / "data/pg_hba.conf").write_text(rules)
@@ -142,7 +148,7 @@ class Standby(PostgreSQL):
         self.primary = primary
 
     def create(self):
-        programs = Path(program("initdb", "postgresql")).resolve().parent
+        programs = _initdb().parent
         source = ["-h", "127.0.0.1", "-p", str(self.primary.port), "-U", "admin", "--checkpoint=fast"]
         self._call(programs / "pg_basebackup", *source, "-D", "data", "--write-recovery-conf", "--no-sync")
         self._start_from(programs)
