@@ -145,6 +145,7 @@ class Resolver:
         if not asking.addresses and self._last is None and self._former is not None:
             asking.addresses = self._former.addresses
         before = self._last or self._former
+        moves_before = self._moves
         if before is not None and set(before.addresses) == set(asking.addresses):
             asking.addresses = before.addresses  # in the same order, so that the same one is tried first
         elif before is not None and asking.addresses and self._is_move(before, asking):
@@ -154,6 +155,8 @@ class Resolver:
         asking.moves = self._moves
         if asking.addresses:
             self._last = asking
+        if asking.moves != moves_before:
+            self._on_done()  # no thread may trust a connection to the old server once one uses the new
         asking.done = True
         self._on_done()
         if self._is_outdated:

@@ -1,0 +1,24 @@
+"""The order in which the pure engine announces the result of a lookup."""
+
+import socket
+
+from redbolt._pure.resolve import LookUp, Resolver
+from redbolt.node import Node
+
+
+def found(address):
+    look_up = LookUp()
+    look_up.addresses = [(socket.AF_INET, (address, 1))]
+    return look_up
+
+
+def test_the_pool_hears_of_a_move_before_a_caller_can_use_the_new_address():
+    old, new = found("127.0.0.1"), found("127.0.0.2")
+    was_usable = []
+    resolver = Resolver(Node("localhost", 1), lambda: was_usable.append(new.done), lambda: None)
+    resolver._finish(old)
+    was_usable.clear()
+
+    resolver._finish(new)
+
+    assert was_usable == [False, True]
