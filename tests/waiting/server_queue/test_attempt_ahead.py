@@ -220,7 +220,8 @@ def test_a_task_does_not_block_the_connection_of_its_loop(node, front, engine_ki
 
 @pytest.mark.usefixtures("patient")
 def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_kind):
-    rights = "on", ">secret", f"~{NAME}", "~redbolt_queue:*", "&redbolt_mailbox:*", "+@all", "-bzpopmin"
+    channels = "resetchannels", "&redbolt_mailbox:*"  # Redis 6.2 begins with all of them
+    rights = "on", ">secret", f"~{NAME}", "~redbolt_queue:*", *channels, "+@all", "-bzpopmin"
     url = node.url.replace("://", "://plain:secret@")
     with ExitStack() as stack:
         raw(node, "ACL", "SETUSER", "plain", *rights)
