@@ -142,9 +142,9 @@ def start_thread(thread: threading.Thread) -> None:
     exists already. Whichever of the two threads comes second then gets a KeyError. If this function breaks,
     that error is printed, or takes the place of the handler's exception.
     """
-    bootstrap = getattr(thread, "_bootstrap", None)
+    bootstrap = getattr(thread, "_bootstrap_inner", None)  # eventlet needs `_bootstrap` to stay a method
     if bootstrap is not None:
-        vars(thread)["_bootstrap"] = partial(_bootstrap_quietly, thread, bootstrap)
+        vars(thread)["_bootstrap_inner"] = partial(_bootstrap_quietly, thread, bootstrap)
     try:
         thread.start()
     except KeyError as error:
@@ -152,7 +152,7 @@ def start_thread(thread: threading.Thread) -> None:
 
 
 def _bootstrap_quietly(thread: threading.Thread, bootstrap: Callable[[], None]) -> None:
-    vars(thread).pop("_bootstrap", None)  # it refers to the thread
+    vars(thread).pop("_bootstrap_inner", None)  # it refers to the thread
     with suppress(KeyError):  # the errors of the thread's own function do not get here
         bootstrap()
 
