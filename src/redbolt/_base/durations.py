@@ -7,7 +7,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-__all__ = ["parse_duration"]
+__all__ = ["begins_like_a_duration", "parse_duration"]
 
 _UNITS: Final = {
     "ms": 0.001, "millisecond": 0.001, "s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60,
@@ -20,6 +20,12 @@ _ISO = re.compile(
     re.IGNORECASE,
 )
 _LONGEST = 100  # characters; no duration needs more
+_BEGINNING = re.compile(r"\s*(?:[-+.]|PT?)?\d", re.IGNORECASE)
+
+
+def begins_like_a_duration(text: str) -> bool:
+    """Whether a text seems to be meant as a duration, even if it is not a valid one."""
+    return _BEGINNING.match(text) is not None
 
 
 def parse_duration(value: str, what: str) -> float:

@@ -10,6 +10,7 @@ from typing import Any, Final, NoReturn, Unpack
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected
+from redbolt._base.durations import begins_like_a_duration
 from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Sender
@@ -204,9 +205,13 @@ class QuorumLock(LockBase):
 
 
 def is_resource(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Whether `RedLock.extend` was called in the manager style. Text alone is a duration, as in "15m"."""
+    """Whether `RedLock.extend` was called in the manager style. Text such as "15m" is a duration, unless a
+    token follows.
+    """
     if not args or not isinstance(args[0], (str, bytes)):
         return "resource" in kwargs
+    if isinstance(args[0], bytes) or not begins_like_a_duration(args[0]):
+        return True
     if len(args) == 1:
         return not kwargs.keys() <= {"replace_ttl"}
     return len(args) > 2 or isinstance(args[1], (str, bytes))

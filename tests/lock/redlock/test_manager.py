@@ -392,7 +392,7 @@ def test_extend_in_both_styles(named: RedLock, servers: list[LocalNode]) -> None
 MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
     ((), {}, "additional_time"),
     (("order:1",), {}, "token"),
-    (("5",), {}, "token"),
+    ((b"order:1",), {}, "token"),
     (("order:1", "token"), {}, "ttl_ms"),
     (("order:1", 5_000), {}, "ttl_ms"),
     (("order:1", 5_000, "token"), {}, "ttl_ms"),
@@ -421,6 +421,7 @@ MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(("args", "options", "told"), MIXED_UP)
 def test_arguments_of_extend_that_are_mixed_up(
     engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
