@@ -157,7 +157,8 @@ class ConnectionSet:
         """Say whether a request that uses the set has still to write the token on a node."""
         for request in self.requests():
             if (
-                request.is_write_of(token, deletes)
+                request.token == token  # without a call, since a loop may have thousands of requests
+                and request.is_write_of(token, deletes)
                 and request.answers[index] is None
                 and request.written[index] is None
             ):
