@@ -170,7 +170,10 @@ first.join()
 @pytest.mark.slow
 def test_threads_that_make_the_first_locks_at_once() -> None:
     """While the core is being loaded, its classes exist before the data that they need."""
-    done = subprocess.run([sys.executable, "-c", SLOW], capture_output=True, text=True, check=False)
+    environment = {**os.environ, "REDBOLT_ENGINE": "pure"}  # else the import would load the core
+    done = subprocess.run(
+        [sys.executable, "-c", SLOW], env=environment, capture_output=True, text=True, timeout=60, check=False
+    )
     assert (done.returncode, done.stderr) == (0, "")
     assert "127.0.0.1:6379" in done.stdout
 

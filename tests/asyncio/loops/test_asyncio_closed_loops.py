@@ -126,8 +126,12 @@ def test_a_loop_that_is_closed_while_tasks_wait(
         await soon(lambda: len(lock._wait_queue.waiters) == waiters)
         await asyncio.sleep(0.02)
 
+    def are_gone() -> bool:
+        gc.collect()  # again, since a background thread may have referred to the loop for a moment
+        return not lock._wait_queue.waiters
+
     closed_in(state, loop_kind)
-    assert not lock._wait_queue.waiters
+    eventually(are_gone)
     for url in urls:
         assert raw(url, "GET", "name") == b"somebody else's"
         raw(url, "DEL", "name")
