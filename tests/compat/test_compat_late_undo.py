@@ -62,7 +62,12 @@ def end_the_silent_connection(proxy, user, token):
     """Return when the last undo of the token has been executed."""
     engine = user.lock._lock_engine
     proxy.heal()
-    eventually(lambda: not engine.pending(token))
+
+    def is_undone():
+        user.call("locked")  # only a running event loop reads its connection, and sees that it has ended
+        return not engine.pending(token)
+
+    eventually(is_undone)
 
 
 @pytest.mark.slow
