@@ -283,9 +283,10 @@ def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
     with ScriptedNode([steps.ignore_rest()], answer=by_name(PING=PONG)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock)
-        undos = eventually(lambda: node.received("EVAL"))
+        # The node may read the repetition of the undo, on another connection, before the undo itself.
+        undos = eventually(lambda: [undo for undo in node.received("EVAL") if undo.connection == 0])
         engine.close()
-        assert (undos[0].connection, undos[0].argv[-2:]) == (0, (KEY, TOKEN))
+        assert undos[0].argv[-2:] == (KEY, TOKEN)
 
 
 def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock):

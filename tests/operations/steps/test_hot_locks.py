@@ -65,7 +65,7 @@ def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
             raw(url, "ZADD", rival.keys[0], 2**60, "next")
         raw(valkey, "DEL", *rival.keys)
         assert "Ticket.leave" in names
-        counts.append(len(names))
+        counts.append(len(names) - names.count("_BoundExit.__self__"))  # only Python 3.14 needs that
     assert min(counts) <= 49, " ".join(names)
 
 
