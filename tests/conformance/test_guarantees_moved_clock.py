@@ -11,7 +11,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground, attempt, by_name
 from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Step, expect, expect_end, hang_up, tell, wait
+from tests.support.steps import Step, expect, expect_end, hang_up, tell, wait, was_reset
 
 T = 600
 LEASE = 10 * T
@@ -134,7 +134,7 @@ def test_a_connection_with_an_unanswered_delete_is_reset_in_the_end(engine_of, c
     retired, expired = threading.Event(), threading.Event()
 
     def is_reset(peer):
-        eventually(lambda: peer._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), PATIENCE)
+        eventually(lambda: was_reset(peer), PATIENCE)
 
     script = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
     script += [Step("is reset", is_reset), hang_up()]

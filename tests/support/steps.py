@@ -85,6 +85,15 @@ def expect_end() -> Step:
     return Step("expect_end()", run)
 
 
+def was_reset(peer: Peer) -> bool:
+    """Whether the client has reset the connection. The socket's error would not do: a read may clear it."""
+    try:
+        peer._socket.getpeername()
+    except OSError:
+        return True
+    return False
+
+
 def send(*data: bytes, may_fail: bool = False) -> Step:
     """Send bytes; with ``may_fail``, a closed connection is not an error."""
 

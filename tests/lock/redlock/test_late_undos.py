@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -22,7 +21,7 @@ from tests.support.renewing import count, lease_of, once_more
 from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, said
 from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait
+from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait, was_reset
 from tests.support.time_checks import check_of_time
 
 LIMIT = 0.5  # seconds (x SLACK) for a reply
@@ -246,7 +245,7 @@ def test_a_retired_connection_that_never_ends_is_reset(engine_of, clock) -> None
     retired, expired = threading.Event(), threading.Event()
 
     def is_reset(peer) -> None:
-        eventually(lambda: peer._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+        eventually(lambda: was_reset(peer))
 
     first = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
     answer = by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")
