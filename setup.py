@@ -29,6 +29,9 @@ PIP_DOWNLOAD = "pip download --quiet --no-input --disable-pip-version-check --re
 PIP_DOWNLOAD += " --no-binary :all: --no-build-isolation"
 
 CFLAGS = ["-std=gnu11", "-D_GNU_SOURCE", "-fvisibility=hidden", "-pthread"]
+if sys.platform == "darwin":
+    # macOS has no OpenSSL headers. Homebrew's are searched last, so that the user's CPPFLAGS take precedence.
+    CFLAGS += [f"-idirafter{prefix}/opt/openssl@3/include" for prefix in ("/opt/homebrew", "/usr/local")]
 OPTIMIZE = ["-O3", "-g0"]
 SANITIZE = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined"]
 DIRECTIVES = {"language_level": 3, "boundscheck": False, "wraparound": False}

@@ -6,9 +6,11 @@ import asyncio.constants
 import gc
 import inspect
 import os
+import resource
 import shutil
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -75,6 +77,12 @@ def pytest_report_header() -> list[str]:
     ]
     return [f"engines: {', '.join(map(_engine_line, KINDS))}", f"servers: {', '.join(servers)}"]
 
+
+# macOS allows a process 256 file descriptors by default. The tests are written for Linux's 1024.
+_soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+if 0 < _soft_limit < 1024:
+    with suppress(ValueError):  # the hard limit is lower too
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024, _hard_limit))
 
 # The background jobs of a script ignore SIGINT, and the programs that tests start would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -289,6 +297,13 @@ def silent() -> Iterator[ScriptedNode]:
     with ScriptedNode() as node:
         yield node
         assert node.peers == []
+
+
+@pytest.fixture
+def socket_path() -> Iterator[str]:
+    """An unused path for a Unix socket. On macOS, `tmp_path` exceeds the limit of 103 bytes."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        yield f"{folder}/socket"
 
 
 @pytest.fixture

@@ -17,8 +17,11 @@ import pytest
 from redbolt.local import LocalNodes
 from tests.support.actors import WAYS
 from tests.support.clients import SLACK, raw
+from tests.support.processes import needs_preload
 from tests.support.programs import finish, program
 from tests.support.time_checks import check_of_time
+
+pytestmark = needs_preload
 
 RESOLVER = r"""
 #define _GNU_SOURCE

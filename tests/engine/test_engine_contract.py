@@ -9,7 +9,6 @@ import time
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -17,6 +16,7 @@ from redbolt._engine import Engine, Votes
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import SLACK, eventually, thread_count
+from tests.support.processes import needs_full_backlog
 from tests.support.requests import TOKEN, InBackground, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK
 from tests.support.scripted import ScriptedNode, full_backlog
@@ -248,10 +248,11 @@ def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
-def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, family: int) -> None:
+@needs_full_backlog
+def test_a_connect_that_hangs_ends_with_the_limit(engine_of, socket_path: str, family: int) -> None:
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(family))
-        listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else str(tmp_path / "s"))
+        listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else socket_path)
         listener.listen(0)
         full_backlog(listener, stack)
         name = listener.getsockname()
@@ -275,8 +276,8 @@ def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
         assert time.monotonic() - started < E
 
 
-def test_a_missing_unix_socket_is_reported_at_once(engine_of, tmp_path: Path) -> None:
-    votes = attempt(engine_of(f"unix://{tmp_path}/none"), limit=5.0)
+def test_a_missing_unix_socket_is_reported_at_once(engine_of, socket_path: str) -> None:
+    votes = attempt(engine_of(f"unix://{socket_path}"), limit=5.0)
     assert (said(votes), causes(votes)) == ([FAULT], ["No such file or directory"])
 
 

@@ -12,6 +12,7 @@ import redbolt
 from redbolt import Lock, Node
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.processes import needs_full_backlog
 from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Answer, Argv, Step, hang_up
@@ -245,6 +246,7 @@ def test_a_user_who_may_not_name_connections(engine_kind: str, node: LocalNode) 
 
 
 @pytest.mark.timing
+@needs_full_backlog
 def test_a_connect_timeout_that_is_shorter_than_the_request(engine_kind: str) -> None:
     """The backlog of the port is full, so the kernel does not answer the connect."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:

@@ -170,7 +170,7 @@ def _peak_kib(reset: bool = False) -> int:
     """The peak memory of this process, since the last reset if the system supports that."""
     status = Path("/proc/self/status")
     if not status.exists():
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024  # macOS reports bytes
     if reset:
         Path("/proc/self/clear_refs").write_text("5")
     return int(status.read_text().partition("VmHWM:")[2].split()[0])

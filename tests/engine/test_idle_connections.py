@@ -203,6 +203,7 @@ def test_a_close_that_the_loop_has_not_seen_fails_no_call(engine_kind, valkey, c
     asyncio.run(main())
 
 
+@pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs POLLRDHUP, which only Linux has")
 def test_a_close_behind_an_unread_reply_fails_no_call(engine_of, clock) -> None:
     late = threading.Event()
     script = [expect("SET"), send(OK), expect("SET"), wait(late), send(OK), hang_up()]
@@ -219,7 +220,7 @@ def test_a_close_behind_an_unread_reply_fails_no_call(engine_of, clock) -> None:
 
 def is_closed_by_peer(one: socket.socket) -> bool:
     poll = select.poll()
-    poll.register(one, getattr(select, "POLLRDHUP", select.POLLHUP))
+    poll.register(one, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 

@@ -28,6 +28,8 @@ def test_each_reset_costs_a_second(watching, valkey, clock, command):
             assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
 
 
+@pytest.mark.optional
+@pytest.mark.gate
 def test_twemproxy_is_asked_six_times_in_five_minutes(watching, valkey, clock, tmp_path):
     with sharding_proxy([valkey], tmp_path) as url, FaultProxy((HOST, urlsplit(url).port)) as proxy:
         _, watch = watching(proxy.url)

@@ -19,7 +19,8 @@ actors = actors_anywhere
 
 
 def host() -> str:
-    return socket.gethostname()
+    """A label keeps the last 40 characters of the host name."""
+    return socket.gethostname()[-40:]
 
 
 def test_who_holds_a_lock(actors: Actors) -> None:

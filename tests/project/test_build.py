@@ -7,6 +7,7 @@ import importlib.metadata
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,7 @@ import pytest
 
 import redbolt
 from redbolt._base.installed import how_to_compile
+from redbolt._clients import tls_library
 
 pytestmark = pytest.mark.timeout(600)  # Cython alone can take minutes on a busy machine
 ROOT = Path(__file__).parents[2]
@@ -290,6 +292,26 @@ def test_a_required_core_fails_the_build_on_a_free_threaded_python() -> None:
     command = [sys.executable, "-c", program, "--version"]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert (done.returncode, "needs CPython with the GIL" in done.stderr) == (1, True), done.stderr
+
+
+@pytest.mark.parametrize("homebrew", ["/opt/homebrew", "/usr/local"])
+@pytest.mark.parametrize("platform", ["darwin", "linux"])
+def test_build_and_loader_use_homebrew_openssl_only_on_macos(
+    platform: str, homebrew: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prefix = f"{homebrew}/opt/openssl@3"
+    monkeypatch.setenv("REDBOLT_PURE", "1")
+    monkeypatch.setattr("setuptools.setup", lambda **_: None)
+    monkeypatch.setattr(sys, "argv", ["setup.py"])
+    sysconfig.get_config_vars()  # its first call needs the real platform
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        flags = runpy.run_path(str(ROOT / "setup.py"))["CFLAGS"]
+        libraries = runpy.run_path(tls_library.__file__)["_SYSTEM_LIBRARIES"]
+
+    assert (f"-idirafter{prefix}/include" in flags) == (platform == "darwin")
+    assert (f"{prefix}/lib/libssl.3.dylib" in libraries) == (platform == "darwin")
 
 
 def test_the_cure_where_nothing_was_installed_or_by_others(

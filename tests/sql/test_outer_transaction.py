@@ -97,6 +97,8 @@ def test_a_pin_of_somebody_else_lets_nobody_in(database, connection):
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.optional
+@pytest.mark.gate
 def test_a_closed_connection_pins_nothing(database, connection):
     """A rival locks the row for a moment in each attempt. That must not look like the caller's own pin."""
     with closing(database.connect()) as closed:

@@ -18,6 +18,7 @@ import pytest
 
 from . import peers
 from .clients import eventually
+from .optional_programs import find_program
 from .ports import free_port
 
 AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}  # they refuse to run as root
@@ -25,8 +26,7 @@ AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}  #
 
 def program(name, package):
     """The path of a program. Without it the test is skipped; in CI that is an error."""
-    folders = [*map(str, Path("/usr/lib/postgresql").glob("*/bin")), "/usr/sbin", os.environ["PATH"]]
-    if found := shutil.which(name, path=os.pathsep.join(folders)):
+    if found := find_program(name):
         return found
     why = f"{name} is not installed (Debian: apt-get install {package})"
     if os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"):

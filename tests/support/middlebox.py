@@ -14,6 +14,7 @@ from typing import Self
 from .clients import HasAddress
 from .ports import ports
 from .proxy import close_with_reset
+from .socket_options import disable_nagle
 
 __all__ = ["Middlebox"]
 
@@ -106,7 +107,7 @@ class Middlebox:
             close_with_reset(near)
             return
         for end, other in ((near, far), (far, near)):
-            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            disable_nagle(end)
             self._ends[end] = other
             self._selector.register(end, selectors.EVENT_READ)
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import selectors
 import socket
-import struct
 import threading
 import time
 from collections import Counter, deque
@@ -24,6 +23,7 @@ from typing import Literal, Self
 from .clients import HasAddress
 from .link import Flow, Link, Mark, ReplyFault
 from .ports import ports
+from .socket_options import disable_nagle, reset_on_close
 
 Direction = Literal["up", "down", "both"]
 """Up is from the client to the server, down is from the server to the client."""
@@ -291,7 +291,7 @@ class FaultProxy:
         for end in (client, server):
             end.setblocking(False)
             if end.family == socket.AF_INET:
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                disable_nagle(end)
         link = Link(client, server)
         self._links.append(link)
         self._selector.register(client, selectors.EVENT_READ, lambda: self._read(link, link.up))
@@ -397,7 +397,7 @@ class FaultProxy:
 
     def _reset(self, link: Link) -> None:
         for end in (link.client, link.server):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            reset_on_close(end)
         self._close(link)
 
     def _close(self, link: Link) -> None:
@@ -415,5 +415,5 @@ def _each(direction: Direction) -> tuple[str, ...]:
 
 
 def close_with_reset(connection: socket.socket) -> None:
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    reset_on_close(connection)
     connection.close()

@@ -23,6 +23,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from .socket_options import disable_nagle
+
 __all__ = ["Count", "Network"]
 
 _TICK = 0.001  # seconds between two looks at the threads
@@ -145,7 +147,7 @@ class Network(ExitStack):
         connection = _Connection(client, server, established=self._now + 1, due=self._now + 2)
         self._connections.append(connection)
         for end, read in (client, self._read_request), (server, self._read_reply):
-            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            disable_nagle(end)
             self._selector.register(end, selectors.EVENT_READ, partial(read, connection))
 
     def _read_request(self, connection: _Connection, client: socket.socket) -> None:

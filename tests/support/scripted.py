@@ -12,7 +12,6 @@ The steps are in ``steps.py``. If a connection does not follow its script, the t
 from __future__ import annotations
 
 import socket
-import struct
 import threading
 import time
 from collections.abc import Iterable
@@ -24,6 +23,7 @@ from .clients import SLACK
 from .ports import ports
 from .requests import WARM_UP_KEY
 from .resp import ProtocolError, parse_command
+from .socket_options import disable_nagle, reset_on_close
 from .steps import Answer, Argv, ScriptError, Step, serve
 
 
@@ -45,7 +45,7 @@ class Peer:
     """The server's side of one connection; a test may also send on it or end it directly."""
 
     def __init__(self, node: ScriptedNode, number: int, connection: socket.socket) -> None:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        disable_nagle(connection)
         self.node = node
         self.number = number
         self.open = True
@@ -69,7 +69,7 @@ class Peer:
     def reset(self) -> None:
         """Reset the connection."""
         self.open = False
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset_on_close(self._socket)
         self._shut(socket.SHUT_RD)  # wakes its thread; only that thread may close the socket
 
     def _shut(self, how: int) -> None:

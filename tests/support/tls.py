@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from .clients import HasAddress
+from .socket_options import disable_nagle
 
 _CONFIG = """
 [req]
@@ -142,11 +143,11 @@ class TlsFront:
 
     def _serve(self, connection: socket.socket) -> None:
         connection.settimeout(10)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        disable_nagle(connection)
         try:
             with connection, self._context.wrap_socket(connection, server_side=True) as client:
                 with socket.create_connection((self._target.host, self._target.port)) as server:
-                    server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    disable_nagle(server)
                     self._pass_on(client, server)
         except OSError:
             return  # the client or the server has closed the connection

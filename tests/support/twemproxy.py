@@ -1,6 +1,5 @@
 """twemproxy, which spreads keys over several servers."""
 
-import shutil
 import socket
 import subprocess
 from contextlib import contextmanager
@@ -8,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from .clients import eventually
+from .optional_programs import find_program
 
 HOST = "127.0.0.1"
 
@@ -20,7 +20,7 @@ def listens(port):
 @contextmanager
 def sharding_proxy(nodes, folder, hash_tags=False):
     """Yield the URL of a proxy for these servers."""
-    program = shutil.which("nutcracker") or shutil.which("/usr/sbin/nutcracker")
+    program = find_program("nutcracker")
     if program is None:
         pytest.skip("nutcracker is not installed")
     with socket.create_server((HOST, 0)) as first, socket.create_server((HOST, 0)) as second:

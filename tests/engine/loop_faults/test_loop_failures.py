@@ -7,7 +7,6 @@ import socket
 import threading
 import time
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,6 +28,7 @@ from tests.support.event_loops import (
     soon,
     turns,
 )
+from tests.support.processes import needs_full_backlog
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, by_name, causes, said
 from tests.support.resp import NIL, OK, PONG
@@ -193,11 +193,12 @@ async def test_a_reply_without_end_is_cut_off(engine_of) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX], ids=["tcp", "unix"])
+@needs_full_backlog
 @on_loop
-async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, family: int) -> None:
+async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, socket_path: str, family: int) -> None:
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(family))
-        listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else str(tmp_path / "s"))
+        listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else socket_path)
         listener.listen(0)
         full_backlog(listener, stack)
         name = listener.getsockname()
@@ -217,6 +218,7 @@ async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Pat
         retire(asker)
 
 
+@needs_full_backlog
 @on_loop
 async def test_the_time_for_a_connect_may_be_shorter(engine_of) -> None:
     with ExitStack() as stack:

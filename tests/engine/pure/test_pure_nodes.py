@@ -18,6 +18,8 @@ from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.ports import free_port
+from tests.support.processes import needs_full_backlog
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said, warmed_up
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
@@ -171,12 +173,13 @@ def test_all_addresses_of_a_name_are_tried_in_one_request(
     valkey: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
+    closed_port = free_port()
 
     def two(host: str, port: int, flags: int) -> Any:
         if flags:
             raise socket.gaierror(socket.EAI_NONAME, "not numeric")
         asked.append(port)
-        refusing = (socket.AF_INET6, ("::1", port, 0, 0)), (socket.AF_INET, ("127.0.0.2", 1))
+        refusing = (socket.AF_INET6, ("::1", port, 0, 0)), (socket.AF_INET, ("127.0.0.1", closed_port))
         return [*refusing, (socket.AF_INET, ("127.0.0.1", port))]
 
     monkeypatch.setattr(resolve, "_ask_for", two)
@@ -211,13 +214,13 @@ def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, mon
     assert [conn.wrong for conn in old] == [True] * count
 
 
-def test_the_backlog_of_a_unix_socket_may_be_full(tmp_path: Any) -> None:
-    path = str(tmp_path / "s")
+@needs_full_backlog
+def test_the_backlog_of_a_unix_socket_may_be_full(socket_path: str) -> None:
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as first:
-        listener.bind(path)
+        listener.bind(socket_path)
         listener.listen(0)
-        first.connect(path)
-        engine = engine_of(f"unix://{path}")
+        first.connect(socket_path)
+        engine = engine_of(f"unix://{socket_path}")
         asking = InBackground(lambda: attempt(engine))
         time.sleep(0.02)
         accepted = [listener.accept()[0]]

@@ -35,6 +35,10 @@ def leave(resolv: str = "") -> None:
     """Enter a new network namespace with only a loopback interface. ``resolv`` replaces resolv.conf, if
     given.
     """
+    if sys.platform != "linux":
+        print("only Linux has network namespaces", file=sys.stderr)
+        sys.exit(NO_ISLAND)
+
     libc = ctypes.CDLL(None, use_errno=True)
     user, group = os.getuid(), os.getgid()
     if libc.unshare(_NEWNET | _NEWNS | (_NEWUSER if user else 0)):

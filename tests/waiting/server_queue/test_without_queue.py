@@ -77,6 +77,8 @@ def test_partial_rights(rivals, permit, lack):
     waits_without_queue(rivals, holder, "polling" if "tracking" in lack else "tracking")
 
 
+@pytest.mark.optional
+@pytest.mark.gate
 def test_a_sharding_proxy(rivals, tmp_path):
     with sharding_proxy(rivals.nodes, tmp_path) as rivals.url:
         holder, *waiters = everybody = [rivals.new() for _ in range(3)]
