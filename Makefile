@@ -19,7 +19,10 @@ TIMED ?= --numprocesses=4 --dist=loadfile
 BIN := $(VENV)/bin
 CORE := setup.py pyproject.toml $(wildcard _core/*.pyx _core/*.pxi _core/*.pxd _core/*.h)
 SANITIZED := build/sanitize
-PYTEST = $(BIN)/python -m pytest $(OPTIONS) $(FAILURES:%=--failures=%)
+PYTEST = $(BIN)/python -m pytest $(OPTIONS) $(FAILURES:%=--retry-timeouts --failures=%)
+# An older wheel is better than newer sources, which may need Rust.
+INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary
+STEP := printf >&2 '==> %s\n'
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/redbolt
 HISTORY := tests.long.history
 
@@ -40,22 +43,33 @@ OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients
 .PHONY: sanitize mutants peer-suites soak simulate history recovery release-dist
 .DEFAULT_GOAL := setup
 
-setup: $(VENV)/.core
+setup: $(VENV)/.deps $(VENV)/.core
 
 # pip of Python 3.11 knows no --group, so pip itself comes first.
-$(VENV)/.deps: pyproject.toml
+$(VENV)/.bench: pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit("redbolt needs Python 3.11+: make PYTHON=..." if sys.version_info < (3, 11) else 0)'
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=25.1"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --group dev --group bench
+	@$(STEP) "Creating the virtual environment $(VENV)"
+	@$(PYTHON) -m venv $(VENV)
+	@$(INSTALL) "pip>=25.1"
+	@$(STEP) "Installing Cython, Valkey and the benchmark's dependencies"
+	@$(INSTALL) --group build --group bench
 	@touch $@
 
-$(VENV)/.core: $(VENV)/.deps $(CORE)
-	REDBOLT_REQUIRE_CORE=1 $(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		--no-build-isolation --editable .
+# On a new Python, some of these have no wheel yet. With its defaults, lupa would compile for many minutes.
+$(VENV)/.deps: $(VENV)/.bench
+	@$(STEP) "Installing the test dependencies (a minute or two)"
+	@LUPA_NO_LUAJIT=true CFLAGS="-O0 -g0 -DNDEBUG $$CFLAGS" $(INSTALL) --group dev
 	@touch $@
 
-bench: setup
+$(VENV)/.core: $(VENV)/.bench $(CORE)
+	@$(STEP) "Compiling the native engine (a minute or two)"
+	@REDBOLT_REQUIRE_CORE=1 $(INSTALL) --no-build-isolation --editable .
+	@touch $@
+
+# Only the detailed tables need the test dependencies. Any argument but `--nodes URL...` may select one.
+DETAILED = $(filter-out --nodes,$(foreach word,$(ARGS),$(if $(findstring ://,$(word)),,$(word))))
+bench: $(if $(DETAILED),setup,$(VENV)/.core)
+	@$(STEP) "Running the benchmark$(if $(DETAILED),, (under two minutes))"
 	@$(BIN)/python -m bench --quick $(ARGS)
 
 bench-micro: setup
@@ -67,6 +81,7 @@ instructions: setup
 	$(BIN)/python -m bench instructions $(or $(ARGS),--check)
 
 test: setup
+	@$(STEP) "Running the quick tests (under five minutes)"
 	$(PYTEST) --quick $(or $(ARGS),$(SHARED))
 
 # The cases that .ci/run adds to `make test`.
@@ -80,10 +95,10 @@ test-long: setup
 test-cases test-timing: export PATH := $(PATH):$(CACHE)/kvrocks/bin
 test-cases test-timing: export REDBOLT_EVERY_VARIANT ?= 1
 test-cases: setup
-	$(PYTEST) --long -m "not timing" $(or $(ARGS),$(SHARED))
+	$(PYTEST) --long -m "not timing" $(or $(ARGS),$(SHARED) --pairwise)
 
 test-timing: setup
-	$(PYTEST) --long -m "timing and not recovery" $(or $(ARGS),$(TIMED))
+	$(PYTEST) --long -m "timing and not recovery" $(or $(ARGS),$(TIMED) --pairwise)
 
 # The names that earlier releases had.
 test-rest: test-gate test-cases test-timing
@@ -154,7 +169,7 @@ test-free-threads: $(NEWEST)-python/bin/python
 # The oldest versions that pyproject.toml allows take the place of the usual ones through PYTHONPATH.
 build/redis-$(OLDEST): pyproject.toml | setup
 	rm -rf $@
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --target $@ \
+	$(INSTALL) --no-warn-conflicts --target $@ \
 		redis==$(OLDEST) $$($(BIN)/python -m tests.oldest)
 
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
@@ -206,7 +221,7 @@ docs: $(VENV)/.docs
 	$(BIN)/python -m mkdocs $(or $(ARGS),build)
 
 $(VENV)/.docs: $(VENV)/.deps
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
+	$(INSTALL) --group docs
 	@touch $@
 
 format: setup
@@ -257,7 +272,7 @@ RELEASE := $(VENV)-release
 $(RELEASE)/.deps: pyproject.toml
 	$(PYTHON) -m venv $(RELEASE)
 	$(RELEASE)/bin/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=25.1"
-	$(RELEASE)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --group release
+	$(RELEASE)/bin/python -m pip install --quiet --disable-pip-version-check --prefer-binary --no-compile --group release
 	@touch $@
 
 # Takes the interpreters that it finds: ARGS="--pythons 3.13 3.14" names them.

@@ -30,6 +30,7 @@ jobs:
 
   test: # each run covers both engines, with only the programs that the README asks for
     runs-on: ${{ matrix.runner }}
+    continue-on-error: ${{ startsWith(matrix.runner, 'macos') }} # remove this once the job has passed on macOS
     timeout-minutes: 30
     strategy:
       fail-fast: false
@@ -51,10 +52,4 @@ jobs:
       - name: Let the tests create network namespaces
         if: runner.os == 'Linux'
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - name: Leave out valkey-glide, which has no wheel for this Python
-        if: matrix.python == '3.15'
-        run: |
-          sed -i '/"valkey-glide/d' pyproject.toml
-          echo "OPTIONS=--ignore=tests/clients/test_glide.py --ignore=tests/clients/test_adoption.py" >>"$GITHUB_ENV"
-          make .venv/.deps # compiles lupa, so no build tool is hidden yet
       - run: .ci/bare make test

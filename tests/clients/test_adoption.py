@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import glide
 import pytest
 import redis
 import redis.asyncio.connection
@@ -24,6 +23,7 @@ from redbolt.compat.redis_py import Lock as RedisPyLock
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.node import as_node
 from tests.support.clients import client_list, eventually, raw
+from tests.support.glide import import_glide
 from tests.support.scripted import ScriptedNode
 
 SECRET = "sésame"
@@ -415,5 +415,6 @@ def test_a_client_is_read_once_and_again_when_its_settings_have_changed() -> Non
 
 
 def test_a_configuration_of_valkey_glide_checks_the_host_name_with_each_redis_py() -> None:
+    glide = import_glide()
     given = glide.GlideClientConfiguration([glide.NodeAddress("example.org")], use_tls=True)
     assert as_node(given).dialer.make().check_hostname

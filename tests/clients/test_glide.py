@@ -7,9 +7,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import glide
 import pytest
-from glide import GlideClientConfiguration, NodeAddress, NodeDiscoveryMode
 
 import redbolt
 import redbolt.asyncio
@@ -18,8 +16,14 @@ from redbolt._base.log import warn_once
 from redbolt._clients.glide import FirstPrimary
 from tests.support import tls
 from tests.support.clients import raw
+from tests.support.glide import import_glide
 from tests.support.tls import Certificate, TlsFront
 from tests.support.transactions import WAYS
+
+glide = import_glide()
+GlideClientConfiguration = glide.GlideClientConfiguration
+NodeAddress = glide.NodeAddress
+NodeDiscoveryMode = glide.NodeDiscoveryMode
 
 
 def test_a_configuration_of_valkey_glide() -> None:

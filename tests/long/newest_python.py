@@ -1,4 +1,4 @@
-"""Set up ``.venv-newest`` with the newest supported Python on which the dependencies install."""
+"""Set up ``.venv-newest`` with the newest supported Python."""
 
 import os
 import re
@@ -28,21 +28,13 @@ def interpreter(version):
 
 
 def main():
-    # The sources of this package need Rust and protoc, and compile for minutes.
-    os.environ["PIP_ONLY_BINARY"] = "valkey-glide"
-    versions = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())
-    for version in reversed(versions):
-        python = interpreter(version)
-        if python is None:
-            print(f"Python {version} is not to be had")
-            continue
-        if not (VENV / "bin" / f"python{version}").exists():
-            shutil.rmtree(VENV, ignore_errors=True)
-        if succeeds("make", f"{VENV}/.deps", f"PYTHON={python}", f"VENV={VENV}"):
-            print(f"the newest Python is {version}")
-            return 0
-        print(f"the dependencies of the tests cannot be installed for Python {version}")
-    return 1
+    version = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())[-1]
+    python = interpreter(version)
+    if python is None:
+        return f"Python {version} was not found: put python{version} or micromamba on the PATH"
+    if not (VENV / "bin" / f"python{version}").exists():
+        shutil.rmtree(VENV, ignore_errors=True)
+    return 0 if succeeds("make", f"{VENV}/.deps", f"PYTHON={python}", f"VENV={VENV}") else 1
 
 
 if __name__ == "__main__":

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import os
 import posix
 import select
 import sys
 import threading
 import time
-from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -24,17 +24,17 @@ class SlowToFinalize:
     It writes what has become of the threads with these CPU clocks: not every end of one is a crash.
     """
 
-    def __init__(self, sleep: Any, clocks: list[int]) -> None:
-        self._calls = posix.write, posix.read, time.clock_gettime, sleep  # the globals may be gone by then
+    def __init__(self, usleep: Any, clocks: list[int]) -> None:
+        self._calls = posix.write, posix.read, time.clock_gettime, usleep  # the globals may be gone by then
         self._clocks = clocks
 
     def __del__(self) -> None:
-        write, read, cpu_time, sleep = self._calls
+        write, read, cpu_time, usleep = self._calls
         try:
             before = sum(map(cpu_time, self._clocks))
             write(1, b"finalizing\n")
             read(0, 1)
-            sleep(0.2)
+            usleep(200_000)
             write(1, b"halted" if sum(map(cpu_time, self._clocks)) < before + 0.005 else b"running")
         except OSError:  # a clock ends with its thread
             write(1, b"ended")
@@ -53,11 +53,9 @@ def threads_in_hubs() -> list[int]:
 def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
     """Hold a lock until a line comes, and exit as soon as so many threads wait in their hubs."""
     import redbolt
-    from redbolt._base.background import real_lock
 
-    taken = real_lock()
-    taken.acquire()
-    block = partial(taken.acquire, True)  # `time.sleep` is patched
+    # `time.sleep` is patched, and Python 3.15 refuses to wait for a lock during finalization.
+    usleep = ctypes.CDLL(None).usleep
     options = {} if url.startswith(("postgresql", "mysql")) else {"renew": True}
     lock = redbolt.connect(own_client(url) if dials else url).lock("invoice", 3 * SLACK, **options)
     assert lock.acquire()
@@ -68,7 +66,7 @@ def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
     eventually(lambda: len(threads_in_hubs()) >= hubs)
     if closes:
         redbolt.close()
-    sys.modules["application"] = SlowToFinalize(block, threads_in_hubs())  # type: ignore[assignment]
+    sys.modules["application"] = SlowToFinalize(usleep, threads_in_hubs())  # type: ignore[assignment]
     sys.modules["application's lock"] = lock
 
 
