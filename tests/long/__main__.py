@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,7 +23,6 @@ HEADINGS = {
     "time, once": "Failures of time that did not repeat",
 }
 HARMLESS = "time, once"
-LOWEST_PRIORITY = ("chrt", "--idle", "0") if shutil.which("chrt") else ("nice", "-n", "19")
 
 
 class Failure(NamedTuple):
@@ -53,8 +51,6 @@ def make(stage: Stage, log: Path, cases: Path) -> int:
     environment.pop("MAKEFLAGS", None)  # the ARGS of `make test-long` are not those of its stages
     environment.pop("ARGS", None)
     command = ["make", "--no-print-directory", *shlex.split(stage.arguments)]
-    if stage.in_background:
-        command = [*LOWEST_PRIORITY, *command]
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with log.open("wb") as file, subprocess.Popen(command, env=environment, bufsize=0, **pipes) as process:
         while output := process.stdout.read(65536):
@@ -88,15 +84,14 @@ def run(stage: Stage, folder: Path) -> Result:
 
 
 def run_all(stages: Sequence[Stage], folder: Path) -> list[Result]:
-    """Run the stages in turn. Those in the background begin first, and are waited for last."""
+    """Run one stage at a time, so that no stage can cause timeouts in another."""
     results: list[Result] = []
-    with ThreadPoolExecutor() as threads:
-        started = {stage: threads.submit(run, stage, folder) for stage in stages if stage.in_background}
-        for number, stage in enumerate(sorted(stages, key=lambda stage: stage.in_background), 1):
-            failed = sum(result.verdict == "FAILED" for result in results)
-            heading = f"stage {number} of {len(stages)}: {stage.name} ({failed} failed so far)"
-            print(f"\n==== {heading} ====", flush=True)
-            results.append(started[stage].result() if stage.in_background else run(stage, folder))
+    for number, stage in enumerate(stages, 1):
+        failed = sum(result.verdict == "FAILED" for result in results)
+        print(
+            f"\n==== stage {number} of {len(stages)}: {stage.name} ({failed} failed so far) ====", flush=True
+        )
+        results.append(run(stage, folder))
     return results
 
 

@@ -15,8 +15,6 @@ class Stage(NamedTuple):
         one_case: the arguments that run the test case ``{}`` of this stage; empty if it has no cases.
         kind: what it means if the stage fails, and no case says why.
         needs: a program without which it is skipped.
-        in_background: whether it runs beside the others, on the CPU time that they leave. Its result must not
-            depend on real time.
     """
 
     name: str
@@ -24,7 +22,6 @@ class Stage(NamedTuple):
     one_case: str = ""
     kind: str = "safety"
     needs: str = ""
-    in_background: bool = False
 
 
 STAGES = (
@@ -33,7 +30,7 @@ STAGES = (
     Stage("stalls", "test OPTIONS=--stalls", "test OPTIONS=--stalls=1 ARGS={}"),
     Stage("recovery", "recovery", "recovery ARGS={}"),
     Stage("mutants", "mutants"),
-    Stage("simulation", "simulate", in_background=True),
+    Stage("simulation", "simulate"),
     Stage("history", "history"),
     Stage("history-failover", "history ARGS='--seconds 30 --on cluster sentinel'"),
     Stage("history-pauses", "history ARGS='--seconds 300 --on pauses'"),

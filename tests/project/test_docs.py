@@ -1,6 +1,6 @@
 """Every Python block of the README and the docs runs on its own, and every link in them has a target."""
 
-import importlib.util
+import importlib
 import pkgutil
 import re
 
@@ -11,9 +11,6 @@ from tests.support.docs import ROOT, Runner, blocks
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 PYTHON = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
 
-# Web frameworks that the test suite does not install: their blocks run only where they are installed.
-FRAMEWORKS = {"fastapi", "django"}
-
 
 @pytest.fixture(scope="module")
 def runner():
@@ -23,12 +20,9 @@ def runner():
 
 
 @pytest.mark.slow
+@pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("block", PYTHON, ids=str)
 def test_a_block_runs_by_itself(block, runner, valkeys):
-    imported = set(re.findall(r"^(?:from|import) (\w+)", block.code, re.MULTILINE))
-    for name in FRAMEWORKS & imported:
-        if importlib.util.find_spec(name) is None:
-            pytest.skip(f"{name} is not installed")
     code, output = runner.run(block, [node.url for node in valkeys][:3])
     assert code == 0, output
 

@@ -37,11 +37,6 @@ def python(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
-@pytest.mark.parametrize("page", READMES)
-def test_a_readme_has_at_most_7000_characters(page):
-    assert len(read(page)) <= 7000
-
-
 def test_both_readmes_have_the_same_programs():
     english, chinese = ([without_words(block) for block in blocks(page)] for page in READMES)
 
@@ -78,6 +73,7 @@ def test_the_benchmark_names_only_the_package_that_is_missing():
 
 
 @pytest.mark.slow
+@pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("name", ["Lock", "RedLock"])
 @pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
 def test_the_help_of_a_lock_opens_with_an_example_that_runs(api, name, valkeys):

@@ -16,17 +16,12 @@ from tests.upgrade.surface import project
 ROOT = Path(__file__).parents[2]
 CASE = "tests/test_it.py::test_it[a b-$c-'d']"
 MAKEFILE = """
-await = n=0; until test -e $(1) || test $$n = 600; do n=$$((n + 1)); sleep 0.1; done
 passes:
 \t@echo all is well
 crashes:
 \t@exit 1
 fails:
 \t@cat listed >>$(FAILURES); exit 1
-waits-and-crashes:
-\t@touch started; $(call await,answered); test ! -e answered
-answers:
-\t@$(call await,started); mv started answered
 repeats:
 \t@printf '%s' $(ARGS)
 """
@@ -67,12 +62,17 @@ def test_a_stage_can_be_run_singly(stages, capfd):
     assert "choose from first, second, third, last" in capfd.readouterr().err
 
 
-def test_a_stage_in_the_background_runs_beside_the_others_and_its_failure_counts(stages, capfd, monkeypatch):
-    monkeypatch.setattr("tests.long.__main__.LOWEST_PRIORITY", ())  # or the other tests would starve it
-    both = [Stage("behind", "waits-and-crashes", in_background=True), Stage("front", "answers")]
-    assert main([], both) == 1
-    verdicts = re.findall(r"(\w+) .* min  (\w+)", capfd.readouterr().out)
-    assert verdicts == [("front", "passed"), ("behind", "FAILED")]
+@pytest.mark.parametrize(("variables", "retries"), [(["FAILURES=file"], True), ([], False)])
+def test_make_test_retries_timeouts_only_as_a_nightly_stage(variables, retries):
+    command = ["make", "--dry-run", "--assume-old=setup", "test", *variables]
+    printed = subprocess.check_output(command, cwd=ROOT, text=True, env={"PATH": os.environ["PATH"]})
+    assert ("--retry-timeouts" in printed) == retries
+
+
+def test_make_bench_does_not_install_the_test_dependencies():
+    command = ["make", "--dry-run", "--always-make", "bench"]
+    printed = subprocess.check_output(command, cwd=ROOT, text=True, env={"PATH": os.environ["PATH"]})
+    assert re.findall(r"--group (\w+)", printed) == ["build", "bench"]
 
 
 def test_each_stage_is_a_target():

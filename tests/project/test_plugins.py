@@ -39,6 +39,26 @@ def test_timed(): pass
 def test_gated(engine_kind, number, release): pass
 """
 
+ROWS = """
+pytestmark = pytest.mark.parametrize("engine_kind", ["native", "pure"])
+table = pytest.mark.parametrize("a, b", [(a, b) for a in range(3) for b in range(3)])
+@table
+def test_table(engine_kind, a, b): pass
+@table
+@pytest.mark.optional
+def test_optional(engine_kind, a, b): pass
+@pytest.fixture(params="wxyz")
+def letter(): pass
+def test_fixture(engine_kind, letter): pass
+@table
+@pytest.mark.slow
+def test_slow(engine_kind, a, b): pass
+@table
+@pytest.mark.slow
+@pytest.mark.gate(whole=True)
+def test_whole(engine_kind, a, b): pass
+"""
+
 PROGRAMS = """
 servers = pytest.mark.parametrize("server", ["redis", "valkey"])
 @servers
@@ -218,9 +238,20 @@ def test_the_tiers_run_each_case_once(tmp_path):
     assert sorted(quick + gate + long) == cases("PASSED", run(tmp_path, CASES))
     assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
     assert {"pure" in case for case in quick[:2]} == {True, False}
-    assert sorted(re.sub(r"-\d", "", case) for case in gate) == [
+    assert sorted(re.sub(r"-\d", "", case) for case in gate if case.startswith("gated")) == [
         f"gated[{release}-{engine}]" for release in "ab" for engine in ("native", "pure")
     ]
+
+
+def test_ci_runs_each_input_of_a_fast_test_but_samples_the_engines(tmp_path):
+    ran = cases("PASSED", run(tmp_path, ROWS, "--quick", "--gate"))
+    everything = cases("PASSED", run(tmp_path, ROWS))
+
+    def inputs(names):
+        return {re.sub("native|pure", "", name) for name in names}
+
+    assert inputs(ran) == inputs(name for name in everything if not name.startswith("slow"))
+    assert sum(name.startswith("table") for name in ran) <= 10
 
 
 def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
@@ -228,7 +259,7 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
         return {pair for name in names for pair in combinations(re.findall(r"\w+", name)[1:], 2)}
 
     everything = cases("PASSED", run(tmp_path, TABLES))
-    ran = cases("PASSED", run(tmp_path, TABLES, "--quick"))
+    ran = cases("PASSED", run(tmp_path, TABLES, "--quick", "--gate"))
     ran += cases("PASSED", run(tmp_path, TABLES, "--long", "--pairwise"))
     assert len(set(ran)) == len(ran)
 
@@ -239,7 +270,8 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
 
 
 def test_cases_that_need_an_optional_program_are_not_quick(tmp_path):
-    quick, rest = (cases("PASSED", run(tmp_path, PROGRAMS, option)) for option in ("--quick", "--long"))
+    quick = cases("PASSED", run(tmp_path, PROGRAMS, "--quick"))
+    rest = cases("PASSED", run(tmp_path, PROGRAMS, "--gate", "--long"))
     assert sorted(quick + rest) == cases("PASSED", run(tmp_path, PROGRAMS))
     assert [case.partition("[")[0] for case in quick] == ["sampled", "whole"]
     assert all("valkey" in case for case in quick)
@@ -258,11 +290,11 @@ def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, i
     assert f"{3 - len(failed)} skipped" in output
 
 
-@pytest.mark.parametrize("workers", ["0", "1"])
-def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers):
-    output = run(tmp_path, FAILURES, "--long", "-n", workers, f"--failures={tmp_path}/failures")
+@pytest.mark.parametrize(("workers", "option"), [("0", "--long"), ("1", "--retry-timeouts")])
+def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers, option):
+    output = run(tmp_path, FAILURES, option, "-n", workers, f"--failures={tmp_path}/failures")
     of_time = ["late", "deadline", "unavailable", "lost_as_foreseen", "late_then_lost"]
-    excused = [f"{test}[{failure}]" for test in ("timed", "forward", "back") for failure in of_time]
+    excused = [f"{test}[{failure}]" for test in ("plain", "timed", "forward", "back") for failure in of_time]
     assert cases("PASSED", output) == sorted([*excused, "forward[lost]"])
     assert "skipped" not in output
     assert re.search(r"tried a second time =+\n(.*\n)*.*test_always_late - ", output)
@@ -272,7 +304,7 @@ def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers):
     assert [kinds[name] for name in ("timed[late]", "always_late", "plain[late]")] == [
         "time, once",
         "time",
-        "time",
+        "time, once",
     ]
     assert {kinds[name] for name in ("timed[unsafe]", "timed[late_then_unsafe]", "unsafe_teardown")} == {
         "safety"
@@ -302,7 +334,7 @@ def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(t
         "pytest",
         "-p",
         "rare_fault",
-        "--long",
+        "--retry-timeouts",
         "-k",
         "valkeys",
         "--tb=line",

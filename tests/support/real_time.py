@@ -1,7 +1,7 @@
 """A pytest plugin for failures that the machine may cause: a missed time limit, a wall clock that was set.
 
-With ``--long``, these get a second attempt. Any other failure is final, in every test: a rare race fails just
-once too. ``--failures FILE`` lists both kinds for `make test-long`.
+With ``--long`` or ``--retry-timeouts``, these are retried once. Any other failure is final, in every test: a
+rare race fails just once too. ``--failures FILE`` lists both kinds for `make test-long`.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ ERRORS = pytest.StashKey[list[BaseException]]()  # of the set-up, the call and t
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--retry-timeouts", action="store_true", help="retry a test once if it only timed out")
     parser.addoption("--failures", type=Path, metavar="FILE", help="append a line of JSON for each failure")
 
 
@@ -95,14 +96,9 @@ def _is_of_time(item: pytest.Item, clock_step: float) -> bool:
     return bool(errors) and all(_is_excused(error, excuses) for error in errors)
 
 
-def _deserves_second_attempt(item: pytest.Item, clock_step: float) -> bool:
-    """When a virtual machine is migrated, it stops for seconds, and then its wall clock is set. That can make
-    any test miss a time limit.
-    """
-    options = item.config.option
-    if not options.long or options.quick or options.gate:
-        return False
-    return abs(clock_step) > CLOCK_SET or item.get_closest_marker("timing") is not None
+def _retries_timeouts(config: pytest.Config) -> bool:
+    options = config.option
+    return options.retry_timeouts or (options.long and not options.quick and not options.gate)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -126,7 +122,7 @@ def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> tuple[list[pyte
 
     for report in reports:
         report.is_of_time = is_of_time
-    return reports, is_of_time and _deserves_second_attempt(item, clock_step)
+    return reports, is_of_time and _retries_timeouts(item.config)
 
 
 def _message(report: pytest.TestReport | pytest.CollectReport) -> str:

@@ -6,6 +6,7 @@ parameters, so they vary from function to function and every run is the same. It
 optional program, installed or not, so the parts fit together also if they run on different machines.
 
 The gate adds the tests that are marked `gate`, with one case for each engine, backend and earlier release.
+It also runs each input of every fast parametrized test at least once, on a sampled engine and server.
 
 ``--pairwise`` thins out the tests that have three or more parameters: each value of one parameter still meets
 each value of every other, but not in all combinations of the remaining ones.
@@ -29,8 +30,7 @@ NOT_QUICK = ("slow", "timing")
 NEEDS_A_PROGRAM = ("peers", "optional")
 SERVER_FIXTURES = {"server", "valkeys"}
 PEER_FIXTURES = {"_npm", "java_peer"}
-EACH_IN_THE_GATE = ("engine_kind", "server", "database", "release")  # parameters
-SLOW = 1.0  # seconds
+SAMPLED = ("engine_kind", "server", "database", "release")  # parameters that are not test inputs
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -85,12 +85,47 @@ def _gate_cases(items: list[pytest.Function], quick: set[pytest.Function]) -> se
     candidates = defaultdict(list)
     for item in items:
         if item.get_closest_marker("gate") and not item.get_closest_marker("timing"):
-            if item.get_closest_marker("every_case"):
+            if item.get_closest_marker("every_case") or item.get_closest_marker("gate").kwargs.get("whole"):
                 kind: object = item.name
             else:
-                kind = tuple(str(_parameter(item, name)) for name in EACH_IN_THE_GATE)
+                kind = tuple(str(_parameter(item, name)) for name in SAMPLED)
             candidates[item.parent, item.originalname, kind].append(item)
-    return {min(cases, key=_hash) for cases in candidates.values() if quick.isdisjoint(cases)}
+    marked = {min(cases, key=_hash) for cases in candidates.values() if quick.isdisjoint(cases)}
+    return marked | _cases_for_missing_rows(items, quick | marked)
+
+
+def _rows(case: pytest.Function) -> set[object]:
+    """The inputs of a case: its row in each ``parametrize`` table, and each parametrized fixture's value."""
+    if not hasattr(case, "callspec"):
+        return set()
+
+    values = {name: _as_key(value) for name, value in case.callspec.params.items() if name not in SAMPLED}
+    tables = [[name] for name in values]
+    for mark in case.iter_markers("parametrize"):
+        names = mark.args[0]
+        tables.append(names.replace(",", " ").split() if isinstance(names, str) else names)
+
+    rows = (tuple((name, values[name]) for name in names if name in values) for names in tables)
+    return {(case.parent, case.originalname, row) for row in rows if row}
+
+
+def _cases_for_missing_rows(
+    items: list[pytest.Function], given: set[pytest.Function]
+) -> set[pytest.Function]:
+    """Fast cases that cover every row which the ``given`` cases lack."""
+    covered = set().union(*map(_rows, given))
+    fast = [
+        (item, _rows(item))
+        for item in sorted(items, key=_hash)
+        if not any(map(item.get_closest_marker, NOT_QUICK)) and not item.nodeid.startswith(LONG_FOLDER)
+    ]
+    chosen = set()
+    for least_new_rows in (3, 2, 1):  # prefer cases that cover several rows at once
+        for item, rows in fast:
+            if len(rows - covered) >= least_new_rows:
+                covered |= rows
+                chosen.add(item)
+    return chosen
 
 
 def _hash(item: pytest.Item) -> bytes:
@@ -141,7 +176,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         return
 
     quick = _quick_cases(items)
-    gate = _gate_cases(items, quick)
+    gate = set() if tiers == {"quick"} else _gate_cases(items, quick)
     cases = {"quick": quick, "gate": gate, "long": set(items) - quick - gate}
     kept = set().union(*(cases[tier] for tier in tiers or TIERS))
     if config.option.pairwise:
@@ -168,31 +203,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    _list_skips(terminalreporter)
-    if config.option.quick:
-        _list_slow_cases(terminalreporter)
-
-
-def _list_skips(terminalreporter: pytest.TerminalReporter) -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Sum up the skips, with a line for each reason. ``-rs`` shows where they are."""
     if reasons := Counter(map(_reason, terminalreporter.stats.get("skipped", ()))):
         terminalreporter.section("skipped")
         for reason, count in reasons.most_common():
             terminalreporter.line(f"{count:5}  {reason}")
-
-
-def _list_slow_cases(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the cases that slow a quick run down. Set-up does not count, since it may start shared servers."""
-    seconds: dict[str, float] = defaultdict(float)
-    for report in terminalreporter.getreports("passed") + terminalreporter.getreports(""):
-        if report.when != "setup" and {"every_case", "gate"}.isdisjoint(report.keywords):
-            seconds[report.nodeid] += report.duration
-    slow = sorted(((took, case) for case, took in seconds.items() if took > SLOW), reverse=True)
-    if slow:
-        terminalreporter.section("over a second, but not marked slow")
-        for took, case in slow:
-            terminalreporter.line(f"{took:5.1f} s  {case}")
 
 
 @pytest.hookimpl(wrapper=True)

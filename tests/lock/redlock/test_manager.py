@@ -421,7 +421,6 @@ MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("args", "options", "told"), MIXED_UP)
 def test_arguments_of_extend_that_are_mixed_up(
     engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
