@@ -100,7 +100,7 @@ def check_repository(python: str, installer: str) -> str:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         interpreter = install(python, folder / "installed", "pip")
-        install_again(interpreter, installer, f"redbolt{readme_extras()} @ git+file://{ROOT}")
+        install_again(interpreter, installer, f"redbolt{readme_extras()} @ git+file://localhost{ROOT}")
         run_readme(interpreter, folder)
         if not (choice := engine_of(interpreter, folder)).startswith("native"):
             raise Failure(f"the engine is {choice}")
