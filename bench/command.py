@@ -27,7 +27,7 @@ from bench.cycles.scenarios import (
     Setup,
     ThreadsOnKeys,
 )
-from bench.harness import environments
+from bench.harness import environments, user_servers
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.report import (
     Progress,
@@ -37,7 +37,6 @@ from bench.harness.report import (
     picture,
     publish,
     unwritable,
-    without_credentials,
 )
 from bench.harness.runner import Plan
 from bench.peers import PEERS
@@ -131,7 +130,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="cycles over TLS, by Sentinel, in a cluster and with latency; about two minutes",
     )
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
-    add("--nodes", nargs="+", metavar="URL", help="servers to use, the first one for one node")
+    add("--nodes", nargs="+", metavar="URL", help="standalone primaries; one-node rows use the first")
     add("--unix", action="store_true", help="reach the throwaway servers by unix sockets")
     add(
         "--pin",
@@ -209,16 +208,6 @@ def unfit(plot: Path) -> str:
     if plot.suffix != ".svg":
         return "the name must end in .svg"
     return unwritable(plot)
-
-
-def check(urls: Sequence[str]) -> None:
-    """Raise an error that names a server that does not answer."""
-    for url in urls:
-        try:
-            with redis.Redis.from_url(url, socket_timeout=5, retry=None) as client:
-                client.ping()
-        except (ValueError, redis.RedisError) as error:
-            raise environments.Unavailable(f"--nodes {without_credentials(url)}: {error}") from error
 
 
 def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
@@ -299,7 +288,7 @@ def choose(
 
 def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all scenarios and print the report."""
-    check(args.nodes or ())
+    user_servers.check(args.nodes or ())
     allow_open_files()
     plotter = environments.python("matplotlib") if args.plot else None
     with ExitStack() as stack:
@@ -356,7 +345,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
 def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
     from bench.overview import command, sections
 
-    check(args.nodes or ())
+    user_servers.check(args.nodes or ())
     if args.engine != "both":
         os.environ["REDBOLT_ENGINE"] = args.engine
     try:

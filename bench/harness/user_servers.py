@@ -1,0 +1,55 @@
+"""Validates the servers that the user passes with ``--nodes``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import redis
+
+from bench.harness.environments import Unavailable
+from bench.harness.report import without_credentials
+
+__all__ = ["check"]
+
+SCHEMES = "redis://", "rediss://", "unix://"
+SUPPORTED = (
+    "The benchmark takes standalone Redis or Valkey primaries, as redis://, rediss:// or unix:// URLs."
+)
+WARNING = "bench: warning: this saturates your servers and scans their keys; do not run it in production."
+
+
+def check(urls: Sequence[str]) -> None:
+    """Raise `Unavailable` if a server is unreachable or unsupported. Otherwise, warn about the load."""
+    for url in urls:
+        option = f"--nodes {without_credentials(url)}"
+        try:
+            reason = _why_unsupported(url)
+        except redis.RedisError as error:
+            raise Unavailable(f"{option}: {error}") from error
+        if reason:
+            raise Unavailable(f"{option}: {reason}. {SUPPORTED}")
+
+    if urls:
+        print(WARNING, file=sys.stderr)
+
+
+def _why_unsupported(url: str) -> str | None:
+    if not url.startswith(SCHEMES):
+        return "unsupported URL scheme"
+
+    try:
+        with redis.Redis.from_url(url, socket_timeout=5, retry=None) as client:
+            info: dict[str, Any] = client.info()
+    except (TypeError, ValueError) as error:  # an unknown query parameter raises TypeError
+        return f"redis-py cannot use this URL ({error})"
+
+    mode = info.get("server_mode", info.get("redis_mode"))
+    if mode == "cluster":
+        return "this server is a cluster node"
+    if mode == "sentinel":
+        return "this server is a Sentinel"
+    if info.get("role") == "slave":
+        return "this server is a replica"
+    return None
