@@ -8,7 +8,7 @@ from pathlib import Path
 
 __all__ = ["RELEASES", "environment", "run", "since", "source"]
 
-RELEASES = ("77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f")
+RELEASES = ("77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f", "1dc7b4a")
 ROOT = Path(__file__).parents[2]
 
 

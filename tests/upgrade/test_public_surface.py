@@ -18,7 +18,7 @@ from tests.upgrade.surface import describe, project
 ROOT = Path(__file__).parents[2]
 RELEASES = {
     name: json.loads((ROOT / f"tests/upgrade/surface/{name}.json").read_text())
-    for name in ("e5c6cf9", "77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f")
+    for name in ("e5c6cf9", "77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f", "1dc7b4a")
 }
 
 NEVER_DOCUMENTED = re.compile(
@@ -31,8 +31,12 @@ only an object that a lock has created can be entered.
 
 
 def recorded(section):
-    """Each release with each entry of a section of its record."""
-    return [(release, name) for release, record in RELEASES.items() for name in record.get(section, ())]
+    """Each distinct entry of a section, as the first release that recorded it and the entry's name."""
+    first = {}
+    for release, record in RELEASES.items():
+        for name, entry in record.get(section, {}).items():
+            first.setdefault((name, json.dumps(entry)), (release, name))
+    return list(first.values())
 
 
 def check(lost):

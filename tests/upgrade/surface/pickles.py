@@ -52,6 +52,7 @@ LOCKS = [
     "redbolt.Lock(glide.GlideClientConfiguration([address, address]), 'name')",
     "changed(redbolt.Lock(url, 'name', 5), blocking=False, blocking_timeout=3)",
     "redbolt.MultiLock(redbolt.Lock(url, 'a'), redbolt.Lock(url, 'b'))",
+    "redbolt.MultiLock(redbolt.Lock(url, 'a'), redbolt.Lock(url, 'b', blocking=False))",
     "redbolt.asyncio.MultiLock(redbolt.asyncio.Lock(url, 'a'), redbolt.asyncio.Lock(url, 'b'))",
 ]
 READ_WRITE_LOCKS = in_both_apis("ReadWriteLock(url, 'name')")
@@ -102,6 +103,8 @@ UNCONNECTED = [
     "redbolt.Lock(f'sentinel://{host}:{port}/main', 'name')",
     "redbolt.Lock(redis.Sentinel([(host, port)], min_other_sentinels=1).master_for('main'), 'name')",
     "redbolt.Lock(redis.Redis(host, port, ssl=True), 'name')",
+    "redbolt.Lock(f'rediss://{host}:{port}?ssl_include_verify_flags=VERIFY_X509_STRICT"
+    "&ssl_exclude_verify_flags=VERIFY_X509_PARTIAL_CHAIN', 'name')",
     "redbolt.Lock(glide.GlideClusterClientConfiguration([address], address_resolver=resolve), 'name')",
     *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
 ]
@@ -158,7 +161,8 @@ ON_ONE_NODE = [
     *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
-NEW_IN_9EB689F = ("max_hold=20", "min_other_sentinels=")
+NEW_IN_1DC7B4A = ("verify_flags=", "'b', blocking=")
+NEW_IN_9EB689F = ("max_hold=20", "min_other_sentinels=", *NEW_IN_1DC7B4A)
 NEW_IN_09257B4 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_9EB689F)
 NEW_IN_C2E0D75 = (
     "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_09257B4,
@@ -176,6 +180,7 @@ CANNOT_PICKLE = {
     "691c65a": NEW_IN_C2E0D75,
     "c2e0d75": NEW_IN_09257B4,
     "09257b4": NEW_IN_9EB689F,
+    "9eb689f": NEW_IN_1DC7B4A,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 

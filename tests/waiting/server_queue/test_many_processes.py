@@ -137,6 +137,7 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
         ("Lock", "Lock", "c2e0d75"),
         ("Lock", "Lock", "09257b4"),
         ("Lock", "Lock", "9eb689f"),
+        ("Lock", "Lock", "1dc7b4a"),
     ],
 )
 @pytest.mark.every_combination

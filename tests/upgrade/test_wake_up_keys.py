@@ -1,0 +1,93 @@
+"""Data format 7: earlier releases and the current code wake each other's pipelined acquires."""
+
+import pickle
+
+import pytest
+
+import redbolt
+from tests.support import old_release
+from tests.support.clients import eventually
+from tests.support.doors import Front
+from tests.support.old_process import OldProcess
+from tests.support.requests import InBackground
+
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
+
+NAME = "order"
+LONG_TIMEOUTS = {
+    "redbolt._waiting.queue.HOT_NS": 60 * 10**9,
+    "redbolt._waiting.server_queue.BEHIND_MS": (60_000, 120_000),
+    "redbolt._operations.hot_turn.STALE_NS": 60 * 10**9,
+    "redbolt._waiting.doors._ALLOWANCE_NS": 60 * 10**9,
+    "redbolt._waiting.doors._POP_SECONDS": b"60",
+}
+"""Keep the lock on its contended path, and the waiter blocked until its wake-up key is signalled."""
+
+DUMP_SCRIPT = """
+import pickle, sys
+from redbolt._redis.commands import QUEUE_LEAVE
+from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue
+key = sys.argv[1].encode()
+pickle.dump((QUEUE_LEAVE.variants[-1][1], (key, *keys_of_queue(key), *keys_of_doors(key))), sys.stdout.buffer)
+"""
+
+
+class OldFront(Front):
+    """Holders that release with the script and the key names of an earlier release."""
+
+    def __init__(self, url, name, release):
+        self._script, self._keys = pickle.loads(old_release.run("-c", DUMP_SCRIPT, name, release=release))
+        super().__init__(url, name)
+
+    def release(self, ticket):
+        with self.client.pipeline(transaction=False) as packet:
+            packet.delete(self.name).eval(self._script, 5, *self._keys, "leave", ticket).execute()
+
+
+@pytest.fixture(params=old_release.since("1dc7b4a"))
+def release(request):
+    return request.param
+
+
+def take_turn(front, lock, *, pipelined, turns_left=10):
+    front.line_up(turns_left, zeros="0" if pipelined else "")
+    waiter = InBackground(lock.acquire)
+    is_marked = front.await_waiter()
+    front.release("holder")
+    if pipelined:
+        assert is_marked
+        eventually(front.blocked, what="the waiter blocks on a wake-up key")
+
+    front.release("successor")
+    assert waiter.result()
+    assert lock.owned()
+    lock.release()
+    eventually(lambda: not front.client.exists(front.tickets))
+
+
+def check_wakes_on_both_keys(front, lock):
+    for _ in range(2):  # only a lock that has already queued pipelines its acquire
+        take_turn(front, lock, pipelined=False)
+    for turns_left in (10, 11):
+        take_turn(front, lock, pipelined=True, turns_left=turns_left)
+
+
+def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
+    redbolt.close()  # discard queues that were built with the default timeouts
+    for path, value in LONG_TIMEOUTS.items():
+        monkeypatch.setattr(path, value)
+    lock = redbolt.Lock(valkey.url, NAME, engine=engine_kind, thread_local=False)
+
+    try:
+        with OldFront(valkey.url, NAME, release) as front:
+            check_wakes_on_both_keys(front, lock)
+    finally:
+        redbolt.close()
+
+
+def test_new_holder_wakes_old_waiter(release, valkey):
+    with OldProcess(release) as old, Front(valkey.url, NAME) as front:
+        for path, value in LONG_TIMEOUTS.items():
+            old.create("unittest.mock.patch", path, value).start()
+
+        check_wakes_on_both_keys(front, old.create("redbolt.Lock", valkey.url, NAME))
