@@ -17,7 +17,7 @@ import zipfile
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -301,12 +301,13 @@ def test_build_and_loader_use_homebrew_openssl_only_on_macos(
 ) -> None:
     prefix = f"{homebrew}/opt/openssl@3"
     monkeypatch.setenv("REDBOLT_PURE", "1")
-    monkeypatch.setattr("setuptools.setup", lambda **_: None)
-    monkeypatch.setattr(sys, "argv", ["setup.py"])
-    sysconfig.get_config_vars()  # its first call needs the real platform
+    setuptools = SimpleNamespace(setup=dict, Extension=object, bdist_wheel=object, build_ext=object)
+    for name in ("setuptools", "setuptools.command.bdist_wheel", "setuptools.command.build_ext"):
+        monkeypatch.setitem(sys.modules, name, setuptools)
+    system = SimpleNamespace(platform=platform, argv=[], implementation=sys.implementation)
 
     with monkeypatch.context() as patch:
-        patch.setattr(sys, "platform", platform)
+        patch.setitem(sys.modules, "sys", system)
         flags = runpy.run_path(str(ROOT / "setup.py"))["CFLAGS"]
         libraries = runpy.run_path(tls_library.__file__)["_SYSTEM_LIBRARIES"]
 

@@ -162,7 +162,9 @@ def thread_count() -> int:
     try:
         ids = set(map(int, os.listdir("/proc/self/task")))
     except FileNotFoundError:
-        ids = {thread.native_id for thread in threading.enumerate()}
+        # Python keeps a dummy object for a foreign or exiting thread, even after that thread has ended.
+        started = (thread for thread in threading.enumerate() if not thread.name.startswith("Dummy-"))
+        ids = {thread.native_id for thread in started}
     return len(ids - pooled)
 
 
