@@ -304,7 +304,9 @@ def test_build_and_loader_use_homebrew_openssl_only_on_macos(
     setuptools = SimpleNamespace(setup=dict, Extension=object, bdist_wheel=object, build_ext=object)
     for name in ("setuptools", "setuptools.command.bdist_wheel", "setuptools.command.build_ext"):
         monkeypatch.setitem(sys.modules, name, setuptools)
-    system = SimpleNamespace(platform=platform, argv=[], implementation=sys.implementation)
+    monkeypatch.setattr(sys, "argv", ["setup.py"])
+    runpy.run_path(str(ROOT / "setup.py"))  # so that the modules it imports get the real `sys`
+    system = SimpleNamespace(**{**vars(sys), "platform": platform})
 
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "sys", system)
