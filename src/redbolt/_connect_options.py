@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
+from urllib.parse import parse_qsl
 
 from redbolt._base.log import warn_once
 from redbolt._lock.attributes import unexpected
 from redbolt._profile.keywords import ConnectKeywords, LockedKeywords, StockKeywords
-from redbolt.node import Node, as_node
+from redbolt.node import as_node
 
 __all__ = ["checked_defaults"]
 
@@ -42,31 +43,28 @@ def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Ma
     """
     for name in [name for name in options if name not in _DEFAULTS]:
         if name in _OF_ONE_CALL:
-            warn_once(f"{name} has no effect as an option of connect(): pass it to the method that takes it")
-        elif name in _OF_CLIENT or _repeats_setting(servers, name, options[name]):
-            warn_once(f"{name} has no effect as an option of connect(): set it in the URL, or on your client")
-        elif _is_of_server(name):
+            warn_once(f"{name} has no effect as an option of connect(): move it to the method that takes it")
+        elif name in _OF_CLIENT:
+            warn_once(f"{name} has no effect as an option of connect(): move it to the URL or your client")
+        elif name not in _OF_SERVER and name.partition("_")[0] != "ssl":
+            raise unexpected("connect()", [name], _DEFAULTS)
+        elif options[name] not in (None, "") and not all(_has(one, name, options[name]) for one in servers):
             raise TypeError(
                 f"connect() got an unexpected keyword argument {name!r}: put it into the URL, as in"
                 " 'rediss://user:password@host:6379/3', or pass a client that has it"
             )
-        else:
-            raise unexpected("connect()", [name], _DEFAULTS)
     return {name: value for name, value in options.items() if name in _DEFAULTS}
 
 
-def _is_of_server(name: str) -> bool:
-    return name in _OF_SERVER or name.partition("_")[0] == "ssl"
+def _has(server: Any, name: str, value: object) -> bool:
+    """Whether a server already has this setting. The value may be text, as in an environment variable."""
+    node = as_node(server, False)
+    query = dict(parse_qsl(server.partition("?")[2])) if isinstance(server, str) else {}
+    is_tls = node.dialer is not None and node.dialer.what == "TLS"
+    renamed = {"ssl": is_tls, "unix_socket_path": node.path, "username": node.username or "default"}
+    setting = renamed.get(name, getattr(node, name, query.get(name)))
 
-
-def _repeats_setting(servers: tuple[Any, ...], name: str, value: object) -> bool:
-    """Whether a keyword for the server or the login asks for what all these servers have anyway."""
-    if not _is_of_server(name):
-        return False
-    return value is None or all(_setting(as_node(server, False), name) == value for server in servers)
-
-
-def _setting(node: Node, name: str) -> object:
-    if name == "ssl":
-        return node.dialer is not None and node.dialer.what == "TLS"
-    return getattr(node, "path" if name == "unix_socket_path" else name, None)
+    text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+    if name in ("host", "ssl", "ssl_check_hostname"):
+        return setting == value or str(setting).lower() == text.lower()
+    return setting is not None and str(setting) == text

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
-from redbolt._base.connected import Connected, warn_of_stock_keep, without_defaults
-from redbolt._profile.keywords import IdempotentKeywords, LeaderKeywords, LockedKeywords, OnceKeywords
+from redbolt._base.connected import Connected, without_defaults
+from redbolt._jobs.options import LEADER_DEFAULTS, ONCE_DEFAULTS
+from redbolt._profile.keywords import IdempotentKeywords, LockedKeywords
 from redbolt.decorator import locked
 from redbolt.idempotency import idempotent
 from redbolt.jobs import once
@@ -15,9 +16,6 @@ from redbolt.jobs import once
 __all__ = ["WithDecorators", "distinct_names", "leader_method", "merged_options"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-# A job or a leader keeps its lock for as long as it takes, and waits only if its own call says so.
-_NOT_FOR_JOBS: Final = "timeout", "blocking_timeout"
 
 
 def merged_options(servers: Connected, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
@@ -35,27 +33,18 @@ def distinct_names(given: Iterable[Any]) -> list[Any]:
     return list(names.values())
 
 
-def _method(function: F, keywords: type, unused: tuple[str, ...] = ()) -> F:
-    """The function with the servers as its first argument, and their options as its defaults, except for the
-    ``unused`` ones and those that the call overrides.
-    """
+def _method(function: F, inherited: Container[str]) -> F:
+    """The function with the servers as its first argument, and their ``inherited`` options as defaults."""
 
     @wraps(function)
     def method(self: Connected, *arguments: Any, **options: Any) -> Any:
-        common = merged_options(self, keywords, {})
-        common.pop("timeout", None)
-        if "timeout" in self._options and len(arguments) < 2:
-            common["timeout"] = self._options["timeout"]
-
-        left_out = list(unused)
+        common = {name: value for name, value in self._options.items() if name in inherited}
+        left_out = ["timeout"] if len(arguments) > 1 else []
         if options.get("busy", "wait") != "wait":  # it is not to wait, unless the call itself says so
             left_out += "blocking", "blocking_timeout"
         if options.get("at_most") is not None:
             left_out.append("max_hold")
         defaults = {name: value for name, value in common.items() if name not in left_out}
-
-        if function is idempotent and "keep" not in options:
-            warn_of_stock_keep(self)
         return function(without_defaults(self), *arguments, **{**defaults, **options})
 
     return cast(F, method)
@@ -63,7 +52,7 @@ def _method(function: F, keywords: type, unused: tuple[str, ...] = ()) -> F:
 
 def leader_method(function: F) -> F:
     """`leader` as a method."""
-    return _method(function, LeaderKeywords, (*_NOT_FOR_JOBS, "thread_local"))
+    return _method(function, LEADER_DEFAULTS)
 
 
 class WithDecorators(Connected):
@@ -71,6 +60,6 @@ class WithDecorators(Connected):
 
     __slots__ = ()
 
-    locked = _method(locked, LockedKeywords)
-    once = _method(once, OnceKeywords, (*_NOT_FOR_JOBS, "waiting", "max_handoffs", "confirm_release"))
-    idempotent = _method(idempotent, IdempotentKeywords)
+    locked = _method(locked, {"timeout", *LockedKeywords.__annotations__})
+    once = _method(once, ONCE_DEFAULTS)
+    idempotent = _method(idempotent, {"timeout", *IdempotentKeywords.__annotations__})

@@ -7,7 +7,6 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable
-from inspect import iscoroutinefunction
 from types import TracebackType
 from typing import Final, Self, Unpack
 
@@ -21,6 +20,7 @@ from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
 from redbolt._profile.keywords import LeaderKeywords
+from redbolt._profile.options import is_async_def
 from redbolt._waiting.waiter import Waiter
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
@@ -49,7 +49,7 @@ class Leader(LeaderBase):
     ) -> None:
         self._on_lost = options.get("on_lost")
         for option, callback in (("on_change", on_change), ("on_lost", self._on_lost)):
-            if iscoroutinefunction(callback):
+            if is_async_def(callback):
                 warn_once(
                     f"leader() never runs an `async def` as {option}: pass a plain function, or use"
                     " redbolt.asyncio.leader"

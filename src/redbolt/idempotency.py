@@ -9,7 +9,6 @@ from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
-from redbolt._base.connected import warn_of_stock_keep
 from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
@@ -50,7 +49,7 @@ def idempotent(
     that runs the function takes three round trips, and a later call takes one.
 
     If a decorator below this one turns a coroutine into a future, as Tornado's ``gen.coroutine`` does, the
-    call raises TypeError: use ``async def`` instead.
+    lock ends before the coroutine does, and a warning is logged: use ``async def`` instead.
 
     **Results.** A result that ``json`` can encode comes back as ``json`` decodes it: tuples become lists,
     integer keys become strings, and NaN and infinities are preserved. Decimals, dates, times, timedeltas,
@@ -99,8 +98,6 @@ def idempotent(
             returned in this call, each of these errors has the value as ``result``.
         ValueError, TypeError: an argument is invalid; the function has not run.
     """
-    if keep == "24h":
-        warn_of_stock_keep(client)
     keep_seconds, records = seconds(keep, "keep"), RecordFormat(codec)
 
     def decorate(function: Any) -> Any:

@@ -10,10 +10,11 @@ from typing import Any, TypeVar, Unpack, overload
 
 from redbolt._backends import backend_of, lock_types_for
 from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.connected import Connected, without_defaults
 from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
-from redbolt._jobs.options import once_options, wait_ns_of
+from redbolt._jobs.options import ONCE_DEFAULTS, once_options, wait_ns_of
 from redbolt._jobs.schedule import schedule_of
 from redbolt._jobs.skipping import SkippingDecorator
 from redbolt._lock.base import LockBase
@@ -141,6 +142,8 @@ def once(
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         backend = backend_of(servers)
+        if isinstance(servers, Connected):
+            servers = without_defaults(servers, ONCE_DEFAULTS - {"max_hold"} if longest else ONCE_DEFAULTS)
         settings = once_options(options, longest, backend.is_redis)
         base = lock_types_for(function, servers)[plain]
         base(servers, "name", **settings)  # its errors name a public class

@@ -171,7 +171,9 @@ class Lease(LeaseFields, StoredLease):
 
     def __getstate__(self) -> tuple[dict[str, Any] | None, dict[str, Any]]:
         """For `copy` and `pickle`, which find only the fields that Python has declared."""
-        return getattr(self, "__dict__", None), {name: getattr(self, name) for name in LEASE_FIELDS}
+        state: Any = object.__getstate__(self)
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        return attributes, slots | {name: getattr(self, name) for name in LEASE_FIELDS}
 
     # ---- its acquire ----
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, ClassVar, cast
+from collections.abc import Iterable
+from typing import Any, cast
 
 from redbolt._base import process
 from redbolt._base.arguments import (
@@ -51,17 +51,7 @@ class Keys(GuardsOptions):
 
     _blocks_threads = True
     _set_up_mark = "_lock_engine"
-    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
-        "blocking": (True, "pass retry_times=1 to acquire()"),
-        "blocking_timeout": (None, "pass it to acquire()"),
-        "retry": (None, "pass retry_times= and retry_delay= to acquire()"),
-        **dict.fromkeys(
-            ("retry_count", "retry_delay"), (None, "pass the tries and their delay to acquire()")
-        ),
-        "renew": (False, "call extend() before the lease ends, or use a Lock"),
-        "replicas": (0, "use a Lock, or RedLock.lock()"),
-        **dict.fromkeys(("quorum", "clock_drift_factor"), (None, "use RedLock.lock()")),
-    }
+    _lacks_options = "renew", "replicas", "quorum", "clock_drift_factor"
 
     @constructor_of("Locker")
     def __init__(

@@ -65,7 +65,7 @@ def connect(
         with r.lock("order:17"):
             ...
 
-    A default applies to each object that has such an option. If it affects safety or waiting, an object that
+    A default applies to each object that has such an option. If it affects safety, an object that
     cannot follow it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders take neither
     ``timeout`` nor ``blocking_timeout`` from here. With several servers, only the types that use a majority
     are available, and methods such as ``lock`` raise ``ValueError``.

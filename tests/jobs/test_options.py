@@ -51,6 +51,7 @@ def _forget_warnings():
     ],
 )
 def test_an_option_without_effect_gets_one_warning(valkey, caplog, use, options, warning):
+    raw(valkey, "SET", "job", "other")  # an elected leader would create a coroutine that nobody awaits
     use(valkey.url, **options)
     use(valkey.url, **options)
     [message] = caplog.messages

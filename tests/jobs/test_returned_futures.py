@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial, wraps
 
 import pytest
 
 import redbolt
+from redbolt._base.log import warn_once
 
 DECORATORS = {
     "locked": redbolt.locked,
@@ -45,27 +47,25 @@ def guard(request, valkey, engine_kind):
     return DECORATORS[request.param](valkey.url, "account", engine=engine_kind)
 
 
-def test_a_coroutine_that_was_started_as_a_task_is_refused_and_never_runs(guard):
-    ran = []
-
-    async def deposit():
-        ran.append(True)
+def test_once_runs_started_coroutine_exactly_once(valkey, engine_kind):
+    async def report():
+        return "sent"
 
     async def main():
-        with pytest.raises(TypeError, match="only after its lock is released"):
-            guard(wraps(deposit)(lambda: asyncio.ensure_future(deposit())))()
-        await asyncio.sleep(0)
+        start = wraps(report)(lambda: asyncio.ensure_future(report()))
+        job = redbolt.once(valkey.url, "report", every="24h", engine=engine_kind)(start)
+        return await job(), job()
 
-    asyncio.run(main())
-    assert not ran
-    assert guard(lambda: "ran")() == "ran"  # the lock is free, and nothing was recorded
+    assert asyncio.run(main()) == ("sent", None)
 
 
-def test_the_deferred_of_a_generator_is_refused(guard):
+def test_pending_deferred_logs_warning_and_is_not_cancelled(guard, caplog):
+    warn_once.cache_clear()
     deferred = Deferred()
-    with pytest.raises(TypeError, match="only after its lock is released"):
-        guard(returning(deferred))()
-    assert deferred.is_cancelled
+    with suppress(redbolt.ResultUnavailable):  # `idempotent` cannot store it
+        assert guard(returning(deferred))() is deferred
+    assert not deferred.is_cancelled
+    assert "lock ends before the job does" in caplog.text
 
 
 def test_a_plain_function_may_return_a_future(valkey):

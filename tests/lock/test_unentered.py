@@ -5,6 +5,7 @@ import gc
 import subprocess
 import sys
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -99,3 +100,11 @@ def test_a_manager_that_lives_until_the_exit_causes_no_traceback(valkey):
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     (line,) = ended.stderr.splitlines()
     assert "never entered" in line
+
+
+@pytest.mark.parametrize("way", MANAGERS)
+def test_mocked_enter_logs_no_warning(valkey, warnings, way):
+    manager = MANAGERS[way](valkey.url)
+    with mock.patch.object(type(manager), "__enter__" if way in FOR_THREADS else "__aenter__"):
+        del manager
+    assert not warnings()

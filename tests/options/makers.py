@@ -15,6 +15,7 @@ from redbolt._base.background import Foreground
 from redbolt._base.redirects import redirects
 from redbolt._jobs.leader import LeaderBase
 from redbolt._lock.base import LockBase
+from redbolt._lock.script_base import ScriptBase
 from redbolt._sessions.base import SessionBase
 from redbolt.locker import Keys
 
@@ -159,7 +160,8 @@ class Made:
 
     @property
     def settings(self):
-        return [_of_lock(lock) for lock in self.locks], _of_result(self.result)
+        locks = [self.result._lock] if isinstance(self.result, ScriptBase) else self.locks
+        return [_of_lock(lock) for lock in locks], _of_result(self.result)
 
 
 def _function(order=1):

@@ -43,7 +43,7 @@ NEEDS = {"replica_fsync": {"replicas": 1}, "replica_timeout": {"replicas": 1}, "
 """The options without which one has no meaning."""
 
 _OF_HOLDERS = "timeout renew max_hold on_lost thread_local raise_on_release_error confirm_release fence"
-_OF_WAITERS = "max_handoffs local_queue waiting sleep"
+_OF_WAITERS = "max_handoffs local_queue waiting sleep blocking blocking_timeout retry"
 DOES_NOT_APPLY = [
     # (options, objects that they apply to, or else objects that they do not apply to)
     ("keep log lock", "stock", None),
@@ -51,6 +51,7 @@ DOES_NOT_APPLY = [
     ("quorum retry_count retry_delay clock_drift_factor", "redlock reentrantredlock", None),
     ("path schema", "", None),
     (f"{_OF_HOLDERS} {_OF_WAITERS}", None, "stock ratelimiter plainsemaphore countdownlatch locker"),
+    ("fence", None, "reentrantlock reentrantredlock fairlock readwritelock semaphore"),
     ("timeout blocking blocking_timeout", None, "once leader"),
     ("fence waiting max_handoffs confirm_release", None, "once"),
 ]
@@ -171,6 +172,8 @@ def test_as_a_default_of_connect(maker, trial):
     outcomes = outcomes_of(trial, partial(trial.make, {}))
     for option in OPTIONS:
         is_own = option in maker.options and maker.kind not in ("locked", "once", "leader")
+        if option == "fence" or (option, maker.kind) == ("keep", "idempotent"):
+            is_own = False  # some signatures have a fence only to refuse it, and connect's keep is for stocks
         if outcomes.get(option) == "dropped" and not is_own and does_not_apply(maker, option):
             del outcomes[option]
 

@@ -1,7 +1,10 @@
 """What a program is told about an option that has no effect, and what it is spared."""
 
+import copy
 import logging
 import pickle
+from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -10,6 +13,7 @@ import redbolt
 import redbolt.sql
 from redbolt._base.log import warn_once
 from redbolt.local import isolated_locks
+from tests.options.makers import Made
 
 URL = "redis://127.0.0.1:1"  # no test here sends anything
 
@@ -27,6 +31,7 @@ def warnings(caplog):
     ("option", "value", "hint"),
     [
         ("db", 3, "into the URL"),
+        ("db", "3", "into the URL"),
         ("ssl", True, "into the URL"),
         ("password", "secret", "into the URL"),
         ("replica", 1, "did you mean replicas="),
@@ -38,7 +43,7 @@ def test_connect_refuses_what_no_class_has(api, option, value, hint):
         api.connect(URL, **{option: value})
 
 
-@pytest.mark.parametrize("options", [{"decode_responses": True}, {"db": 0}, {"ssl": False}])
+@pytest.mark.parametrize("options", [{"decode_responses": True}, {"socket_timeout": 5}])
 def test_connect_warns_of_a_keyword_that_moves_no_lock(warnings, options):
     for _ in range(2):
         lock = redbolt.connect(URL, **options).lock("order")
@@ -148,3 +153,110 @@ def test_hints_for_the_options_of_other_libraries(option, hint):
 def test_the_advice_for_a_missing_fence_works():
     with pytest.raises(AttributeError, match="FencedLock"):
         _ = redbolt.Semaphore(URL, "exports", 2).fence
+
+
+each_api = pytest.mark.parametrize("api", [redbolt, redbolt.asyncio])
+each_backend = pytest.mark.parametrize("url", [URL, "postgresql://127.0.0.1:1/shop", "zk://127.0.0.1:1"])
+
+
+@each_backend
+def test_assignment_does_not_inspect_subclass(warnings, url):
+    class Subclass(type(redbolt.connect(url).lock("order"))):
+        __annotations__ = "unreadable, like a lazy annotation with an undefined name"
+
+    lock = Subclass(url, "order")
+    lock.client = lock.database = lock.servers = url
+
+    assert not warnings.messages
+
+
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        (URL, {"password": "", "username": "", "db": "0", "port": "1", "ssl": False}),
+        ("redis://:secret@127.0.0.1:1/3", {"password": b"secret", "username": "default", "db": 3}),
+        ("rediss://127.0.0.1:1?ssl_cert_reqs=none", {"ssl": "true", "ssl_cert_reqs": "none"}),
+    ],
+)
+def test_connect_accepts_settings_that_match_url(warnings, url, options):
+    redbolt.connect(url, **options)
+
+    assert "connect()" not in warnings.text
+
+
+@each_api
+def test_factory_defaults_that_do_not_apply_log_no_warning(warnings, api):
+    waiting = api.connect(URL, blocking=False, blocking_timeout=5, retry=redbolt.Retry(2))
+    waiting.count_down_latch("ready")
+    waiting.plain_semaphore("channels")
+    waiting.stock()
+    waiting.rate_limiter("api", "1/s")
+    api.Locker(waiting)
+    redbolt.idempotent(api.connect(URL, keep=60), "pay:{order}", keep="24h")
+    redbolt.locked(api.connect(URL, blocking_timeout=5), "order", busy="skip")(print)
+    for kind in (api.ReentrantLock, api.FairLock, api.FencedLock, partial(api.Semaphore, permits=2)):
+        kind(api.connect(URL, fence=True), "order")
+
+    assert not warnings.messages
+
+
+@each_backend
+@pytest.mark.parametrize("blocking", [True, False])
+def test_jobs_ignore_factory_timeouts_without_warning(warnings, url, blocking):
+    factory = redbolt.connect(url, timeout=7, blocking=blocking, blocking_timeout=5)
+    for once in (factory.once, partial(redbolt.once, factory)):
+        once("report", every=60)(print)
+    for leader in (factory.leader, partial(redbolt.leader, factory)):
+        Made(partial(leader, "scheduler"), for_tasks=False)
+
+    assert not warnings.messages
+
+
+@each_backend
+def test_mocks_are_accepted_as_callbacks(warnings, url):
+    class Alerts:
+        def send(self, *arguments):
+            pass
+
+    factory = redbolt.connect(url)
+    for callback in (
+        mock.Mock(spec=Alerts.send),
+        mock.MagicMock(spec=Alerts().send),
+        mock.create_autospec(Alerts, instance=True).send,
+        partial(mock.Mock(spec=Alerts.send), 1),
+    ):
+        factory.lock("order", on_lost=callback)
+        Made(partial(factory.leader, "scheduler", on_change=callback, on_lost=callback), for_tasks=False)
+
+    assert not warnings.messages
+
+
+@pytest.mark.parametrize("duration", ["10ms", timedelta(milliseconds=10)])
+def test_multi_lock_accepts_assigned_duration(valkey, engine_kind, duration):
+    factory = redbolt.connect(valkey.url, engine=engine_kind)
+    assert redbolt.Locker(valkey.url).acquire("a", timeout=60)
+    multi = factory.multi_lock("a", "b")
+    multi.blocking_timeout = duration
+
+    assert multi.acquire() is False
+
+
+@each_api
+def test_assignment_to_copy_leaves_original_unchanged(api):
+    for original in (api.RateLimiter(URL, "api", "1/s"), api.Stock(URL)):
+        original.blocking_timeout = 1
+        other = copy.copy(original)
+        other.blocking_timeout = 2
+
+        assert (original._lock.blocking_timeout, other._lock.blocking_timeout) == (1, 2)
+
+
+class NotedLease(redbolt.Lease):
+    __slots__ = ("note", "unset")
+
+
+def test_pickled_lease_subclass_keeps_its_slots():
+    lease = NotedLease()
+    lease.note = "order 17"
+
+    assert pickle.loads(pickle.dumps(lease)).note == "order 17"

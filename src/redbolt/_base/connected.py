@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any, Final
 
 from redbolt._base.log import warn_once
 from redbolt._base.signatures import library_class, options_of
 
 __all__ = [
-    "Connected", "one_server", "prefix_for", "schema_for", "warn_of_lacking", "warn_of_stock_keep",
-    "warn_of_unused", "without_defaults",
+    "Connected", "one_server", "prefix_for", "schema_for", "warn_of_lacking", "warn_of_unused",
+    "without_defaults",
 ]  # fmt: skip
 
 _OF_KEYS: Final = "prefix", "schema"  # these reach an object that is given a `Connected` as its server
@@ -47,11 +47,10 @@ def schema_for(client: Any, schema: str | None) -> str | None:
     return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema
 
 
-def without_defaults(client: Connected) -> Connected:
-    """The same servers and keys, for an object whose other options are settled."""
-    return Connected(
-        client._nodes, {name: client._options[name] for name in _OF_KEYS if name in client._options}
-    )
+def without_defaults(client: Connected, kept: Container[str] = ()) -> Connected:
+    """The same servers and keys, for an object whose options are settled, except for the ``kept`` ones."""
+    options = {name: value for name, value in client._options.items() if name in _OF_KEYS or name in kept}
+    return Connected(client._nodes, options)
 
 
 def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
@@ -66,25 +65,22 @@ def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> N
     for name, wanted in client._options.items():
         if name in _OF_KEYS or name not in options:
             continue
+        if name == "blocking_timeout" and not given.get("blocking", True):
+            continue
         default = options[name]
         if wanted != default and given.get(name, default) == default:
             warn_once(
                 f"the {name}= of connect() has no effect on an object that gets the factory as its server:"
-                f" call a method of the factory, such as lock(), or pass {name}= to the object too"
+                f" pass the same value to the object, or use a factory without {name}="
             )
     warn_of_lacking(client, kind)
 
 
 def warn_of_lacking(client: Connected, kind: type) -> None:
-    """Warn of each default that affects safety or waiting, and that a class cannot follow. Its attribute
-    ``_lacks_options`` has them, each with the value that asks for nothing and with advice.
-    """
-    for name, (neutral, advice) in getattr(kind, "_lacks_options", {}).items():
-        if client._options.get(name, neutral) != neutral:
-            warn_once(f"the {name}= of connect() has no effect on a {library_class(kind).__name__}: {advice}")
-
-
-def warn_of_stock_keep(client: Any) -> None:
-    """Warn that `redbolt.idempotent` does not follow the ``keep`` of a `Connected`."""
-    if isinstance(client, Connected) and "keep" in client._options:
-        warn_once("the keep= of connect() is that of stocks: pass keep= to idempotent() too")
+    """Warn of each default that affects safety, and that a class lists in ``_lacks_options``."""
+    for name in getattr(kind, "_lacks_options", ()):
+        if client._options.get(name):
+            warn_once(
+                f"the {name}= of connect() has no effect on a {library_class(kind).__name__}, which lacks"
+                f" this protection: if that is acceptable, create it from a factory without {name}="
+            )

@@ -119,7 +119,7 @@ def warn_of_conflicts(url: str) -> None:
 def warn_of_repeats(query: str) -> None:
     """Warn if the query of a URL has different values for one option."""
     for name, values in parse_qs(query).items():
-        if len(set(values)) > 1:
+        if len({value.lower() if name == "host" else value for value in values}) > 1:
             what = name if name in _NAMED else "an option"  # any other name may be part of a password
             warn_once(f"a URL gives {what} twice, with different values, and one is ignored: give it once")
 

@@ -7,17 +7,15 @@ import weakref
 from abc import ABC, abstractmethod
 from asyncio import CancelledError, Task
 from types import TracebackType
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from redbolt._holders.tasks import running_task
-from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt.errors import LockLost
 
 __all__ = ["AwaitableLoss", "BlockGuard"]
 
 T = TypeVar("T")
-
-_UNENTERED: Final = unentered_warning("guard", "it has guarded nothing", "async with lock.guard()")
 
 
 class AwaitableLoss(Protocol):
@@ -42,8 +40,9 @@ class BlockGuard(WarnsIfUnentered, ABC, Generic[T]):
     lease is renewed until the task that holds it is destroyed.
     """
 
+    _unentered = "guard", "it has guarded nothing", "async with lock.guard()"
+
     def __init__(self) -> None:
-        self._when_freed = _UNENTERED
         self._is_used = False
         self._has_acquired = False  # the guard acquired the lock, and releases it
         self._task: weakref.ref[Task[Any]]

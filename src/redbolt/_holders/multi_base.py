@@ -162,7 +162,9 @@ class MultiLockBase(Generic[L]):
     def _wait_limits(self, blocking: bool | None, timeout: Seconds | None) -> Limits:
         """Check the arguments of one acquire. A time limit for all locks means that each is waited for."""
         blocking = self._own_blocking if blocking is None else check_bool(blocking, "blocking")
-        limit = self.blocking_timeout if timeout is None else _waiting_time(timeout)
+        limit: Any = self.blocking_timeout if timeout is None else _waiting_time(timeout)
+        if limit is not None and not isinstance(limit, (float, int)):  # it was assigned
+            limit = _waiting_time(limit)
         return True if blocking is None and limit is not None else blocking, limit
 
 

@@ -3,31 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import ClassVar, Final
 
 from redbolt._base.log import warn_once
 
-__all__ = ["NO_WARNING", "WarnsIfUnentered", "unentered_warning"]
+__all__ = ["NO_WARNING", "WarnsIfUnentered"]
 
 NO_WARNING: Final[Callable[[], object]] = tuple
 """A built-in function that does nothing."""
 
 
-def unentered_warning(method: str, consequence: str, statement: str) -> Callable[[], object]:
-    """A function that logs once that the result of a method was not used in a ``with`` statement."""
-    return partial(
-        warn_once, f"the result of {method}() was never entered, so {consequence}: write '{statement}:'"
-    )
-
-
 class WarnsIfUnentered:
-    """A context manager that calls ``_when_freed`` as its finalizer. A subclass sets that to an
-    `unentered_warning`, and to `NO_WARNING` when it is entered.
-    """
+    """A context manager that calls ``_when_freed`` as its finalizer. Entering sets that to `NO_WARNING`."""
 
-    _when_freed: Callable[[], object] = NO_WARNING
+    _unentered: ClassVar[tuple[str, str, str]]  # its method, the consequence, and the statement to write
+
+    def _warn_unentered(self) -> None:
+        method, effect, statement = self._unentered
+        enter = getattr(type(self), "__aenter__" if statement.startswith("async") else "__enter__")
+        if getattr(enter, "__globals__", {}).get("__name__", "").startswith("redbolt."):  # else it is mocked
+            warn_once(f"the result of {method}() was never entered, so {effect}: write '{statement}:'")
+
+    _when_freed: Callable[..., object] = _warn_unentered
 
     # A method would cost each block a Python call, and swallow a KeyboardInterrupt that arrives during it.
     __del__ = property(attrgetter("_when_freed"))

@@ -10,6 +10,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from redbolt._backends import servers_of
+from redbolt._base.log import warn_once
 from redbolt._clients.client_types import SessionClient, gives_settings
 from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt._jobs.exits import is_successful_exit
@@ -192,8 +193,8 @@ def _wraps_coroutine(function: Callable[..., Any]) -> bool:
 
 
 def _is_still_to_run(function: Callable[..., Any], result: Any) -> bool:
-    """Whether a call has returned a coroutine, or the function's own body as an unfinished future or as a
-    generator, maybe as that of a context manager: another decorator is in between.
+    """Whether a call has returned a coroutine, or the function's own body as a generator, maybe as that of a
+    context manager: another decorator is in between. A body that has already started only causes a warning.
     """
     kind: Any = type(result)  # `isinstance` would evaluate a lazy object
     if not _may_run_later(kind):
@@ -202,8 +203,10 @@ def _is_still_to_run(function: Callable[..., Any], result: Any) -> bool:
         result.close()  # or Python would warn that nothing awaits it
         return True
     if _is_future(kind) and _wraps_coroutine(function) and _is_pending(result):
-        result.cancel()  # or the body would go on without the lock
-        return True
+        warn_once(
+            "a decorated function has returned the future of a coroutine, so its lock ends before the job"
+            " does: put redbolt's decorator right above an `async def`"
+        )
     body = getattr(result, "gen", result)
     code = None
     if isinstance(body, GeneratorType):

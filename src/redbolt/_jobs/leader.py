@@ -13,7 +13,7 @@ from redbolt._base.assignments import GuardsOptions
 from redbolt._base.connected import Connected, warn_of_unused, without_defaults
 from redbolt._clients.client_types import SessionClient
 from redbolt._holders.labels import place_label
-from redbolt._jobs.options import leader_options
+from redbolt._jobs.options import LEADER_DEFAULTS, leader_options
 from redbolt.errors import LockError, SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -52,6 +52,7 @@ class LeaderBase(GuardsOptions):
         self._backend = backend_of(client)
         if isinstance(client, Connected):  # before its own choices hide what the user has left out
             given = {**options, "on_lost": vars(self).get("_on_lost", options.get("on_lost"))}
+            client = without_defaults(client, LEADER_DEFAULTS)
             warn_of_unused(client, self._backend.lock_types()[servers_of(client)[1]], given)
             client = without_defaults(client)
         options = leader_options(options)

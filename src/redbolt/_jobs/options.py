@@ -7,9 +7,12 @@ from typing import Any, Final
 
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._base.log import warn_once
+from redbolt._profile.keywords import LeaderKeywords, OnceKeywords
 from redbolt._profile.options import MAX_HANDOFFS
 
-__all__ = ["leader_options", "locked_options", "once_options", "wait_ns_of"]
+__all__ = [
+    "LEADER_DEFAULTS", "ONCE_DEFAULTS", "leader_options", "locked_options", "once_options", "wait_ns_of",
+]  # fmt: skip
 
 _SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not renewed by default
 _UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {  # with the values that ask for nothing else
@@ -17,6 +20,11 @@ _UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {  # with the values 
     "max_handoffs": (MAX_HANDOFFS, 0),
     "confirm_release": (True,),
 }
+
+# A job or a leader keeps its lock for as long as it takes, and waits only if its own call says so.
+_NOT_INHERITED: Final = "timeout", "blocking", "blocking_timeout"
+ONCE_DEFAULTS: Final = OnceKeywords.__annotations__.keys() - {*_NOT_INHERITED, *_UNUSED_BY_JOBS}
+LEADER_DEFAULTS: Final = LeaderKeywords.__annotations__.keys() - {*_NOT_INHERITED, "thread_local"}
 
 
 def wait_ns_of(options: Mapping[str, Any]) -> int:
@@ -93,14 +101,11 @@ def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> 
 def leader_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """The options of a candidate's lock. It waits for as long as it takes, and anybody may read its fence."""
     if not options.get("blocking", True):
-        warn_once(
-            "leader() ignores blocking=False, since a candidate waits in the background: ask `leads`, which"
-            " does not wait"
-        )
+        warn_once("leader() ignores blocking=False, since a candidate waits in the background: leave it out")
     if options.get("blocking_timeout") is not None:
         warn_once(
             "leader() ignores blocking_timeout, since a candidate waits until it is closed: pass the limit"
-            " to wait()"
+            " to wait() instead"
         )
     if options.get("thread_local"):
         warn_once(

@@ -7,7 +7,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property, wraps
-from typing import Any, ClassVar, Final, Self, TypeVar, Unpack, cast
+from typing import Any, Final, Self, TypeVar, Unpack, cast
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds, seconds_text
@@ -45,11 +45,7 @@ class LimiterBase(ScriptBase):
     """The part of a rate limiter that is the same for threads and tasks."""
 
     _is_name_private = True
-    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
-        "replicas": (0, "a failover can lose its latest bookings, so leave a margin in the limit"),
-        "retry": (None, "limit its wait with blocking_timeout="),
-        "restart_grace": (None, "turn on persistence, or leave a margin in the limit"),
-    }
+    _lacks_options = "replicas", "restart_grace"
 
     @constructor_of("RateLimiter")
     @lists_options(Lock)

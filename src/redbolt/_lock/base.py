@@ -173,6 +173,8 @@ class LockBase(ABC):
             given = dict(zip(self._option_names, options, strict=True))
             given.update(blocking_timeout=blocking_timeout, retry=retry, on_lost=on_lost)
             given["expire_idle"] = vars(self).get("_expire_idle", False)
+            if self._layout_type is not StringLayout:
+                given["fence"] = True  # the type decides, so there is nothing to pass
             warn_of_unused(client, type(self), given)
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:

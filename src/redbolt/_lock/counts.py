@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any
 
 from redbolt._base.arguments import Seconds, whole
 from redbolt._base.assignments import GuardsOptions
@@ -39,13 +38,7 @@ class CounterBase(GuardsOptions):
 
     _lock_type: type[LockBase]
     _set_up_mark = "_lock"
-    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
-        "blocking": (True, "pass blocking=False to acquire(), or timeout=0 to wait()"),
-        "blocking_timeout": (None, "pass it to acquire(), or as the timeout of wait()"),
-        "retry": (None, "pass blocking_timeout= to acquire(), or a timeout to wait()"),
-        "replicas": (0, "a failover can lose its latest changes; a Semaphore waits for replicas"),
-        "restart_grace": (None, "let the server persist each write"),
-    }
+    _lacks_options = "replicas", "restart_grace"
 
     @constructor_of("PlainSemaphore/CountDownLatch")
     def __init__(

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, ClassVar, Unpack
+from typing import Any, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._base.signatures import constructor_of, lists_options
@@ -92,9 +91,6 @@ class PermitLock(LockBase):
     _expire_idle: bool
     _layout_type = PermitLayout
     _shown_options = ("permits",)
-    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
-        "fence": (False, "use a FencedLock, or a Lock with fence=True")
-    }
 
     @lists_options(LockBase)
     @constructor_of("Semaphore")

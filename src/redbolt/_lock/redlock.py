@@ -120,10 +120,8 @@ class QuorumLock(LockBase):
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
-        if name is not None and (retry_count is not _RETRY_COUNT or retry_delay is not _RETRY_DELAY):
-            has_both_styles = retry is not None and not self._layout_type.is_reentrant
-            if not has_both_styles:
-                warn_in_named_style(self._lock_profile)
+        if (retry_count is not _RETRY_COUNT or retry_delay is not _RETRY_DELAY) and name and retry is None:
+            warn_in_named_style(self._lock_profile)
 
     def _base_init(self, **given: Any) -> None:
         # The pickles of earlier versions have the defaults as if the user had passed them.
@@ -184,10 +182,11 @@ class QuorumLock(LockBase):
     def _warn_of_ignored(self) -> None:
         """Add the options that may differ within a profile to `_manager_ignores`, and warn of all."""
         may_wait = self._manager_retry.count != 1
+        has_both_styles = self.name and self._lock_profile.given["retry_count"] is not _RETRY_COUNT
         is_ignored = {
             "blocking": may_wait and not self.blocking,
             "blocking_timeout": self.blocking_timeout is not None and (may_wait or self.blocking_timeout > 0),
-            "retry": self.retry != self._lock_profile.attributes["retry"],
+            "retry": not has_both_styles and self.retry != self._lock_profile.attributes["retry"],
             "raise_on_release_error": not self.raise_on_release_error,
             "on_lost": self._on_lost is not None,
         }

@@ -17,12 +17,12 @@ MANAGER_DEFAULTS: Final[Mapping[str, Any]] = {
 }
 """The options that only the manager style has."""
 
-_ATTEMPTS: Final = "set its attempts with retry_count= and retry_delay="
+_ATTEMPTS: Final = "replace it with retry_count= and retry_delay="
 _WITH_NAME: Final = "give the RedLock a name, and use a with statement or acquire()"
 _ADVICE: Final = {
     **dict.fromkeys(("blocking_timeout", "retry", "sleep"), _ATTEMPTS),
     "blocking": "pass retry_count=1 for a single attempt",
-    "renew": f"call extend() before the lease ends, or {_WITH_NAME}",
+    "renew": f"pass renew=False and call extend() before the lease ends, or {_WITH_NAME}",
 }
 
 

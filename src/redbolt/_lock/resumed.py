@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import forget_block
 from redbolt._holders.statements import watched
-from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
 from redbolt._lock.sync import SyncLock
@@ -19,10 +19,6 @@ from redbolt.errors import quoted
 __all__ = ["Resumed", "keep_resume_of_mixin", "resume_options"]
 
 LockT = TypeVar("LockT", bound=SyncLock)
-
-_UNENTERED: Final = unentered_warning(
-    "resume", "the token was not checked and the lock is not held", "with lock.resume(token)"
-)
 
 
 def resume_options(lock: LockBase, token: str | bytes | None) -> ResumeOptions:
@@ -45,10 +41,13 @@ def keep_resume_of_mixin(subclass: Any, ours: Any) -> None:
 class Resumed(WarnsIfUnentered, Generic[LockT]):
     """The block of a thread that takes over a lock. ``as`` gives the lock."""
 
+    _unentered = "resume", "the token was not checked and the lock is not held", "with lock.resume(token)"
+
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
+        self._when_freed = NO_WARNING  # an invalid token raises instead
         self._options = resume_options(lock, token)
-        self._when_freed = _UNENTERED
+        del self._when_freed
 
     def __enter__(self) -> LockT:
         self._when_freed = NO_WARNING

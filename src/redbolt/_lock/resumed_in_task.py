@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from redbolt._engine.drivers import run_async
 from redbolt._holders.blocks import (
@@ -12,7 +12,7 @@ from redbolt._holders.blocks import (
 from redbolt._holders.helpers import acquire_numbers, number_acquire
 from redbolt._holders.statements import watched
 from redbolt._holders.tasks import awaiting
-from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered, unentered_warning
+from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.resumed import resume_options
@@ -24,18 +24,21 @@ __all__ = ["AsyncResumed"]
 
 LockT = TypeVar("LockT", bound=AsyncLock)
 
-_UNENTERED: Final = unentered_warning(
-    "resume", "the token was not checked and the lock is not held", "async with lock.resume(token)"
-)
-
 
 class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
     """The block of a task that takes over a lock. ``as`` gives the lock."""
 
+    _unentered = (
+        "resume",
+        "the token was not checked and the lock is not held",
+        "async with lock.resume(token)",
+    )
+
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
+        self._when_freed = NO_WARNING  # an invalid token raises instead
         self._options = resume_options(lock, token)
-        self._when_freed = _UNENTERED
+        del self._when_freed
 
     async def __aenter__(self) -> LockT:
         self._when_freed = NO_WARNING

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Any, ClassVar
 
 from redbolt._base.assignments import GuardsOptions
@@ -26,6 +27,7 @@ class ScriptBase(GuardsOptions):
     def _follow_option(self, name: str, value: Any) -> bool:
         is_changeable = name in ("blocking", "blocking_timeout") and name in options_of(type(self))
         if is_changeable:
+            self._lock = copy(self._lock)  # a shallow copy of this object shares the lock
             setattr(self._lock, name, value)
         return is_changeable
 

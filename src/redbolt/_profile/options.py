@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from inspect import iscoroutinefunction
+from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
@@ -31,8 +33,8 @@ from redbolt.retry import Retry
 
 __all__ = [
     "DRIFT_FACTOR", "MAX_HANDOFFS", "NEVER", "REDLOCK_LIMIT", "AcquireOptions", "DefaultTimeout",
-    "LockOptions", "ReplicaOptions", "check_callback", "check_node_timeout", "check_on_lost", "node_limit",
-    "polling", "retry_of", "waiting_of_several", "with_timeout",
+    "LockOptions", "ReplicaOptions", "check_callback", "check_node_timeout", "check_on_lost",
+    "is_async_def", "node_limit", "polling", "retry_of", "waiting_of_several", "with_timeout",
 ]  # fmt: skip
 
 
@@ -92,11 +94,18 @@ def check_callback(on_lost: object, blocks_threads: bool) -> None:
     """Check that a lock for threads, or else for tasks, can call an ``on_lost``."""
     if not callable(on_lost):
         raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
-    if blocks_threads and (iscoroutinefunction(on_lost) or iscoroutinefunction(type(on_lost).__call__)):
+    if blocks_threads and is_async_def(on_lost):
         warn_once(
             "on_lost is an `async def`, which a lock for threads never runs: pass a plain function, or use a"
             " lock of redbolt.asyncio"
         )
+
+
+def is_async_def(callback: Any) -> bool:
+    """Whether a callback is an ``async def``. It compares exact types, since mocks mislead `inspect`."""
+    while type(callback) in (partial, MethodType):
+        callback = callback.func if type(callback) is partial else callback.__func__
+    return iscoroutinefunction(callback if type(callback) is FunctionType else type(callback).__call__)
 
 
 def _check_agent() -> None:

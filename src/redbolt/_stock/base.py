@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import cached_property
-from typing import Any, ClassVar, Final, TypeAlias, Unpack
+from typing import Any, Final, TypeAlias, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.connected import Connected, prefix_for, warn_of_unused, without_defaults
@@ -26,11 +25,7 @@ _OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
 class StockBase(ScriptBase):
     """The part of a stock that is the same for threads and tasks."""
 
-    _lacks_options: ClassVar[Mapping[str, tuple[object, str]]] = {
-        "blocking": (True, "to keep it from waiting for the lock of an article, pass blocking_timeout=0"),
-        "retry": (None, "limit its wait for the lock of an article with blocking_timeout="),
-        "restart_grace": (None, "let the server persist each write"),
-    }
+    _lacks_options = ("restart_grace",)
 
     @constructor_of("Stock")
     @lists_options(LockBase)

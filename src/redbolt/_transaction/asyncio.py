@@ -14,7 +14,6 @@ from redbolt._engine.drivers import Operation, Sender, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._holders.tasks import awaiting
-from redbolt._holders.unentered import unentered_warning
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.in_task import acquire_lease, try_first
 from redbolt._transaction.block import BlockTransaction
@@ -36,11 +35,7 @@ async def _perform(call: TransactionCall, operation: Callable[[Sender], Operatio
 class AsyncTransaction(BlockTransaction[Text_co]):
     """The ``async with`` block of a transaction in a task; see `redbolt.Transaction`."""
 
-    _when_freed = staticmethod(
-        unentered_warning(
-            "transaction", "the lock was not acquired", "async with lock.transaction(...) as tx"
-        )
-    )
+    _unentered = "transaction", "the lock was not acquired", "async with lock.transaction(...) as tx"
 
     @overload
     async def fetch(self, key: Member) -> bool: ...

@@ -10,7 +10,6 @@ from redbolt._base import events
 from redbolt._base.interpreter import get_frame
 from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._holders.statements import exit_of_statement, watch, watched
-from redbolt._holders.unentered import unentered_warning
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import QueueEntry, TransactionCall
@@ -31,9 +30,7 @@ def _perform(call: TransactionCall, operation: Callable[[Sender], Operation[T]])
 class SyncTransaction(BlockTransaction[Text_co]):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
-    _when_freed = staticmethod(
-        unentered_warning("transaction", "the lock was not acquired", "with lock.transaction(...) as tx")
-    )
+    _unentered = "transaction", "the lock was not acquired", "with lock.transaction(...) as tx"
 
     @overload
     def fetch(self, key: Member) -> bool: ...
