@@ -406,7 +406,7 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         conn.silent = 1
         agent_due(now)
     if cs != NULL and not cs.kind and node.discovery == NULL:
-        limit_ns *= 2
+        limit_ns += min(limit_ns, 2 * SILENT_NS)
     replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
     if now >= replace_ns:
         conn_fail(e, cs, conn, cause, False)
@@ -528,12 +528,13 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
 
 
 cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
-    """Have other connections send its undos."""
+    """Have other connections send its undos. The second time, leave out those of deletes."""
     cdef int i
-    one.repeat_ns = 0
     pthread_mutex_lock(&one.node.mutex)
     for i in range(one.pending_undos):
-        node_add_undo(one.node, packed_keep(one.pending_undo[i]))
+        if one.repeat_ns or one.pending_undo[i].undoes_write:
+            node_add_undo(one.node, packed_keep(one.pending_undo[i]))
+    one.repeat_ns = 0
     pthread_mutex_unlock(&one.node.mutex)
 
 

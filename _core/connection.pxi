@@ -242,7 +242,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
 
     ``gone``: the other side has ended the connection, so no more replies arrive. Otherwise the connection is
     retired. Its deletes are sent on another connection when they are overdue, since it may be lost and never end.
-    They are sent once more when it does end, since a paused server may yet execute the writes that they undo.
+    When it does end, only its writes are undone once more, since a paused server may yet execute them.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* reply_slot
@@ -266,6 +266,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     elif conn.has_refusal and gone:
         cause = refusal_of(node, b"", refusal)
     uncount_socket(node, conn)
+    rb_set_node(conn.fd, NULL)
     if conn.is_probed:  # the node may be reachable, whatever happened to the connection while it was idle
         conn.degraded = 1
     waited = cs != NULL and is_waited_for(cs, conn.node)
@@ -311,6 +312,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             is_copy = pending_undos and is_same_command(retired.pending_undo[pending_undos - 1], reply_slot.undo)
             if is_overdue and not is_copy:
                 node_add_undo(node, packed_keep(reply_slot.undo))
+            reply_slot.undo.undoes_write = promises(reply_slot.command)
             retired.pending_undo[pending_undos] = reply_slot.undo
             pending_undos += 1
             until = max(until, min(reply_slot.undo.expires_ns, now + LONGEST_RETIRE_NS))
@@ -341,6 +343,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     if drains:
         node.unreachable = 1
         node_pass_over(node, conn.place)
+    node.needs_lookup |= drains or not conn.unneeded
     finds_again = node.discovery != NULL and (drains or not conn.unneeded)
     if finds_again:
         node.renames_ns = now + (probe_ns(conn.node_timeout_ns) if drains else LONGEST_PROBE_NS)

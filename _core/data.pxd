@@ -72,6 +72,7 @@ cdef struct PackedCommand:      # a command in the variant that works on every n
     uint64_t replaces           # the tag of another token that it deletes, 0: none
     uint64_t key_hash
     int64_t expires_ns
+    bint undoes_write           # on a retired connection: the unanswered command was not itself a delete
     int failed                  # it was answered with an error, and is in `NodeState.late_undo` until it is done
     int64_t repeat_ns           # when a failed one becomes a pending undo again; 0: it is under way
     PackedCommand* next         # in `NodeState.late_undo`
@@ -243,6 +244,7 @@ cdef struct NodeState:
     void* discovery             # finds the host and the port, see redbolt._clients.discovery; or NULL
     int resolving
     bint is_outdated            # a change of address was reported after the latest lookup began
+    bint needs_lookup           # a connection has failed or ended since the latest lookup began
     int lookups                 # how many have ended (atomic)
     int64_t renames_ns          # until then, a connect waits for a running name lookup
     int64_t settled_ns          # until then, other addresses for a host name do not count as a move
@@ -279,7 +281,8 @@ cdef struct NodeState:
     uint8_t variant[MAX_COMMANDS]
     uint8_t answered[MAX_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
     uint8_t stood_in[MAX_COMMANDS]  # it was sent in place of an unproven plain variant
-    int64_t full_ns             # when a connection was last refused or tried; 0 if it has accepted one since (atomic)
+    int64_t full_ns             # since when it has refused all new connections; 0 if it accepts them (atomic)
+    int64_t retry_ns            # when the next connect may be tried (atomic)
     char refusal[CAUSE]         # how it last refused one
     int sockets                 # for requests: open, spare or being opened (atomic)
     int working_sockets         # those of them that it has accepted (atomic)

@@ -278,10 +278,11 @@ cdef void node_resolve(NodeState* node) noexcept nogil:
 
 
 cdef void node_look_up_name(NodeState* node, int64_t until_ns) noexcept nogil:
-    """Look up the host name for a new connection. The last addresses serve if that has not ended by then. The address
-    of a primary, for which the sentinels or the cluster have to be asked, is kept until there is a reason to doubt it.
-    """
-    if node.discovery == NULL and not rb_load(&node.resolving):
+    """Look up the host name for a new connection, if rule 21 calls for it. The connect waits until ``until_ns`` at most."""
+    if node.discovery != NULL or node.is_unix or node.numeric or rb_load(&node.resolving):
+        return
+    if node.needs_lookup or node.unresponsive or not rb_has_live_socket(node):
+        node.needs_lookup = False
         node.renames_ns = until_ns
         node_resolve(node)
 
@@ -295,7 +296,8 @@ cdef void node_follow_change(NodeState* node) noexcept nogil:
 
 
 cdef void node_find_again(NodeState* node) noexcept nogil:
-    """Find the server before its next use, if its address is asked for."""
+    """Find the server before its next use."""
+    node.needs_lookup = True
     if node.discovery != NULL:
         pthread_mutex_lock(&node.mutex)
         node.addresses = 0

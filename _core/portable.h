@@ -31,6 +31,9 @@
 enum { RB_FUTEX_WAIT_PRIVATE = 128, RB_FUTEX_WAKE_PRIVATE = 129 };
 #endif
 
+#ifndef POLLRDHUP
+#define POLLRDHUP 0 /* macOS reports POLLHUP instead */
+#endif
 #ifndef MSG_NOSIGNAL
 #define MSG_NOSIGNAL 0 /* macOS: SO_NOSIGPIPE is set on the socket instead */
 #endif
@@ -77,6 +80,7 @@ static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(valu
 #define RB_MAX_FDS (1 << 20)
 static uint64_t rb_open_fds[RB_MAX_FDS / 64];
 static uint64_t rb_fd_is[RB_MAX_FDS]; /* unused pages take no memory */
+static void *rb_fd_node[RB_MAX_FDS];  /* the node that has accepted this socket for requests, or NULL */
 
 static uint64_t rb_what_is(int fd) {
     struct stat s;
@@ -117,8 +121,24 @@ static inline int rb_mark(int fd) {
 
 static inline int rb_duplicate(int fd) { return rb_is_ours(fd) ? rb_mark(fcntl(fd, F_DUPFD_CLOEXEC, 0)) : -1; }
 
+static inline void rb_set_node(int fd, void *node) {
+    if (fd >= 0) __atomic_store_n(&rb_fd_node[fd], node, __ATOMIC_RELAXED);
+}
+
+/* Whether the node has a socket that the server has neither closed nor reset. Reads nothing, so any thread may ask. */
+static int rb_has_live_socket(void *node) {
+    for (int word = 0; word < RB_MAX_FDS / 64; word++)
+        for (uint64_t fds = __atomic_load_n(&rb_open_fds[word], __ATOMIC_RELAXED); fds; fds &= fds - 1) {
+            struct pollfd one = {word * 64 + __builtin_ctzll(fds), POLLIN | POLLRDHUP, 0};
+            if (__atomic_load_n(&rb_fd_node[one.fd], __ATOMIC_RELAXED) != node) continue;
+            if (poll(&one, 1, 0) <= 0 || one.revents == POLLIN) return 1;
+        }
+    return 0;
+}
+
 static inline void rb_close(int fd) {
     if (fd < 0) return;
+    rb_set_node(fd, NULL);
     __atomic_fetch_and(&rb_open_fds[fd / 64], ~((uint64_t)1 << (fd % 64)), __ATOMIC_RELAXED);
     if (rb_is_ours(fd)) close(fd);
 }

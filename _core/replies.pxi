@@ -154,7 +154,7 @@ cdef bint on_other_server(Engine_* e, Connection* conn, PendingReply* reply_slot
             node.refuses_ns = now + APART_NS
         if now < node.refuses_ns:
             return False
-        conn.drains = conn.degraded = 1
+        conn.drains = conn.degraded = node.needs_lookup = 1
         pthread_mutex_lock(&node.mutex)
         copy_cause(node.cause, text, strlen(text))
         if conn.age == node.age:

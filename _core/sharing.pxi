@@ -4,6 +4,7 @@
 from libc.string cimport strstr
 
 cdef int64_t RETRY_LIMIT_NS = contract.RETRY_LIMIT_NS
+cdef int64_t FIRST_RETRY_NS = contract.FIRST_RETRY_NS
 cdef int64_t SPARE_NS = contract.SPARE_NS
 cdef int64_t ATTENTIVE_NS = contract.ATTENTIVE_NS
 cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
@@ -20,7 +21,7 @@ cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noex
 
 cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
     """Whether a key tracker would try in vain to connect."""
-    return node.full_ns and node.sockets and now - node.full_ns < RETRY_LIMIT_NS
+    return node.full_ns and node.sockets and now < node.retry_ns
 
 
 cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil:
@@ -29,6 +30,7 @@ cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil
         conn.was_accepted = 1
         conn.has_refusal = 0
         rb_add(&node.working_sockets, conn.is_counted)
+        rb_set_node(conn.fd, node if conn.is_counted else NULL)
 
 
 cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogil:
@@ -53,8 +55,11 @@ cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept 
     is held.
     """
     cdef int64_t now = rb_now_ns()
+    cdef int64_t full_ns = rb_load64(&node.full_ns) or now
+    cdef int64_t backoff_ns = RETRY_LIMIT_NS if strstr(cause, CLIENT_LIMIT) != NULL else FIRST_RETRY_NS + now - full_ns
     copy_cause(node.refusal, cause, strlen(cause))
-    rb_store64(&node.full_ns, now)
+    rb_store64(&node.retry_ns, now + min(backoff_ns, RETRY_LIMIT_NS))
+    rb_store64(&node.full_ns, full_ns)
     rb_store64(&e.refused_ns, now)
     agent_due(now)
 
@@ -127,8 +132,9 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
     if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):  # a refusal is still being read
         return True
 
-    cdef bint retries = not conn.looked_ns and now - full_ns >= RETRY_LIMIT_NS
-    if not full_ns or not has_other_sockets(node, conn) or (retries and rb_swap64(&node.full_ns, full_ns, now)):
+    cdef int64_t retry_ns = rb_load64(&node.retry_ns)
+    cdef bint retries = not conn.looked_ns and now >= retry_ns and rb_swap64(&node.retry_ns, retry_ns, now + RETRY_LIMIT_NS)
+    if not full_ns or not has_other_sockets(node, conn) or retries:
         stop_waiting(node, conn)
         conn.tests_limit = full_ns != 0
         if conn.tests_limit and rb_load(&node.working_sockets):
@@ -252,6 +258,7 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
 
     move_socket(conn, spare)
     spare.fd = fd
+    rb_set_node(fd, node)
     if conn.listened:
         conn_leave(conn, NULL)
     conn_reset(conn)

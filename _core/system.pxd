@@ -65,6 +65,8 @@ cdef extern from "portable.h" nogil:
     void rb_close(int)
     void rb_reset_on_close(int)
     int rb_is_ours(int)
+    void rb_set_node(int, void*)
+    int rb_has_live_socket(void*)
     int rb_thread_id()
     int rb_is_thread(int)
     void rb_name_thread(const char*)

@@ -152,8 +152,13 @@ def test_a_new_connection_goes_where_the_name_leads_now(
     run("replaced", api=api, old=pair[0], new=pair[1], cause=cause)
 
 
-def test_open_connections_follow_a_name_that_was_found_to_have_moved(run: Run, pair: list[str]) -> None:
-    run("followed", old=pair[0], new=pair[1])
+@pytest.mark.parametrize("event", ["moves", "gains an address", "gains an address, hangs up"])
+def test_additional_connection_stays_on_healthy_server_after_dns_change(run, pair, event):
+    assert run("additional", old=pair[0], new=pair[1], event=event) == [True, True]
+
+
+def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run, pair):
+    assert run("additional", old=pair[0], new=pair[1], event="moves, hangs up") == [False, False]
 
 
 def test_a_name_that_alternates_between_addresses_causes_no_further_connections(

@@ -16,6 +16,7 @@ from tests.support.clients import eventually, raw
 from tests.support.middlebox import Middlebox
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
+from tests.support.waiting import settled
 
 
 class Firewall(Middlebox):
@@ -57,6 +58,35 @@ def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connect
             lock.extend(1)
         eventually(lambda: len(middlebox.accepted) > 1)
     await_release(valkey)
+
+
+@each_way
+@pytest.mark.slow
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("lost", ["release", "extend and release", "acquire"])
+def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
+    actors, engine_of, middlebox, valkey, clock, lost
+):
+    """By then, the retry of a job may hold the lock with the same token."""
+    lock = actors.lock_on(middlebox.url, timeout=600, node_timeout=1)
+    if lost == "acquire":
+        assert not lock.locked()
+        raw(valkey, "SET", "name", "job-17")
+        calls = [lambda: lock.acquire(blocking=False, token="job-17")]
+    else:
+        assert lock.acquire(token="job-17")
+        calls = [lambda: lock.extend(1), lock.release] if "extend" in lost else [lock.release]
+    middlebox.forget()
+    for call in calls:
+        with suppress(redbolt.NodesUnavailable, redbolt.ReleaseUnconfirmed):
+            call()
+    await_release(valkey)
+    settled(lambda: raw(valkey, "INFO", "commandstats")["cmdstat_eval"]["calls"])
+
+    raw(valkey, "SET", "name", "job-17")
+    clock(31)
+    eventually(lambda: not engine_of(middlebox.url).pending(b"job-17"), what="the connection has ended")
+    assert raw(valkey, "EXISTS", "name") == (lost != "acquire")
 
 
 def test_a_release_on_a_lost_connection_outlives_its_event_loop(engine_kind, middlebox, valkey):
@@ -145,3 +175,28 @@ def test_the_waiter_of_a_fair_lock_goes_on_after_a_lost_attempt(actors, middlebo
     eventually(lambda: len(middlebox.accepted) > connections, what="its next attempt has timed out")
     holder.release()
     assert waiter.result(20)
+
+
+RELEASES_IN_FINALIZER = """
+import sys, redbolt
+class Job:
+    def __del__(self):
+        self.lock.release()
+job = Job()
+job.lock = redbolt.Lock(sys.argv[1], "name", timeout=600, engine=sys.argv[2])
+print(job.lock.acquire(), flush=True)
+input()
+"""
+
+
+def test_release_during_interpreter_shutdown_reconnects_to_a_host_name(engine_kind, valkey):
+    command = [sys.executable, "-c", RELEASES_IN_FINALIZER, f"redis://localhost:{valkey.port}", engine_kind]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline() == b"True\n"
+            raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
+            process.communicate(b"\n", timeout=15)
+        finally:
+            process.kill()
+    assert process.returncode == 0
+    assert not raw(valkey, "EXISTS", "name")

@@ -118,6 +118,17 @@ def test_connections_are_opened_again_when_they_work(occupied, door, clock, way)
     eventually(lambda: said(ask(occupied, EXISTS, limit=0.5)) == [NO])
 
 
+@pytest.mark.parametrize("way", ["other words", "hang-up"])
+def test_one_failed_connect_is_retried_after_a_short_backoff(occupied, door, clock, way):
+    door.fail(way)
+    ask(occupied, EXISTS, limit=2)
+    assert len(door.kept_waiting) == 1
+
+    door.way = None
+    clock(0.1)
+    assert said(ask(occupied, EXISTS, limit=2)) == [NO]
+
+
 @pytest.mark.slow
 def test_a_call_that_tries_a_silent_server_again_has_time_left_to_share(engine_kind, door, clock):
     with closing(Actors("tasks", engine_kind)) as tasks:

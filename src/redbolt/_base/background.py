@@ -22,6 +22,7 @@ hub cannot be freed while its sockets live. So a side thread never ends, and is 
 from __future__ import annotations
 
 import _thread
+import sys
 import threading
 import time
 from collections import deque
@@ -319,7 +320,7 @@ def start_helper(target: _Call, name: str) -> None:
     Raises:
         RuntimeError: no thread can be started.
     """
-    if not process.patched_by():
+    if sys.is_finalizing() or not process.patched_by():
         start_thread(_daemon(target, name))
         return
 

@@ -142,6 +142,8 @@ def start_thread(thread: threading.Thread) -> None:
     exists already. Whichever of the two threads comes second then gets a KeyError. If this function breaks,
     that error is printed, or takes the place of the handler's exception.
     """
+    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to begin
+        raise RuntimeError("can't create new thread at interpreter shutdown")
     bootstrap = getattr(thread, "_bootstrap_inner", None)  # eventlet needs `_bootstrap` to stay a method
     if bootstrap is not None:
         vars(thread)["_bootstrap_inner"] = partial(_bootstrap_quietly, thread, bootstrap)

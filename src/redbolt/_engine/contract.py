@@ -41,7 +41,7 @@ Undo
     It gets only deletes until it has replied to anything, or has answered the handshake of a new connection.
     The agent asks it at once. The silent connection is given up when it has been silent for a second; that of
     an event loop, on which later requests may still be answered in time, when the node answers on another or
-    after twice the timeout.
+    after a second timeout of at most 2 seconds.
     `test_an_unresponsive_node_receives_only_deletes`,
     `test_any_late_reply_makes_an_unresponsive_node_available_again`
 8.  A delete whose reply nobody reads is sent as a plain command only if that was answered on this connection
@@ -53,7 +53,7 @@ Undo
     undo is done, its node has no vote on extending or renewing that token on that key. Until a failed delete
     is done, its node has no vote on any write of that token on that key. If a reply makes the engine send a
     delete, the writes of its token that are unanswered on that connection are faults: the delete follows
-    them.
+    them. A delete that was resent is not sent again when the connection ends: its token may be in use again.
     `test_a_replaced_connection_is_read_to_its_end`, `test_a_retired_connection_that_never_ends_is_reset`,
     `test_a_write_that_is_answered_on_a_retired_connection_is_undone`,
     `test_a_node_cannot_extend_a_token_until_its_undo_is_done`,
@@ -127,17 +127,19 @@ A server's limit of connections
     and then what was sent on that connection counts as not sent. It also does so if a new connection gives no
     good reply while another one works. While the node is full, threads and renewals give their sockets up
     after each request, and event loops when another user waits. Users get them in the order of their arrival,
-    within their time limits; only one in `RETRY_LIMIT_NS` tries to connect, for half of its time. Unused
+    within their time limits; one at a time tries to connect, after a backoff, for half of its time. Unused
     sockets but one are closed after `SPARE_NS`. Key trackers take no part.
     `test_threads_share_what_the_server_leaves_them`, `test_a_lease_is_renewed_on_the_only_connection`,
     `test_a_lease_is_renewed_and_released_however_new_connections_fail`
 
 Host names
 
-21. A host name is looked up for each new connection. If that fails, or takes longer than the check of an idle
-    connection may, the last addresses serve. If the name has left an address, the open connections are
+21. An additional connection goes to the address of the open ones. A host name is looked up only if no
+    connection works, or if one has failed or was closed by the server since the last lookup. If the lookup
+    fails or is slow, the last addresses are used. If the name has lost an address, the open connections are
     replaced before their next use; at most once in `TRUSTED_NS`, since some names alternate between the
-    addresses of one server. `test_a_new_connection_goes_where_the_name_leads_now`,
+    addresses of one server. `test_additional_connection_stays_on_healthy_server_after_dns_change`,
+    `test_a_new_connection_goes_where_the_name_leads_now`,
     `test_the_last_address_serves_while_the_name_server_fails`
 """
 
@@ -158,6 +160,7 @@ __all__ = [
     "ALL_IN_USE",
     "ATTENTIVE_NS",
     "CLIENT_LIMIT",
+    "FIRST_RETRY_NS",
     "GONE",
     "HELD_TOO_LONG",
     "HUNG_UP",
@@ -202,7 +205,9 @@ ALL_IN_USE: Final = "no connection became free in time, and the server accepts n
 SPARE_NS: Final = 1_000_000_000
 """How long a process that was refused a connection keeps those that it does not use."""
 RETRY_LIMIT_NS: Final = 1_000_000_000
-"""The time between two tries to connect to a full node."""
+"""The backoff between connects to a node that has reported `CLIENT_LIMIT`."""
+FIRST_RETRY_NS: Final = 50_000_000
+"""The backoff after any other refusal, which may be an accident. It doubles up to `RETRY_LIMIT_NS`."""
 ATTENTIVE_NS: Final = 100_000_000
 """A waiter for a socket is passed over if it has not looked for so long, as in a blocked event loop."""
 TRIAL_TOKEN: Final = b"redbolt-trial-5f1c9e2ab7d04c38"

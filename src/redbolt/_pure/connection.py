@@ -135,6 +135,7 @@ class Connection(Opening):
         self.has_shaken_hands = False  # the node has answered its handshake
         self.unanswered: deque[PendingReply] = deque()
         self.carried: dict[PendingUndo, int] = {}  # further deletes that become pending undos when it ends
+        self.late_tokens: set[bytes | None] = set()  # those that it may still write after its retirement
         self.out = bytearray()
         self.backlog = 0  # bytes of unanswered commands
         self.room_ns = 0  # when a reply last arrived while it was full
@@ -944,8 +945,9 @@ class Connection(Opening):
         # The later requests of an event loop may still be answered in time. They do not wait for a primary
         # that may have been replaced: its address is asked for when this ends.
         is_shared = self.conn_set.loop_connections is not None and self.conn_set.tracking is None
-        times = 2 if is_shared and self.state == READY and self.node.config.discovery is None else 1
-        return self.oldest_ns() + max(_MIN_SILENCE_NS, times * (self.due_ns() - self.oldest_ns()))
+        may_wait = is_shared and self.state == READY and self.node.config.discovery is None
+        extra_ns = min(self.due_ns() - self.oldest_ns(), 2 * _MIN_SILENCE_NS) if may_wait else 0
+        return max(self.oldest_ns() + _MIN_SILENCE_NS, self.due_ns() + extra_ns)
 
     def overdue_text(self) -> str:
         """Return why this connection makes its node unresponsive."""
@@ -999,7 +1001,9 @@ class Connection(Opening):
                 pending_undo = request.pending_undo()
                 if request.command.deletes:
                     deleted.add(pending_undo)
-                elif pending_undo not in deleted:
+                    continue
+                self.late_tokens.add(request.token)
+                if pending_undo not in deleted:
                     self.carried.setdefault(pending_undo, request.expires_ns)
 
     def may_undo(self, lock: tuple[bytes, bytes | None]) -> bool:

@@ -147,7 +147,7 @@ class Engine:
                 votes.verdict = UNDECIDED
                 self.undo_request(conn_set, request)
                 self.report_late(request)
-            self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
+            self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns, request.due_ns)
             return votes.verdict == GRANTED
         except BaseException:
             self._give_up(votes, request)
@@ -183,7 +183,7 @@ class Engine:
             self._ask(votes, conn_set, request, DELETE_LIFE_NS, quorum)
             if prepared.deletes and None in request.written:
                 self._pool.add_unsent_undos(request)
-            self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
+            self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns, request.due_ns)
         except BaseException:
             self._give_up(votes, request)
             raise
@@ -775,6 +775,7 @@ class Engine:
                 request.count_vote(index, (FAULT, 0, cause))
                 self._nodes[index].mark_unresponsive(cause)
         request.waiting = 0
+        self._pool.used_ns = now_ns()  # the agent reconnects only for an engine that was used recently
         self._pool.wake()
 
     def report_late(self, request: Request) -> None:

@@ -669,6 +669,8 @@ class LoopConnections:
         placeholder.requests += [
             request for request, (_, future) in list(self._requests.items()) if not _is_granted(future)
         ]
+        for conn in filter(None, conn_set.conns):  # they no longer keep new connections at their address
+            conn.node.connections.discard(conn)
         conn_set.loop_connections = None
         conn_set.unfinished = True
         interrupted = self._pool.maintenance.interrupted

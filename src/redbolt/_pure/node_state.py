@@ -144,9 +144,9 @@ class NodeState:
         return True
 
     def find_again(self) -> None:
-        """Find the server before its next use, if its address is asked for."""
+        """Find the server before its next use."""
+        self.resolver.forget()
         if self.config.discovery is not None:
-            self.resolver.forget()
             self._moved()
 
     def _moved(self) -> None:
@@ -170,11 +170,13 @@ class NodeState:
         """Whether a connection for requests has given a good reply, and has not ended since."""
         return any(conn.works() for conn in self.connections.copy())
 
+    def has_live_socket(self) -> bool:
+        """Like `has_working_socket`, but also detects that the server has closed an idle connection."""
+        return not self.unresponsive and any(c.works() and c.is_live() for c in self.connections.copy())
+
     def note_refusal(self, cause: str) -> None:
         """The node has turned a connection away. The agent lends the idle sockets, and closes spare ones."""
-        sharing = self.sharing
-        sharing.refusal = cause
-        sharing.full_ns = sharing.refused_ns = now_ns()
+        self.sharing.note_refusal(cause, now_ns())
         self.run_agent_by(0)
 
     def failed(self, cause: str, now: int) -> None:

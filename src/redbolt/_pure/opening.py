@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, select, strerror
+from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, WINDOWS, select, strerror
 from redbolt._engine.contract import CLIENT_LIMIT
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
@@ -111,7 +111,7 @@ class Opening:
     def _resolve(self, now: int) -> LookUp:
         """Return the lookup that has its addresses, or that it waits for."""
         resolver = self.node.resolver
-        look_up = self._look_up or resolver.addresses()
+        look_up = self._look_up or resolver.addresses(self.node.has_live_socket)
         self._look_up_by_ns = 0
 
         last = resolver.last_of_name()
@@ -289,6 +289,15 @@ class Opening:
     def has_lost_its_socket(self) -> bool:
         """Whether the program has closed its descriptor. The number may belong to another file by now."""
         return self.fd != -1 and descriptors.identity(self.fd) != self._identity
+
+    def is_live(self) -> bool:
+        """Whether the server has neither closed nor reset it. Reads nothing, so any thread may ask."""
+        if (fd := self.fd) == -1:
+            return False
+        poll = greenlets.blocking_poll()
+        poll.register(fd, select.POLLIN | getattr(select, "POLLRDHUP", 0))
+        # Windows reports a closed socket only as readable.
+        return all(events == select.POLLIN and not WINDOWS for _, events in poll.poll(0))
 
     def reset_on_close(self) -> None:
         """Have `shut_box` reset the connection, and discard what was not delivered."""

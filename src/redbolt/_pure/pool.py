@@ -192,8 +192,8 @@ class Pool:
                 conn_set.outbox.append((index, request.unwaited(now_ns())))
         self.wake()
 
-    def put_back(self, conn_set: ConnectionSet, now: int, node_timeout_ns: int) -> None:
-        """Return a connection set to the pool. Maintenance handles what is unfinished on it."""
+    def put_back(self, conn_set: ConnectionSet, now: int, node_timeout_ns: int, by_ns: int = NEVER) -> None:
+        """Return a connection set to the pool. Maintenance handles what is unfinished on it by ``by_ns``."""
         for node in self.nodes:
             if node.sharing.full_ns:
                 self.lend(conn_set, node, now)
@@ -213,7 +213,7 @@ class Pool:
         if self.closed_ns:
             self.wake()
         elif unfinished:
-            due_ns = now if conn_set.may_fall_back() else now + node_timeout_ns
+            due_ns = now if conn_set.may_fall_back() else min(now + node_timeout_ns, by_ns)
             if due_ns < self.maintenance.due_ns:
                 AGENT.due(self.maintenance, due_ns)
         elif least_used_ns:
@@ -472,7 +472,7 @@ class Pool:
 
     def repeat_elsewhere(self, conn: Connection) -> None:
         """Have the undos of a retired connection sent on another one, since it may be lost and never end.
-        They are sent once more when it does end, since a stopped server may yet execute its writes.
+        When it does end, only its writes are undone once more, since a paused server may yet execute them.
         """
         conn.repeat_ns = NEVER
         for pending_undo, expires_ns in conn.unanswered_undos().items():
@@ -500,8 +500,9 @@ class Pool:
         """Close a connection. Its undos become pending undos of its node."""
         unanswered = conn.unanswered_undos()
         now = now_ns()
+        was_repeated = conn.repeat_ns == NEVER and conn in self.retired
         for pending_undo, expires_ns in unanswered.items():
-            if expires_ns > now:
+            if expires_ns > now and (not was_repeated or conn.late_tokens.intersection(pending_undo[1])):
                 conn.node.add_undo(pending_undo, expires_ns)
         if conn in self.retired:
             self.retired.remove(conn)

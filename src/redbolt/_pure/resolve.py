@@ -34,8 +34,7 @@ class LookUp:
 class Resolver:
     """The addresses of one node: known at once, or else looked up by a daemon thread that is never joined.
 
-    A host name is looked up for each connection. The address of a primary, for which the sentinels or the
-    cluster have to be asked, is kept until there is a reason to doubt it.
+    Addresses are kept until there is a reason to doubt them; see rule 21 of `redbolt._engine.contract`.
     """
 
     def __init__(self, node: Node, on_done: Callable[[], None], on_moved: Callable[[], None]) -> None:
@@ -53,17 +52,19 @@ class Resolver:
         self._settled_ns = 0  # until then, other addresses for a host name do not count as a move
         self._fixed = self._known_at_once(node)
 
-    def addresses(self) -> LookUp:
+    def addresses(self, is_connected: Callable[[], bool]) -> LookUp:
         """Return the addresses for a new connection, or a lookup that is under way."""
         if self._fixed is not None:
             return self._fixed
-        if self._discovery is not None and self._last is not None:
-            return self._last
+        last = self._last
+        if last is not None and (self._discovery is not None or is_connected()):
+            return last
+        self.forget()
         return self._ask()
 
     def last_of_name(self) -> LookUp | None:
         """The last addresses of a host name, which serve while the name server is slow or down."""
-        return self._last if self._discovery is None else None
+        return (self._last or self._former) if self._discovery is None else None
 
     def has_moved_since(self, look_up: LookUp) -> bool:
         """Whether the server was found elsewhere after this lookup."""
@@ -80,9 +81,9 @@ class Resolver:
         self.refresh()
 
     def renew(self) -> None:
-        """Ask for the address of a primary again: it may have changed. New connections wait for that."""
+        """Like `forget`, but ask for the address of a primary at once."""
+        self.forget()
         if self._discovery is not None:
-            self.forget()
             self._ask()
 
     def forget(self) -> None:
@@ -92,8 +93,7 @@ class Resolver:
     def after_fork(self) -> None:
         """Forget a thread that does not exist in the child process, and a server that may have changed."""
         self._asking = None
-        if self._discovery is not None:
-            self.forget()
+        self.forget()
 
     def _known_at_once(self, node: Node) -> LookUp | None:
         found = LookUp()
@@ -126,6 +126,7 @@ class Resolver:
             except RuntimeError as error:  # no thread can be started
                 asking.error = str(error)
                 asking.done = True
+                return self._former or asking
         return asking
 
     def _look_up(self, asking: LookUp) -> None:
@@ -146,9 +147,10 @@ class Resolver:
             asking.addresses = self._former.addresses
         before = self._last or self._former
         moves_before = self._moves
-        if before is not None and set(before.addresses) == set(asking.addresses):
-            asking.addresses = before.addresses  # in the same order, so that the same one is tried first
-        elif before is not None and asking.addresses and self._is_move(before, asking):
+        if before is not None and set(before.addresses) <= set(asking.addresses):
+            # Keep the order, so that the same address is tried first.
+            asking.addresses = list(dict.fromkeys(before.addresses + asking.addresses))
+        elif before and asking.addresses and (self._discovery is not None or now_ns() >= self._settled_ns):
             self._moves += 1
             self._settled_ns = now_ns() + TRUSTED_NS
             self._on_moved()
@@ -161,13 +163,6 @@ class Resolver:
         self._on_done()
         if self._is_outdated:
             self._ask()
-
-    def _is_move(self, before: LookUp, asking: LookUp) -> bool:
-        """Whether a change of the addresses calls for replacing the open connections."""
-        if self._discovery is not None:
-            return True
-        has_left_one = not set(before.addresses) <= set(asking.addresses)
-        return has_left_one and now_ns() >= self._settled_ns
 
 
 def _ask_for(host: str, port: int, flags: int) -> list[Address]:

@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import ATTENTIVE_NS, RETRY_LIMIT_NS
+from redbolt._engine.contract import ATTENTIVE_NS, CLIENT_LIMIT, FIRST_RETRY_NS, RETRY_LIMIT_NS
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -23,7 +23,8 @@ class Sharing:
     """The sockets for requests to one node, and the connections that wait for one.
 
     Attributes:
-        full_ns: when a connection to the node was last refused or tried; 0 if it has accepted one since.
+        full_ns: since when the node has refused all new connections; 0 if it accepts them.
+        retry_ns: when the next connect may be tried.
         refused_ns: when it last refused one; 0 if it never has.
         refusal: how it did so.
         users: the connections that have a socket, or are opening one.
@@ -32,19 +33,25 @@ class Sharing:
     """
 
     def __init__(self) -> None:
-        self.full_ns = 0
-        self.refused_ns = 0
+        self.full_ns = self.retry_ns = self.refused_ns = 0
         self.refusal = ""
         self.users: set[Opening] = set()
         self.spares: deque[tuple[Connection, int]] = deque()
         self.waiters: dict[Opening, int] = {}
+
+    def note_refusal(self, cause: str, now: int) -> None:
+        self.refusal = cause
+        self.refused_ns = now
+        self.full_ns = self.full_ns or now
+        backoff_ns = RETRY_LIMIT_NS if CLIENT_LIMIT in cause else FIRST_RETRY_NS + now - self.full_ns
+        self.retry_ns = now + min(backoff_ns, RETRY_LIMIT_NS)
 
     def has_sockets(self) -> bool:
         return bool(self.users or self.spares)
 
     def has_just_refused(self, now: int) -> bool:
         """Whether a key tracker would try in vain to connect."""
-        return self.full_ns != 0 and self.has_sockets() and now - self.full_ns < RETRY_LIMIT_NS
+        return self.full_ns != 0 and self.has_sockets() and now < self.retry_ns
 
     def waiters_ahead(self, conn: Opening | None, now: int) -> int:
         """How many connections have waited longer, and still look for a socket. With None, how many wait."""
@@ -59,8 +66,8 @@ class Sharing:
         """Whether a connection that has found no spare socket waits for one, or else opens its own."""
         if not self.full_ns or not self.has_sockets():
             return False
-        if conn not in self.waiters and now - self.full_ns >= RETRY_LIMIT_NS:
-            self.full_ns = now
+        if conn not in self.waiters and now >= self.retry_ns:
+            self.retry_ns = now + RETRY_LIMIT_NS
             return False
         self.waiters[conn] = now
         return True

@@ -125,14 +125,17 @@ def replaced(path: str, engine_kind: str, api: str, old: str, new: str, cause: s
                 assert raw(new, "EXISTS", "name")
 
 
-def followed(path: str, engine_kind: str, old: str, new: str) -> None:
-    """An event loop finds that the name has moved, while a thread has a connection to the old server."""
+def additional(path: str, engine_kind: str, old: str, new: str, event: str) -> list[bool]:
+    """The name changes while a thread has an idle connection, and then an event loop needs another one.
+    Returns whether the loop and the thread lock on the old server.
+    """
     has(path, port_of(old))
     with closing(Actors("threads", engine_kind)) as actors:
         assert locks_on(actors, old)
-        has(path, port_of(new))
-        assert in_new_loop(engine_kind, new)
-        assert locks_on(actors, new)
+        has(path, *map(port_of, (new, old) if "gains an address" in event else (new,)))
+        if "hangs up" in event:
+            raw(old, "CLIENT", "KILL", "TYPE", "normal")
+        return [in_new_loop(engine_kind, old), locks_on(actors, old)]
 
 
 def alternating(path: str, engine_kind: str, url: str) -> int:
@@ -163,5 +166,5 @@ def unresolved(path: str, engine_kind: str, api: str, url: str, answer: str) -> 
 
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
-    scenarios = silent, refusing, moving, replica_first, replaced, followed, alternating, unresolved
+    scenarios = silent, refusing, moving, replica_first, replaced, additional, alternating, unresolved
     main({scenario.__name__: scenario for scenario in scenarios})
