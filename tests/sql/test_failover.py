@@ -1,6 +1,7 @@
 """A real standby of PostgreSQL, before and after it is promoted."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,7 @@ from redbolt import LockLost, ReleaseUnconfirmed, SetupError
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.databases import PostgreSQL, Standby
+from tests.support.middlebox import Middlebox
 
 pytestmark = pytest.mark.optional
 
@@ -135,3 +137,21 @@ def test_a_lease_survives_a_failover_with_synchronous_replication(standby, clock
 
     assert set(errors.values()) == {None}
     assert [name for name in errors if Lock(url, name).locked()] == []
+
+
+@pytest.mark.gate
+@pytest.mark.slow
+def test_lease_is_renewed_on_open_connection_when_new_connections_reach_a_standby(standby, clock):
+    def expiry_times():
+        return dict(standby.primary.admin("SELECT name, expires FROM redbolt_locks"))
+
+    def redirect(names):
+        standby.catch_up()
+        box.target = SimpleNamespace(host="127.0.0.1", port=standby.port)
+        before = expiry_times()
+        clock(LEASE / 3 + 1)
+        eventually(lambda: all(end > before[name] for name, end in expiry_times().items()), 10, "renewals")
+
+    with Middlebox(SimpleNamespace(host="127.0.0.1", port=standby.primary.port)) as box:
+        url = f"postgresql://shop:secret@127.0.0.1:{box.port}/shop?sslmode=disable"
+        assert set(errors_of_blocks(url, redirect).values()) == {None}

@@ -85,6 +85,34 @@ def test_a_holder_reconnects_while_the_name_server_is_down(box, monkeypatch):
         assert lock.owned()
 
 
+def test_holder_keeps_its_connection_when_dns_changes(box, monkeypatch):
+    look_up, ports = socket.getaddrinfo, {}
+
+    def resolve(host, port, *arguments, **options):
+        return look_up(box.host, ports.get(host, port), *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    url = f"zk://zoo.invalid:{box.port}"
+    with Middlebox(box.target) as other, zookeeper.Lock(url, "held", SESSION) as lock:
+        ports["zoo.invalid"] = other.port
+        with zookeeper.Lock(url, "next", SESSION, blocking=False):
+            assert lock.owned()
+        assert (len(box.accepted), len(other.accepted)) == (1, 0)
+
+
+def test_one_failed_connect_does_not_fail_a_nonblocking_acquire(box, monkeypatch):
+    connect, errors = socket.create_connection, [ConnectionRefusedError()]
+
+    def fail_once(*arguments, **options):
+        if errors:
+            raise errors.pop()
+        return connect(*arguments, **options)
+
+    monkeypatch.setattr(socket, "create_connection", fail_once)
+    with zookeeper.Lock(box.url, "retried", SESSION, blocking=False):
+        assert not errors
+
+
 def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monkeypatch):
     ask, waiting, is_back = Session.ask, set(), threading.Event()
 

@@ -19,12 +19,9 @@ If a process uses more than four databases, schemas, logins or engines on one se
 of the latest four, and closes the others after about three idle seconds.
 
 PostgreSQL waits five seconds for the connections of a database that is being dropped, renamed or used as a
-template. An idle connection is closed within that time.
-
-To notice a waiting ``DROP DATABASE``, a process that holds no lock reads ``pg_locks`` in the background,
-after every 3.3 idle seconds. A call that comes during this query waits for it, for at most 0.8 seconds. If
-the query fails, for example because the login may not read that view, the connection is closed. MySQL and
-MariaDB need no such query.
+template. To close its own in time, a process that holds no lock reads ``pg_locks`` after every 3.3 idle
+seconds. A call waits at most 0.8 seconds for this query. If the query fails, for example for lack of
+permission, the connection is closed. MySQL and MariaDB need no such query.
 """
 
 from __future__ import annotations
@@ -189,7 +186,7 @@ class Database:
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
-        """Use the connection for this purpose, or the other one if no new connection can be had."""
+        """Use the connection for this purpose, or the other one if no usable connection can be opened."""
         in_background = purpose is Purpose.BACKGROUND
         own = self._for_thread if in_background else self._for_callers
         other = self._for_callers if in_background else self._for_thread
@@ -197,6 +194,9 @@ class Database:
             return own.run(other, statement, values, until_ns, patience_ns, purpose, on_send)
         except NoEffect:
             if not own.defers_to(other):
+                raise
+        except SetupError:  # the host name may already point to a standby
+            if not in_background or not other.is_connected:
                 raise
 
         execute = partial(other.run, own, statement, values, until_ns, patience_ns, purpose, on_send)
