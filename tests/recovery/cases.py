@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 
 from tests.recovery.calls import CALLS, Once
-from tests.recovery.faults import DATABASES, FAULTS, ROUTED
+from tests.recovery.faults import DATABASES, FAULTS, ROUTED, IdleClose, SlowNameServer
 from tests.recovery.moments import MOMENTS
 
 ACQUIRES = ("nonblocking", "blocking")
@@ -47,6 +47,7 @@ def named(*names):
 
 
 SAMPLE = named(
+    "harmless_dns_to_replica-redis-Lock-holds-nonblocking-busy-native-threads",
     "name_moves-redis-Lock-holds-nonblocking-busy-native-threads",
     "silence-redis-WithBlock-releases-nonblocking-idle-native-threads",
     "silence-quorum-RedLock-releases-blocking-idle-pure-tasks",
@@ -56,10 +57,13 @@ SAMPLE = named(
     "silence-redis-InstalledWithTimeout-waits_in_vain-blocking-busy-native-threads",
     "sentinel_failover-sentinel-Lock-waits-nonblocking-busy-pure-gevent",
     "restart-postgresql-SqlLock-releases-blocking-idle-pure-eventlet",
+    "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-pure-threads",
 )
 """The cases of the gate."""
 
 ALWAYS = named(
+    "harmless_dns_to_replica-redis-Lock-holds-nonblocking-busy-pure-threads",
+    "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-native-threads",
     "name_moves_dead-redis-Lock-forks-nonblocking-idle-pure-threads",
     "restart-redis-Lock-repeats_release-nonblocking-busy-native-tasks",
     "silence-redis-InstalledWithToken-quiet-blocking-busy-native-tasks",
@@ -95,6 +99,20 @@ def why_not(case):
     is_renewed_on_database = case.site in DATABASES and case.moment == "holds"
     if is_renewed_on_database and fault.spares_connections and case.way in GREENLETS:
         return "greenlets need a second connection to a database for renewals, as docs/sql.md says"
+    return _why_not_harmless(case, call, fault) if fault.is_harmless else None
+
+
+def _why_not_harmless(case, call, event):
+    if case.moment not in event.moments or case.afterwards == "idle":
+        return "no call would meet the event"
+    if case.moment == "holds" and not call.is_renewed:
+        return "there is no renewal"
+    if case.moment == "burst" and case.way == "tasks":
+        return "tasks share one connection"
+    if case.site in DATABASES and case.moment != "holds" and event is not IdleClose:
+        return "only renewals open an additional connection to a database"
+    if issubclass(event, SlowNameServer) and case.way == "eventlet":
+        return "without eventlet's own resolver, a lookup blocks all greenlets"
     return None
 
 
@@ -115,6 +133,10 @@ def matching(patterns):
 
 
 def _pairs(case):
+    """What a case covers. To save time, each call meets some harmless event instead of all."""
+    if FAULTS[case.fault].is_harmless:
+        path = "sql" if case.site in DATABASES else case.engine
+        return {(case.fault, case.moment, path), (case.fault, case.site), (case.fault, case.way), case.call}
     return set(itertools.combinations(enumerate(case), 2))
 
 

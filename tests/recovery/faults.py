@@ -1,6 +1,6 @@
-"""The faults of the table. To add one, write a subclass of `Fault`, and name it in `FAULTS`."""
+"""Faults and harmless events. To add one, subclass `Fault` or `HarmlessEvent`, and name it in `FAULTS`."""
 
-from tests.recovery.sites import replicate
+from tests.recovery.sites import NEW_ADDRESS, OLD_ADDRESS, replicate
 from tests.support.clients import eventually
 
 REDIS = ("redis", "quorum")
@@ -19,13 +19,15 @@ class Fault:
         spares_connections: whether it only keeps new connections out. It then lasts until the moment ends it.
         room: how many more connections a full server admits.
         old_routes: the routes to the addresses that the host name no longer stands for.
+        premature_routes: the routes to addresses that DNS announces while the old server is healthy.
+        is_harmless: whether callers must not notice it at all.
     """
 
     sites = ROUTED
     seconds = 0.0
-    is_silent = spares_connections = False
+    is_harmless = is_silent = spares_connections = False
     room = 0
-    old_routes = ()
+    old_routes = premature_routes = ()
 
     def __init__(self, site):
         self.site = site
@@ -232,6 +234,84 @@ class FullPooler(Fault):
         self.site.empty_pool()
 
 
+class HarmlessEvent(Fault):
+    """The server stays healthy and reachable. The change lasts until the end of the trial.
+
+    Attributes:
+        moments: the moments at which it can matter; by default those that open an additional connection.
+    """
+
+    is_harmless = True
+    moments = ("burst", "holds", "waits")
+
+
+class OneFailedConnect(HarmlessEvent):
+    """A load balancer closes one new connection during the handshake."""
+
+    def prepare(self):
+        self.site.set_password("secret")  # without a handshake, the close would lose a request instead
+
+    def begin(self):
+        for route in self.site.routes:
+            route.hang_ups = 1
+
+
+class NamePointsToReplica(HarmlessEvent):
+    """DNS is changed ahead of a planned switchover."""
+
+    sites = WITH_STANDBY
+    addresses = (NEW_ADDRESS,)
+
+    def prepare(self):
+        self.site.add_standbys()
+        self.site.use_host_name()
+        self.premature_routes = self.site.route_to_standbys()
+
+    def begin(self):
+        self.site.host_name.point_to(*self.addresses)
+
+
+class NamePointsToOtherPrimary(NamePointsToReplica):
+    """The new server accepts writes, while the watcher stays on the old one."""
+
+    sites = REDIS  # database drivers resolve the name for each connection; docs/sql.md forbids two primaries
+
+    def begin(self):
+        self.site.promote()
+        super().begin()
+
+
+class NameGainsAddress(NamePointsToReplica):
+    addresses = (NEW_ADDRESS, OLD_ADDRESS)
+
+
+class SlowNameServer(HarmlessEvent):
+    def prepare(self):
+        self.site.use_host_name()
+
+    def begin(self):
+        self.site.host_name.point_to(OLD_ADDRESS, delay=5)
+
+
+class IdleClose(HarmlessEvent):
+    """The server's idle timeout closes the connections."""
+
+    moments = ("quiet", "holds", "releases")
+
+    def begin(self):
+        for route in self.site.routes:
+            route.close_connections()
+
+
+class IdleCloseWithSlowNameServer(SlowNameServer, IdleClose):
+    sites = REDIS  # database drivers cache no address
+    moments = ("quiet", "releases")
+
+    def begin(self):
+        SlowNameServer.begin(self)
+        IdleClose.begin(self)
+
+
 FAULTS = {
     "reset": Reset,
     "silence": Silence,
@@ -251,4 +331,11 @@ FAULTS = {
     "full_hangs_up": FullAndHangsUp,
     "full_keeps_waiting": FullAndKeepsWaiting,
     "full_pooler": FullPooler,
+    "harmless_failed_connect": OneFailedConnect,
+    "harmless_dns_to_replica": NamePointsToReplica,
+    "harmless_dns_to_primary": NamePointsToOtherPrimary,
+    "harmless_dns_gains_address": NameGainsAddress,
+    "harmless_slow_dns": SlowNameServer,
+    "harmless_idle_close": IdleClose,
+    "harmless_idle_close_slow_dns": IdleCloseWithSlowNameServer,
 }

@@ -1,10 +1,10 @@
-/* Preloaded in front of the C library: the name in $HOST_NAME stands for the address in the file $HOST_RECORD.
- * No name server is asked about it.
+/* Preloaded in front of the C library: the name in $HOST_NAME is resolved from the file $HOST_RECORD,
+ * which has a delay in seconds and one or two addresses. No name server is asked about it.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
-#include <fcntl.h>
 #include <netdb.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -17,11 +17,22 @@ int getaddrinfo(const char *host, const char *port, const struct addrinfo *wante
     if (!host || is_numeric || strcmp(host, getenv("HOST_NAME")))
         return real(host, port, wanted, found);
 
-    char address[16] = "";
-    int record = open(getenv("HOST_RECORD"), O_RDONLY | O_CLOEXEC);
-    if (record < 0)
+    unsigned delay;
+    char first[16], second[16];
+    FILE *record = fopen(getenv("HOST_RECORD"), "re");
+    if (!record)
         return EAI_AGAIN;
-    ssize_t length = read(record, address, sizeof address - 1);
-    close(record);
-    return length > 0 ? real(address, port, wanted, found) : EAI_AGAIN;
+    int fields = fscanf(record, "%u %15s %15s", &delay, first, second);
+    fclose(record);
+    if (fields < 2)
+        return EAI_AGAIN;
+
+    if (delay)
+        sleep(delay);
+    int error = real(first, port, wanted, found);
+    if (error || fields == 2)
+        return error;
+    while (*found) /* glibc frees each entry separately, so two lists can be joined */
+        found = &(*found)->ai_next;
+    return real(second, port, wanted, found);
 }

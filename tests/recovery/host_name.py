@@ -18,7 +18,8 @@ class HostName:
         self.environment = {"LD_PRELOAD": str(library), "HOST_NAME": NAME, "HOST_RECORD": str(self._record)}
         self.point_to(address)
 
-    def point_to(self, address):
+    def point_to(self, *addresses, delay=0):
+        """Resolve to one or two addresses, after ``delay`` whole seconds."""
         draft = self._record.with_suffix(".new")
-        draft.write_text(address)
+        draft.write_text(" ".join([str(delay), *addresses]))
         draft.replace(self._record)

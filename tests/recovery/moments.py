@@ -28,8 +28,11 @@ def forks(trial):
 
 
 def burst(trial):
-    """A server that keeps connections out does so during the burst. Any other fault follows it."""
-    if trial.fault.spares_connections:
+    """Harmless events and refused connections occur during the burst. Any other fault follows it."""
+    if trial.fault.is_harmless:
+        trial.begin_fault()
+        trial.burst(32, leaders=2)  # they open one connection, so no successful connect masks a failed one
+    elif trial.fault.spares_connections:
         trial.fault.room = 0 if trial.is_database else 20
         trial.begin_fault()
         trial.burst(40)

@@ -111,7 +111,7 @@ class Process:
 
     def finish(self, use):
         if not self.wait_for(lambda: use.ended):
-            raise Late(f"rule c: a call has not ended in {PATIENCE} s: {use}")
+            raise Late(f'broken rule "calls keep their deadlines": no result in {PATIENCE} s: {use}')
         return use
 
     def own_connections(self):
@@ -126,7 +126,8 @@ class Process:
             self._changed.wait_for(lambda: condition() or self._has_died, seconds)
         if self._has_died and not condition():
             raise AssertionError(
-                f"rule g: a process has died with {self._child.wait()}: {self.log.read_text()}"
+                f'broken rule "the process exits cleanly": it died with {self._child.wait()}: '
+                f"{self.log.read_text()}"
             )
         return bool(condition())
 

@@ -122,6 +122,7 @@ class Route:
         latency: the seconds by which data is delayed in each direction.
         connections: all that it has accepted.
         unanswered_connect: when a client first tried to connect after `vanish`.
+        hang_ups: how many of the next connections are closed at once.
     """
 
     def __init__(self, target, host="127.0.0.1", port=None):
@@ -130,6 +131,7 @@ class Route:
         self.withholds_replies = False
         self.connections = []
         self.unanswered_connect = None
+        self.hang_ups = 0
         self._limit = self._refuse = None
         self._blockers = []
         self._listener = self._listen([port] if port else ports)
@@ -170,6 +172,18 @@ class Route:
     def reset(self):
         """Reset all connections."""
         self._call(self._reset)
+
+    def close_connections(self):
+        """Close all connections gracefully."""
+
+        def close():
+            for connection in self.working:
+                for end in (connection.client, connection.server):
+                    if end.transport is not None:
+                        end.transport.close()
+
+        self._call(close)
+        self._call(lambda: None)  # the sockets close in the next iteration
 
     def lose(self):
         """Drop all data of the present connections from now on, and tell neither side."""
@@ -246,6 +260,10 @@ class Route:
     def admit(self, connection):
         if connection not in self.connections:
             self.connections.append(connection)
+        if self.hang_ups:
+            self.hang_ups -= 1
+            connection.client.transport.close()
+            return
         if self._limit is not None and len(self.working) >= self._limit:
             self._refuse(connection.client.transport)
             return

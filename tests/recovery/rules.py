@@ -12,6 +12,7 @@ from tests.support.time_checks import Late
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
 LONGEST_SLEEP = 2  # seconds, of a waiter while the lock is free
 CLIENT_BACKOFF = 1  # seconds, between two tries of redis-py
+STALL = 0.5  # seconds for an uncontended acquire or a release, during a harmless event
 
 
 def at(trial, time):
@@ -114,7 +115,33 @@ def no_spare_connections(trial):
             yield f"{count} connections are open {SPARE_WITHIN} s after the calls that were refused one"
 
 
+def no_call_fails(trial):
+    if trial.fault.is_harmless:
+        for use in trial.subject.uses:
+            if use.ended > trial.fault_beginning and (not use.has_succeeded or use.lost):
+                yield story(trial, use)
+
+
+def no_call_stalls(trial):
+    if not trial.fault.is_harmless:
+        return
+    for use in (use for use in trial.subject.uses if use.ended > trial.fault_beginning):
+        acquire = (use.entered or use.ended) - use.began if use in trial.free_calls else 0
+        release = use.ended - (use.leaving or use.ended)
+        if (longest := max(acquire, release)) > STALL + trial.slack:
+            yield f"a call took {longest:.2f} s: {story(trial, use)}"
+
+
+def healthy_server_is_kept(trial):
+    if trial.is_database:
+        return  # the driver resolves the name for each connection
+    for route in trial.fault.premature_routes:
+        if early := [one.opened for one in route.connections]:
+            yield f"{len(early)} connections went to the new address, the first at {at(trial, early[0])}"
+
+
 def name_is_followed(trial):
+    """Each fault with old routes has closed or lost all their connections."""
     for route in trial.fault.old_routes:
         if late := [one.opened for one in route.connections if one.opened > trial.fault_began]:
             yield f"{len(late)} connections went to the old address, the last at {at(trial, late[-1])}"
@@ -128,22 +155,29 @@ def exit_is_clean(trial):
 
 
 class Rule(NamedTuple):
-    letter: str
+    text: str
     check: Callable[[Trial], Iterator[str]]
     is_of_time: bool = False  # whether a busy machine can break it
 
+    def broken_by(self, fact):
+        return f'broken rule "{self.text}": {fact}'
 
+
+ONE_HOLDER = Rule("a lock has one holder", one_holder)
 RULES = (
-    Rule("a", one_holder),
-    Rule("b", released_is_free, is_of_time=True),
-    Rule("c", deadlines_are_kept, is_of_time=True),
-    Rule("c", new_calls_succeed, is_of_time=True),
-    Rule("c", waiter_gets_its_turn, is_of_time=True),
-    Rule("c", false_means_taken),
-    Rule("d", lease_is_kept),
-    Rule("e", no_spare_connections, is_of_time=True),
-    Rule("f", name_is_followed),
-    Rule("g", exit_is_clean),
+    ONE_HOLDER,
+    Rule("a released lock becomes free", released_is_free, is_of_time=True),
+    Rule("calls keep their deadlines", deadlines_are_kept, is_of_time=True),
+    Rule("new calls succeed", new_calls_succeed, is_of_time=True),
+    Rule("a waiter gets a released lock", waiter_gets_its_turn, is_of_time=True),
+    Rule("only a held lock is reported as taken", false_means_taken),
+    Rule("a renewed lease is kept", lease_is_kept),
+    Rule("spare connections are closed", no_spare_connections, is_of_time=True),
+    Rule("DNS is followed after a connection closes or fails", name_is_followed),
+    Rule("DNS is ignored while all connections work", healthy_server_is_kept),
+    Rule("a harmless event fails no call", no_call_fails, is_of_time=True),
+    Rule("a harmless event stalls no call", no_call_stalls, is_of_time=True),
+    Rule("the process exits cleanly", exit_is_clean),
 )
 
 
@@ -152,12 +186,12 @@ def judge(trial):
     __tracebackhide__ = True
     if trial.abandoned:
         if trial.subject and (fact := next(one_holder(trial), None)):
-            raise AssertionError(f"rule a: {fact}")
+            raise AssertionError(ONE_HOLDER.broken_by(fact))
         raise trial.abandoned
 
     broken = {rule: facts for rule in RULES if (facts := list(rule.check(trial)))}
     if broken:
-        lines = [f"rule {rule.letter}: {fact}" for rule, facts in broken.items() for fact in facts[:3]]
+        lines = [rule.broken_by(fact) for rule, facts in broken.items() for fact in facts[:3]]
         lines.append(f"Times count from the fault, which ended at {at(trial, trial.fault_ended)}.")
         lines.append(f"The process has logged: {trial.subject.log.read_text()[-1500:] or 'nothing'}")
         raise (Late if all(rule.is_of_time for rule in broken) else AssertionError)("\n".join(lines))

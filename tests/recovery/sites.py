@@ -81,11 +81,14 @@ class RoutedSite(Site):
             route.target = standby.port
             route.reset()
 
+    def route_to_standbys(self):
+        """Return new routes to the standbys, on the same ports of the new address."""
+        pairs = zip(self.routes, self.standbys, strict=True)
+        return [self.enter_context(Route(new.port, NEW_ADDRESS, route.port)) for route, new in pairs]
+
     def move_name(self):
         """Promote the standbys, and let the name lead to them. Returns the routes to the old servers."""
-        old = self.routes
-        pairs = zip(old, self.standbys, strict=True)
-        self.routes = [self.enter_context(Route(new.port, NEW_ADDRESS, route.port)) for route, new in pairs]
+        old, self.routes = self.routes, self.route_to_standbys()
         self.promote()
         self.switch_over(self.watcher_routes)
         self.host_name.point_to(NEW_ADDRESS)

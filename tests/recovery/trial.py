@@ -13,10 +13,10 @@ from tests.recovery.process import Process
 from tests.recovery.sites import SITES, Database
 from tests.support.time_checks import Late
 
-FREE_WITHIN = 3  # seconds, by rule b
-NORMAL_WITHIN = 1  # by rule c
-SPARE_WITHIN = 3  # by rule e
-EXIT_WITHIN = 60  # rule g is about the status, so only a process that hangs takes too long
+FREE_WITHIN = 3  # seconds until a released lock is free
+NORMAL_WITHIN = 1  # until new calls succeed
+SPARE_WITHIN = 3  # until spare connections are closed
+EXIT_WITHIN = 60  # only the exit status matters, unless the process hangs
 WAIT = 6  # the blocking_timeout for a free lock
 
 _starting = threading.Semaphore(3)  # a start keeps a core busy, and would delay the trials that are running
@@ -123,12 +123,16 @@ class Trial:
         if self._ending is None:  # the lock must become free while new connections are still kept out
             self.watcher.wait_for(lambda: self.rivals[use.name].entered, FREE_WITHIN + self.slack)
 
-    def burst(self, callers):
+    def burst(self, callers, leaders=0):
+        """Make concurrent calls. The leaders get a head start of one round trip."""
         latencies = {route: route.latency for route in self.site.routes}
         if not self.is_database:  # whose callers take turns at one connection
             for route in latencies:
                 route.latency = 0.05  # so that the requests overlap on any machine
-        uses = [self._start_free_call() for _ in range(callers)]
+        uses = [self._start_free_call() for _ in range(leaders)]
+        if uses:
+            self.subject.wait_for(lambda: any(use.entered or use.ended for use in uses))
+        uses += [self._start_free_call() for _ in range(callers - leaders)]
         for use in uses:
             self.subject.finish(use)
         for route, latency in latencies.items():
@@ -220,5 +224,7 @@ class Trial:
     @property
     def normal_from(self):
         """From when on each new call must succeed."""
+        if self.fault.is_harmless:
+            return self.fault_began
         first_timeout = self.first_timeout if self.fault.is_silent else None
         return max(self.fault_ended, first_timeout or 0) + NORMAL_WITHIN + self.slack
