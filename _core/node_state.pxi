@@ -29,7 +29,6 @@ cdef bytes AGE = (
 )
 
 
-
 cdef NodeState* node_new(object node) except NULL:
     cdef NodeState* state = <NodeState*>calloc(1, sizeof(NodeState))
     cdef Py_buffer shared
@@ -264,9 +263,7 @@ cdef void* resolver(void* argument) noexcept nogil:
 cdef void node_resolve(NodeState* node) noexcept nogil:
     """Begin to look up the host name, unless a lookup is running or not needed."""
     cdef pthread_t thread
-    if node.is_unix or node.numeric:
-        return
-    if rb_load(&node.resolving):
+    if node.is_unix or node.numeric or rb_load(&node.resolving):
         return
     rb_store(&node.resolving, 1)
     rb_add(&node.refs, 1)

@@ -43,7 +43,7 @@ def shut_down(sock: Any, how: int) -> None:
 
 def blocking_poll() -> Poll:
     """A `select.poll` that blocks its thread with all its greenlets."""
-    made: Poll = select.poll() if WINDOWS else original("select", "poll")()
+    made: Poll = select.poll() if WINDOWS or not process.patched_by() else original("select", "poll")()
     return made
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 __all__ = ["NodeState"]
 
 _MAX_UNDOS = 1024
+_MAX_MISSES = 2048
 _APART_NS = 100_000_000  # least time between two connects to an unreachable node
 _REPEAT_NS = 100_000_000  # shortest pause of a failed delete
 _REPLACED_NS = 10_000_000_000  # a connection to the wrong server is replaced within this time
@@ -36,9 +37,6 @@ _REMEMBERED_NS = 300_000_000_000  # missing features are tested again after this
 
 def _after_pause(now: int, bound_ns: int) -> int:
     return now + _APART_NS + int(random.uniform(0, bound_ns))
-
-
-_MAX_MISSES = 2048
 
 
 class NodeState:

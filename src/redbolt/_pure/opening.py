@@ -171,12 +171,14 @@ class Opening:
         if self.state == RESOLVING:
             step = self._dial or self._look_up
             return step is None or step.done
-        if self.fd == -1:
-            return False
+        return bool(self._ready_events(self.interest()))
 
-        poll = greenlets.poll()
-        poll.register(self.fd, self.interest())
-        return bool(poll.poll(0))
+    def _ready_events(self, wanted: int) -> int:
+        if (fd := self.fd) == -1:
+            return 0
+        poll = greenlets.blocking_poll()
+        poll.register(fd, wanted)
+        return dict(poll.poll(0)).get(fd, 0)
 
     def due_again_ns(self) -> int:
         """When to continue even without an event; NEVER if there is nothing to do then."""
@@ -292,12 +294,8 @@ class Opening:
 
     def is_live(self) -> bool:
         """Whether the server has neither closed nor reset it. Reads nothing, so any thread may ask."""
-        if (fd := self.fd) == -1:
-            return False
-        poll = greenlets.blocking_poll()
-        poll.register(fd, select.POLLIN | getattr(select, "POLLRDHUP", 0))
-        # Windows reports a closed socket only as readable.
-        return all(events == select.POLLIN and not WINDOWS for _, events in poll.poll(0))
+        events = self._ready_events(select.POLLIN | getattr(select, "POLLRDHUP", 0))
+        return not events or (events == select.POLLIN and not WINDOWS)  # there, EOF is only "readable"
 
     def reset_on_close(self) -> None:
         """Have `shut_box` reset the connection, and discard what was not delivered."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -16,6 +17,7 @@ from redbolt.node import Node
 
 __all__ = ["Address", "LookUp", "Resolver"]
 
+_NUMERIC = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
 Address: TypeAlias = tuple[int, Any]
 """Family and socket address. For a dialer, which resolves names itself: 0, and host and port or None."""
 
@@ -50,14 +52,13 @@ class Resolver:
         self._is_outdated = False  # a change was reported after the latest lookup began
         self._moves = 0
         self._settled_ns = 0  # until then, other addresses for a host name do not count as a move
-        self._fixed = self._known_at_once(node)
+        self._fixed = self._known_at_once(node) if node.discovery is None else None
 
     def addresses(self, is_connected: Callable[[], bool]) -> LookUp:
         """Return the addresses for a new connection, or a lookup that is under way."""
         if self._fixed is not None:
             return self._fixed
-        last = self._last
-        if last is not None and (self._discovery is not None or is_connected()):
+        if (last := self._last) is not None and (self._discovery is not None or is_connected()):
             return last
         self.forget()
         return self._ask()
@@ -98,19 +99,14 @@ class Resolver:
     def _known_at_once(self, node: Node) -> LookUp | None:
         found = LookUp()
         found.done = True
-        if self._is_dialed and node.discovery is None:
+        if self._is_dialed:
             found.addresses = [(0, None)]
-            return found
-        if node.path is not None and not self._is_dialed:
+        elif node.path is not None:
             found.addresses = [(AF_UNIX, node.path)]
-            return found
-        if node.discovery is not None:
-            return None
-        try:
-            found.addresses = _ask_for(self._host, self._port, socket.AI_NUMERICHOST | socket.AI_NUMERICSERV)
-        except (OSError, UnicodeError):
-            return None
-        return found
+        else:
+            with suppress(OSError, UnicodeError):
+                found.addresses = _ask_for(node.host, node.port, _NUMERIC)
+        return found if found.addresses else None
 
     def _ask(self) -> LookUp:
         asking = self._asking

@@ -35,6 +35,8 @@ def new(actors, proxies, valkeys):
     for _ in range(40):
         with make():
             pass
+    with make(quorum=3):  # reads the late replies, whose short timeout would otherwise expire in the test
+        pass
     wait_for_writes(list(valkeys)[:3])
     return make
 
