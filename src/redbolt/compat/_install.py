@@ -16,7 +16,7 @@ from redbolt._engine import EngineChoice, choice
 from redbolt.compat.redis_py._library import REDIS, Library, installed_libraries, own_lock
 from redbolt.compat.redis_py._maintenance import watched_methods
 from redbolt.compat.redis_py._methods import Replacements
-from redbolt.compat.redis_py._pause import ASYNCIO, TIME
+from redbolt.compat.redis_py._pause import ASYNCIO, TIME, WaitingAcquire
 from redbolt.compat.redis_py._pools import STATEFUL, note_command
 from redbolt.compat.redis_py._versions import why_unknown
 
@@ -28,13 +28,17 @@ _changing: Final = threading.RLock()
 _installations: Final[list[_Installation]] = []  # at most one
 
 
-def install() -> Callable[[], None]:
+def install(*, wake: bool | None = None) -> Callable[[], None]:
     """Make the locks of redis-py and valkey-py faster, and let their waiters wake when the key is released.
 
     The libraries' lock classes stay, for threads and for asyncio, with their results and errors. An engine of
     redbolt sends their commands, and ``sleep`` becomes the longest pause between two attempts. Wherever a
     connection of redbolt could differ from the client's, the client sends as before; `redbolt.engine` tells
-    which one does for a lock. Call it when the program starts. A second call changes nothing.
+    which one does for a lock. Call it when the program starts. A second call can only turn waking off.
+
+    If a lock protects data in a database, commit before the release, or pass ``wake=False``: a woken waiter
+    reads before a late commit nearly every time. Polling makes that race rare, as in redis-py, but does not
+    remove it. A waiter inside a Django transaction always polls, and logs one warning.
 
     In the following cases the client sends, and its waiters poll. The logger ``redbolt`` records each reason
     once, at ``INFO``.
@@ -73,12 +77,27 @@ def install() -> Callable[[], None]:
     released. If a test replaces ``time.sleep``, ``asyncio.sleep`` or the clock, as freezegun does, a waiter
     polls with those. `redbolt.local.isolated_locks` does not redirect ``client.lock()``.
 
+    Args:
+        wake: False makes this process's waiters poll, including those of the compat classes, until the
+            installation is undone. By default, they are woken unless an earlier call has passed False. True
+            logs a warning in that case.
+
     Returns:
         A function that restores the libraries.
+
+    Raises:
+        TypeError: ``wake`` is not a bool or None.
     """
+    if wake not in (None, True, False):
+        raise TypeError(f"wake must be True or False, not {wake!r}")
+
     with _changing:
         if not _installations:
             _installations.append(_Installation())
+        if wake and not WaitingAcquire.may_wake:
+            warn_once("install(wake=True) has no effect after install(wake=False): undo that call first")
+        elif wake is not None:
+            WaitingAcquire.may_wake = wake
         return _installations[0].undo
 
 
@@ -148,6 +167,7 @@ class _Installation:
             if self not in _installations:
                 return
             _installations.clear()
+            WaitingAcquire.may_wake = True
             choice.other_locks.remove(self._choice_for)
             for replacements in self._locks.values():
                 replacements.may_send = False

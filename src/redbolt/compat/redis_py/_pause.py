@@ -3,6 +3,9 @@
 The library's lock modules sleep through their globals ``mod_time`` and ``asyncio``. `TIME` and `ASYNCIO`
 stand in for these. Of the waiters for one key in a process, only the first listens to the server, so a
 release causes no storm. The others, and all on a server without tracking, sleep for the whole pause.
+
+So does a waiter inside a Django transaction. The holder probably runs the same code and commits after its
+release, so a waiter that woke at once would read stale data nearly every time.
 """
 
 from __future__ import annotations
@@ -15,13 +18,14 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from time import monotonic
 from types import BuiltinFunctionType
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from redbolt._base import events, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Operation, Wait, WakeEvent
 from redbolt._engine.listener import Listener, dispatcher_for
+from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt.compat.redis_py._reports import name_of
 
 __all__ = ["ASYNCIO", "TIME", "WaitingAcquire", "current_waiter", "note_refusal"]
@@ -46,6 +50,7 @@ class WaitingAcquire:
     """One call of ``acquire``.
 
     Attributes:
+        may_wake: False for the whole process after ``install(wake=False)``.
         sender: has sent the attempt before the next pause; None if the library's client has.
         has_paused: whether `close` is needed.
         may_restart: whether the call can begin again with a new token now. It can once after each pause.
@@ -53,6 +58,7 @@ class WaitingAcquire:
         error: to be raised in place of returning False, because the last attempt has left a free key alone.
     """
 
+    may_wake: ClassVar[bool] = True
     sender: Any = None
     has_paused = False
     may_restart = True
@@ -106,6 +112,9 @@ class WaitingAcquire:
         self.error = None
         sender = self.sender
         self.sender = None
+
+        if warn_if_in_transaction() or not self.may_wake:
+            return None
         return sender if type(seconds) in (int, float) and _SHORTEST < seconds < _LONGEST else None
 
     def pause(self, sender: Any, seconds: float) -> Operation[None]:

@@ -1,0 +1,118 @@
+"""Waiters poll where the holder may commit after its release: in Django's atomic, and with wake=False."""
+
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+import redis
+
+import redbolt
+from redbolt._base.log import warn_once
+from redbolt.compat import install
+from redbolt.compat.redis_py._pause import WaitingAcquire
+from tests.support.clients import SLACK
+from tests.support.docs import ROOT
+
+DJANGO = """
+import sys
+from contextlib import closing
+
+import django
+from django.conf import settings
+from django.db import transaction
+
+from tests.compat.sides import Side
+from tests.compat.test_late_commit import waiter_listens
+
+sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": sqlite, "other": dict(sqlite)})
+django.setup()
+url, way, library = sys.argv[1:]
+
+with closing(Side("threads", way, library)) as side:
+    with side.ours(side.connect(url), "outer", 50), transaction.atomic():
+        pass
+    assert waiter_listens(side, url)
+
+    print("entering atomic", file=sys.stderr)
+    for alias in settings.DATABASES:
+        with transaction.atomic(alias):
+            assert not waiter_listens(side, url)
+    assert waiter_listens(side, url)
+"""
+both_libraries = pytest.mark.parametrize("library", ["redis", "valkey"])
+
+
+def waiter_listens(side, node):
+    """Acquire a lock that is released after the first attempt, and return whether the waiter listened."""
+    client = side.connect(node)
+    side.do(client.set("name", "taken"))
+    begin_pause, pause = WaitingAcquire.begin_pause, WaitingAcquire.pause
+
+    def release_and_begin(*arguments):
+        with redis.Redis.from_url(getattr(node, "url", node)) as holder:
+            holder.delete("name")
+        return begin_pause(*arguments)
+
+    with (
+        mock.patch.object(WaitingAcquire, "begin_pause", release_and_begin),
+        mock.patch.object(WaitingAcquire, "pause", autospec=True, side_effect=pause) as listen,
+        side.ours(client, "name", 50, sleep=0.01, blocking_timeout=10 * SLACK) as lock,
+    ):
+        assert redbolt.engine(lock.inner).name in ("native", "pure")
+    return listen.called
+
+
+@pytest.fixture(autouse=True)
+def uninstall():
+    yield
+    install()()
+
+
+@both_libraries
+def test_waiter_polls_after_wake_false_until_undo(side, valkey, caplog):
+    undo = install(wake=False)
+    assert not waiter_listens(side, valkey)
+
+    undo()
+    assert waiter_listens(side, valkey)
+    assert caplog.messages == []
+
+
+def test_wake_false_wins_over_earlier_and_later_installs(side, valkey, caplog):
+    warn_once.cache_clear()
+    assert install(wake=True) == install(wake=False) == install()
+    assert caplog.messages == []
+
+    install(wake=True)
+    assert "install(wake=True) has no effect" in caplog.text
+    assert not waiter_listens(side, valkey)
+
+
+def test_undo_of_an_earlier_installation_keeps_polling(side, valkey):
+    undo = install()
+    undo()
+    install(wake=False)
+    undo()
+    assert not waiter_listens(side, valkey)
+
+
+def test_wake_as_text_raises_and_installs_nothing():
+    acquire = redis.lock.Lock.acquire
+    with pytest.raises(TypeError, match="wake must be True or False"):
+        install(wake="false")
+    assert redis.lock.Lock.acquire is acquire
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@both_libraries
+def test_waiter_polls_and_warns_only_inside_django_atomic(valkey, way, library, forced_engine):
+    command = [sys.executable, "-c", DJANGO, valkey.url, way, library]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK)
+
+    assert done.returncode == 0, done.stderr
+    marker, warning = done.stderr.splitlines()
+    assert marker == "entering atomic"
+    assert "hold_until_commit" in warning
