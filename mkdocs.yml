@@ -67,6 +67,7 @@ nav:
       - transactions.md
       - stock.md
       - running-a-stock.md
+      - stock-in-a-database.md
       - rate-limits.md
       - asyncio.md
       - errors.md
@@ -93,6 +94,7 @@ nav:
       - api/types.md
       - api/asyncio.md
       - api/transactions.md
+      - api/until-commit.md
       - api/stock.md
       - api/jobs.md
       - api/connections.md

@@ -10,10 +10,12 @@ import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from typing import Annotated
 from unittest import mock
 
 import httpx
 import pytest
+from fastapi import Depends, FastAPI
 from prometheus_client import CollectorRegistry, multiprocess
 
 import redbolt
@@ -299,3 +301,35 @@ assert len(set(ThreadPoolExecutor({WORKERS}).map(queue_invoice, [18] * {REQUESTS
 """
     subprocess.run([sys.executable, "-c", recipe("return send_invoice") + crowd], check=True, timeout=LIMIT)
     assert raw(valkey, "LLEN", "celery") == runs(valkey) == 2  # the recipe's own order, and this one
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("scope", [None, "function"])
+def test_fastapi_recipe_holds_the_lock_while_a_dependency_commits(recipe, valkey, scope):
+    order_lock = load(recipe('return {"paid"', "pass"))["OrderLock"]
+    stock, sold = {"available": 20}, []
+
+    async def open_session():
+        session = dict(stock)
+        yield session
+        assert await asyncio.to_thread(raw, valkey, "EXISTS", "lock:order:17")
+        stock.update(session)
+
+    app = FastAPI()
+
+    @app.post("/orders/{order}/pay")
+    async def buy(lock: order_lock, session: Annotated[dict, Depends(open_session, scope=scope)]):
+        if session["available"]:
+            session["available"] -= 1
+            sold.append(1)
+
+    asyncio.run(pay_all("http://127.0.0.1", httpx.ASGITransport(app)))
+    assert len(sold) == 20
+
+
+@pytest.mark.gate
+def test_database_stock_example_sells_exactly_its_stock(valkey, forced_engine, capsys, caplog):
+    (example,) = blocks("docs/stock-in-a-database.md")
+    load(example.code.replace("redis://localhost:6379", valkey.url))
+    assert capsys.readouterr().out == "sold: 20\n"
+    assert caplog.messages == []
