@@ -31,9 +31,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The tests that depend on redis-py or on an extra. Those that compare our locks with redis-py's own need the newest.
 OLDEST := 5.0.0
+OLDEST_FRAMEWORKS := django==4.2 sqlalchemy==2.0.0 flask-sqlalchemy==3.0.5
 OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients/test_,node adoption client_errors client_keys) \
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
-	tests/compat/differential tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
+	tests/until_commit tests/compat/differential tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
 	tests/sql/test_sql.py::test_any_two_names_are_two_locks tests/sql/test_sql.py::test_a_lock_outlives_its_connections_and_a_fork \
 	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
@@ -170,7 +171,7 @@ test-free-threads: $(NEWEST)-python/bin/python
 build/redis-$(OLDEST): pyproject.toml | setup
 	rm -rf $@
 	$(INSTALL) --no-warn-conflicts --target $@ \
-		redis==$(OLDEST) $$($(BIN)/python -m tests.oldest)
+		redis==$(OLDEST) $(OLDEST_FRAMEWORKS) $$($(BIN)/python -m tests.oldest)
 
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
 test-oldest: build/redis-$(OLDEST)

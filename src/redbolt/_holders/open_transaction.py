@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import sys
+from contextvars import ContextVar
 
 from redbolt._base.log import warn_once
 
-__all__ = ["warn_if_in_transaction"]
+__all__ = ["held_until_commit", "warn_if_in_transaction"]
+
+held_until_commit = ContextVar("redbolt_held_until_commit", default=False)
+"""True while ``hold_until_commit`` acquires a lock."""
 
 _INSIDE = (
     "a lock is acquired inside a Django transaction (atomic, or ATOMIC_REQUESTS). If it is released before"
-    " the commit, the next holder reads old data: open the transaction inside the lock, as in `with lock,"
-    " transaction.atomic():`, and mark the view with @transaction.non_atomic_requests. On a"
-    " database, lock.verify() in that transaction is enough"
+    " the commit, the next holder reads old data: use redbolt.django.hold_until_commit(redbolt.Lock(...)), or"
+    " open the transaction inside the lock, as in `with lock, transaction.atomic():`, and mark the view with"
+    " @transaction.non_atomic_requests. For an SQL lock, lock.verify() in that transaction is enough"
 )
 
 
-def warn_if_in_transaction() -> None:
-    """Warn once in a process. The transactions in which Django's ``TestCase`` wraps a test do not count."""
+def warn_if_in_transaction() -> bool:
+    """Return whether a transaction is open, and warn once. Those of a ``TestCase`` do not count."""
     connections = getattr(sys.modules.get("django.db"), "connections", None)
-    if connections is None or not sys.modules["django.conf"].settings.configured:
-        return
+    if connections is None or not sys.modules["django.conf"].settings.configured or held_until_commit.get():
+        return False
     for alias in connections:
         blocks = getattr(getattr(connections._connections, alias, None), "atomic_blocks", ())
         if not all(getattr(block, "_from_testcase", False) for block in blocks):
             warn_once(_INSIDE)
+            return True
+    return False

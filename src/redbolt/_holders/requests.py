@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from asyncio import current_task
+from collections.abc import Iterator
 from contextvars import ContextVar
 from inspect import CO_COROUTINE
 from types import FrameType
@@ -18,7 +19,7 @@ from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.blocks import is_inside
 from redbolt.lease import Lease
 
-__all__ = ["note_request", "warn_if_shared"]
+__all__ = ["note_request", "note_transaction_lease", "transaction_leases", "warn_if_shared"]
 
 _SHARED: Final = (
     "a task or request has entered a reentrant lock that another one holds: a blocking lock belongs to its"
@@ -27,6 +28,7 @@ _SHARED: Final = (
     " within one call"
 )
 _mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))  # thread, own number
+_of_transactions: ContextVar[tuple[weakref.ref[Lease], ...]] = ContextVar("redbolt_leases", default=())
 
 
 class UnitOfWork(NamedTuple):
@@ -50,6 +52,21 @@ _requests: Final[SideTable[UnitOfWork]] = SideTable()
 def note_request(lease: AnyLease, owner: int) -> None:
     """Record for which task or request the calling thread, whose number is ``owner``, has got a lease."""
     _requests[lease] = current_request(owner)
+
+
+def note_transaction_lease(lease: Lease) -> None:
+    """Record that the running task or request hands its lease over to its database transaction."""
+    note_request(lease, lease.owner)
+    earlier = [known for known in _of_transactions.get() if (other := known()) and other.held]
+    _of_transactions.set((*earlier, weakref.ref(lease)))
+
+
+def transaction_leases(key: bytes, owner: int) -> Iterator[Lease]:
+    """The valid leases of a key that the running task or request has handed over to a transaction."""
+    for known in _of_transactions.get():
+        lease = known()
+        if lease and lease.key == key and lease.held and _requests.get(lease) == current_request(owner):
+            yield lease
 
 
 def current_request(owner: int) -> UnitOfWork:

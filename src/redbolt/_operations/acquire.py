@@ -17,6 +17,7 @@ from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller, Name
 from redbolt._holders.reports import while_waiting
+from redbolt._holders.requests import transaction_leases
 from redbolt._operations import leases, unconfirmed
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.fair import wait_in_server_queue
@@ -298,6 +299,8 @@ class _Acquire:
         lease = self._lease
         caller = lease._caller
         retry, _, timeout, token = self._options
+        if timeout is None and retry.count is None:
+            _refuse_wait_for_own_transaction(lock, caller)
         if timeout is None and retry.count is None and place is None:
             reentry_name = lock._lock_profile.servers, lock._server_key, b""
             if aliases or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
@@ -416,6 +419,19 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
             raise lock._lock_errors.LockError(
                 f"lock {lock._server_key!r} is held by this caller already, by another lock object: it would"
                 " wait for itself",
+                lock._server_key,
+            )
+
+
+def _refuse_wait_for_own_transaction(lock: RedisLock, caller: Caller) -> None:
+    """Raise LockError if the caller has given the lock to ``hold_until_commit``, and would wait forever."""
+    for lease in transaction_leases(lock._server_key, caller.owner):
+        other = lease.lock or lock
+        both_share = lock._lock_layout.is_shared and other._lock_layout.is_shared
+        if other._lock_profile.servers == lock._lock_profile.servers and not both_share:
+            raise lock._lock_errors.LockError(
+                f"lock {lock._server_key!r} is held by this caller's database transaction, so it would wait"
+                " for itself: call hold_until_commit here too",
                 lock._server_key,
             )
 

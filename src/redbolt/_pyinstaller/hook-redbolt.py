@@ -4,6 +4,9 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
 # A program that wants one of these imports it. Otherwise they would only bring their dependencies along.
 _OPTIONAL = "__main__", "_cli", "_pyinstaller", "opentelemetry", "prometheus", "pytest_plugin"
+_FRAMEWORKS = "django", "sqlalchemy", "asyncio.sqlalchemy"
 
 datas = collect_data_files("redbolt", includes=["**/*.lua"])
-hiddenimports = collect_submodules("redbolt", lambda name: name.partition(".")[2] not in _OPTIONAL, "ignore")
+hiddenimports = collect_submodules(
+    "redbolt", lambda name: name.partition(".")[2] not in _OPTIONAL + _FRAMEWORKS, "ignore"
+)

@@ -1,0 +1,51 @@
+"""A Redis lock that ends with the transaction of an ``AsyncSession``. Needs SQLAlchemy 2.0 or later."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+
+from redbolt._engine.drivers import run_async
+from redbolt._engine.event_loop import loop_engine
+from redbolt._lock.asyncio import AsyncLock, _result
+from redbolt._operations.acquire import raise_timeout
+from redbolt._until_commit import check_type, wait_limit
+from redbolt.errors import LockError
+from redbolt.lease import Lease
+from redbolt.sqlalchemy import _locks_of, _refuse_snapshot
+
+__all__ = ["hold_until_commit"]
+
+
+async def hold_until_commit(lock: AsyncLock, session: AsyncSession | async_scoped_session[Any]) -> Lease:
+    """Acquire a lock, and release it after the session's outermost commit or rollback, or when it closes.
+
+        await hold_until_commit(redbolt.asyncio.Lock(url, f"lock:item:{sku}"), session)
+        item = await session.get(Item, sku, populate_existing=True)
+
+    Any task may end the transaction. The arguments, the result and the errors are those of
+    `redbolt.sqlalchemy.hold_until_commit`, but for a lock of `redbolt.asyncio` and an ``AsyncSession``.
+    """
+    if isinstance(session, async_scoped_session):
+        session = session()
+    if not isinstance(session, AsyncSession):
+        raise TypeError(
+            f"hold_until_commit(lock, session) needs an AsyncSession, not {type(session).__name__}; for a"
+            " Session, call the function of the same name in redbolt.sqlalchemy"
+        )
+    check_type(lock, AsyncLock)
+
+    locks = _locks_of(session.sync_session)
+    if lease := locks.lease_of(lock):
+        return lease
+    _refuse_snapshot(locks)
+    with locks.acquiring(lock):
+        if not await _result(lock.acquire(blocking_timeout=wait_limit(lock))):
+            lock._refused_by_mock(lock.acquire)
+            engine = loop_engine(lock._lock_engine)
+            await run_async(raise_timeout(lock, engine), engine)
+        if session.sync_session.get_transaction() is not locks.target:
+            await lock.release()
+            raise LockError("another task ended the transaction while hold_until_commit waited", lock.name)
+        return cast(Lease, lock.lease)

@@ -1,0 +1,121 @@
+"""A Redis lock that ends with the transaction of a SQLAlchemy session. Needs SQLAlchemy 2.0 or later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from sqlalchemy import util
+from sqlalchemy.orm import Session, scoped_session
+
+from redbolt._lock.sync import SyncLock
+from redbolt._until_commit import TransactionLocks, check_type
+from redbolt.errors import LockLost, SetupError
+from redbolt.lease import Lease
+
+__all__ = ["hold_until_commit"]
+
+
+def hold_until_commit(lock: SyncLock, session: Session | scoped_session[Any]) -> Lease:
+    """Acquire a lock, and release it after the session's outermost commit or rollback, or when it closes.
+
+        hold_until_commit(redbolt.Lock(url, f"lock:item:{sku}"), session)
+        item = session.get(Item, sku, populate_existing=True)
+
+    If the lease is known to be lost after the last flush, the commit rolls back and raises `LockLost`. A
+    failed release is only logged. If the commit itself is cancelled, its outcome is unknown, so the lock is
+    left to expire.
+
+    The transaction holds the lock, so any thread may end it. Use the returned lease instead of ``lock.held``,
+    and call this function again instead of nesting ``with lock``. A repeated call returns the same lease.
+
+    Args:
+        lock: a Redis lock that has a lease. Without a ``blocking_timeout``, the call waits for one lease
+            length plus a second.
+        session: a session or a scoped session. It begins a transaction if it has none. If it has joined the
+            transaction of a connection, the lock still ends with the session's own.
+
+    Returns:
+        The lease.
+
+    Raises:
+        LockTimeout: the lock was not acquired in time. The errors of `Lock.acquire` also apply.
+        SetupError: the transaction has already used a connection at ``REPEATABLE READ``, MySQL's default, so
+            it might not see the previous holder's writes.
+        LockError: the caller already holds the lock outside the transaction.
+        TypeError: this type of lock or session is not supported.
+    """
+    if isinstance(session, scoped_session):
+        session = session()
+    if not isinstance(session, Session):
+        raise TypeError(
+            f"hold_until_commit(lock, session) needs a Session, not {type(session).__name__}; for an"
+            " AsyncSession, await the function of the same name in redbolt.asyncio.sqlalchemy"
+        )
+    check_type(lock, SyncLock)
+
+    locks = _locks_of(session)
+    if lease := locks.lease_of(lock):
+        return lease
+    _refuse_snapshot(locks)
+    return locks.acquire(lock)
+
+
+def _locks_of(session: Session) -> TransactionLocks:
+    return TransactionLocks.of(session.get_transaction() or session.begin(), _HOOKS)
+
+
+def _refuse_snapshot(locks: TransactionLocks) -> None:
+    """Raise if an earlier query may have fixed the transaction's snapshot. No query is sent."""
+    for connection, *_ in locks.target._connections.values():
+        level = (
+            connection.get_execution_options().get("isolation_level")
+            or connection.dialect._on_connect_isolation_level
+            or connection.default_isolation_level
+        )
+        level = str(level).upper().replace("_", " ")
+        if level in ("REPEATABLE READ", "SNAPSHOT"):
+            raise SetupError(
+                f"this transaction has already used its connection at {level}, so it might not see what the"
+                ' previous holder of the lock commits: create the engine with isolation_level="READ'
+                ' COMMITTED", or call hold_until_commit before the first query'
+            )
+
+
+# These functions wrap the methods of one SessionTransaction. Events would not do: none fires after the last
+# flush or after a failed commit, and a listener is not allowed to roll back.
+
+
+def _commit(locks: TransactionLocks, commit: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    transaction = locks.target
+    try:
+        if transaction.is_active:
+            transaction._prepare_impl()  # runs the before_commit listeners and the last flush
+        locks.check()
+        try:
+            commit(*args, **kwargs)
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                locks.let_expire()
+            raise
+    except LockLost:
+        if transaction.session.get_transaction() is transaction:
+            transaction.rollback()
+        raise
+    finally:
+        if not transaction.is_active:  # else a listener has raised, and the commit can be retried
+            _release(locks)
+
+
+def _close(locks: TransactionLocks, close: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    try:
+        close(*args, **kwargs)
+    finally:
+        _release(locks)
+
+
+def _release(locks: TransactionLocks) -> None:
+    locks.release(await_result=util.await_only)  # an AsyncSession runs its Session in a greenlet
+
+
+_HOOKS: Final[dict[str, Callable[..., None]]] = {"commit": _commit, "close": _close}

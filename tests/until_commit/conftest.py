@@ -1,0 +1,13 @@
+"""The databases for the tests of hold_until_commit."""
+
+import pytest
+
+from tests.support.databases import mariadb, postgresql  # noqa: F401
+
+
+@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.optional) for name in ("postgresql", "mariadb")])
+def database(request):
+    server = request.getfixturevalue(request.param)
+    server.end_sessions()
+    server.admin("DROP TABLE IF EXISTS items, orders")
+    return server

@@ -1,0 +1,210 @@
+"""Tests that need Django's global settings, and so their own process. test_django.py runs them."""
+
+import gc
+import os
+import threading
+import unittest
+from contextlib import suppress
+from unittest.mock import patch
+
+import django
+import pytest
+from django.conf import settings
+from django.db import InterfaceError, OperationalError, connection, connections, transaction
+from django.db.transaction import TransactionManagementError, atomic
+from django.test import TestCase
+
+import redbolt
+from redbolt._base import clock
+from redbolt._base.log import warn_once
+from redbolt.django import hold_until_commit
+from tests.support.clients import eventually, raw
+from tests.until_commit.settings import django_database
+
+URL = os.environ["SHOP_LOCKS"]
+settings.configure(
+    DATABASES={
+        "default": django_database(os.environ["SHOP_DATABASE"]),
+        "other": django_database("sqlite3:///:memory:"),
+    },
+    USE_TZ=True,
+)
+django.setup()
+
+
+def sql(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchone()[0]
+
+
+def orders():
+    return sql("SELECT count(*) FROM orders")
+
+
+def is_locked(name="item"):
+    return bool(raw(URL, "EXISTS", name))
+
+
+def buy(name="item", **options):
+    lease = hold_until_commit(redbolt.Lock(URL, name, **options))
+    sql("INSERT INTO orders VALUES (1)")
+    return lease
+
+
+def setUpModule():
+    sql("CREATE TABLE orders (id int)")
+
+
+class InAtomic:
+    """These cases behave the same in production and inside a TestCase."""
+
+    def setUp(self):
+        sql("DELETE FROM orders")
+        warn_once.cache_clear()
+        self.addCleanup(clock.set_offset_ns, 0)
+
+    def test_commit_releases_without_a_warning(self):
+        with self.assertNoLogs("redbolt"), atomic():
+            lease = buy()
+            assert buy() is lease
+            assert is_locked()
+        assert (orders(), is_locked(), lease.held) == (2, False, False)
+
+    def test_rollback_releases(self):
+        with atomic():
+            buy()
+            transaction.set_rollback(True)
+        assert (orders(), is_locked()) == (0, False)
+
+    def test_savepoints_keep_the_lock(self):
+        with atomic():
+            with suppress(KeyError), atomic():
+                buy()
+                raise KeyError
+            with atomic():
+                buy("other")
+            transaction.savepoint_rollback(transaction.savepoint())
+            assert is_locked()
+            assert is_locked("other")
+        assert (orders(), is_locked(), is_locked("other")) == (1, False, False)
+
+    def test_outermost_block_without_a_savepoint_releases(self):
+        with atomic(savepoint=False):
+            with atomic():
+                buy()
+            assert is_locked()
+        assert not is_locked()
+
+    def test_lost_lease_rolls_back(self):
+        with pytest.raises(redbolt.LockLost, match="before the commit"), atomic():
+            buy(timeout=100)
+            buy("other", timeout=1000)
+            transaction.on_commit(self.fail)
+            clock.set_offset_ns(101 * 10**9)
+        assert (orders(), is_locked("other")) == (0, False)
+        eventually(lambda: not is_locked())
+
+    def test_plain_block_warns_and_names_the_function(self):
+        threading.current_thread().name = self.id()  # the check runs once for each thread name and line
+        with self.assertLogs("redbolt") as logs, atomic(), redbolt.Lock(URL, "item"):
+            pass
+        assert "hold_until_commit" in logs.output[0]
+
+
+class InTestCase(InAtomic, TestCase):
+    def _fixture_teardown(self):
+        super()._fixture_teardown()
+        assert not is_locked()
+
+    def test_lock_without_atomic_ends_with_the_test(self):
+        buy()
+        with atomic():
+            buy("other")
+        assert (is_locked(), is_locked("other")) == (True, False)
+
+
+class InProduction(InAtomic, unittest.TestCase):
+    def tearDown(self):
+        assert not is_locked()
+        assert not {"commit", "rollback", "close", "_redbolt_locks"} & vars(connections["default"]).keys()
+
+    def test_call_outside_a_transaction_raises(self):
+        with pytest.raises(TransactionManagementError):
+            buy()
+
+    def test_release_is_after_the_commit_and_before_the_callbacks(self):
+        seen = []
+        commit = connection._commit
+        with (
+            patch.object(connections["default"], "_commit", lambda: seen.append(commit() or is_locked())),
+            atomic(),
+        ):
+            transaction.on_commit(lambda: seen.append(is_locked()))
+            buy()
+        assert seen == [True, False]
+
+    def test_failed_commit_rolls_back_and_releases(self):
+        for error in OperationalError, InterfaceError:
+            with patch.object(connections["default"], "_commit", side_effect=error):
+                with pytest.raises(error), atomic():
+                    buy()
+            assert (orders(), is_locked()) == (0, False)
+
+    def test_interrupted_commit_leaves_the_lock_to_expire(self):
+        with patch.object(connections["default"], "_commit", side_effect=KeyboardInterrupt):
+            with pytest.raises(KeyboardInterrupt), atomic():
+                lease = buy()
+        assert lease._abandoned
+        assert raw(URL, "DEL", "item") == 1
+
+    def test_forbidden_commit_or_rollback_in_atomic_keeps_the_lock(self):
+        with atomic():
+            buy()
+            for call in transaction.commit, transaction.rollback:
+                with pytest.raises(TransactionManagementError):
+                    call()
+            assert is_locked()
+
+    def test_closed_connection_releases_and_takes_no_new_lock(self):
+        with atomic():
+            buy()
+            connection.close()
+            with pytest.raises(TransactionManagementError):
+                buy()
+        assert orders() == 0
+
+    def test_manual_transaction_holds_beyond_atomic(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        with atomic():
+            buy()
+        assert is_locked()
+        transaction.commit()
+
+    def test_lock_follows_the_named_database(self):
+        with atomic("other"):
+            with atomic():
+                hold_until_commit(redbolt.Lock(URL, "item"), using="other")
+            assert is_locked()
+
+    def test_thread_that_ends_in_a_transaction_releases(self):
+        def abandon():
+            atomic("other").__enter__()
+            leases.append(hold_until_commit(redbolt.Lock(URL, "item"), "other"))
+
+        leases = []
+        thread = threading.Thread(target=abandon)
+        thread.start()
+        thread.join()
+        eventually(lambda: gc.collect() >= 0 and not is_locked())
+        assert not leases[0].held
+
+    def test_repeatable_read_warns(self):
+        with (
+            atomic(),
+            patch.object(connections["default"], "isolation_level", "repeatable read", create=True),
+        ):
+            with self.assertLogs("redbolt") as logs:
+                buy()
+        assert "READ COMMITTED" in logs.output[0]

@@ -1,0 +1,25 @@
+"""Runs the tests of django_cases.py on each database."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+
+def check_cases(valkey, database_url):
+    environment = {**os.environ, "SHOP_LOCKS": valkey.url, "SHOP_DATABASE": database_url}
+    command = [sys.executable, "-m", "unittest", "tests.until_commit.django_cases"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert "Ran 0 tests" not in done.stderr
+
+
+def test_lock_ends_with_the_transaction_on_sqlite(forced_engine, valkey, tmp_path):
+    check_cases(valkey, f"sqlite3:///{tmp_path}/shop")
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_lock_ends_with_the_transaction_on_a_server(valkey, database):
+    check_cases(valkey, database.url)

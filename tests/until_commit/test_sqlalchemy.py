@@ -1,0 +1,365 @@
+"""hold_until_commit with a Session and an AsyncSession."""
+
+import asyncio
+import gc
+import inspect
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock, patch
+
+import pytest
+import redis
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
+
+import redbolt
+import redbolt.asyncio.sqlalchemy
+import redbolt.sql
+from redbolt.sqlalchemy import hold_until_commit
+from tests.support.clients import eventually, raw, urls_of
+from tests.until_commit.settings import sqlalchemy_url
+
+LOCKS = {
+    "Lock": lambda api, urls: api.Lock(urls[0], "item"),
+    "shared object": lambda api, urls: api.Lock(urls[0], "item", thread_local=False),
+    "unconfirmed": lambda api, urls: api.Lock(urls[0], "item", confirm_release=False),
+    "RedLock": lambda api, urls: api.RedLock(urls, "item"),
+    "ReentrantLock": lambda api, urls: api.ReentrantLock(urls[0], "item"),
+    "ReentrantRedLock": lambda api, urls: api.ReentrantRedLock(urls, "item"),
+    "FairLock": lambda api, urls: api.FairLock(urls[0], "item"),
+    "FencedLock": lambda api, urls: api.FencedLock(urls[0], "item"),
+    "read": lambda api, urls: api.ReadWriteLock(urls[0], "item").read,
+    "write": lambda api, urls: api.ReadWriteLock(urls[0], "item").write,
+    "Semaphore": lambda api, urls: api.Semaphore(urls[0], "item", 1),
+}
+only_threads = pytest.mark.parametrize("api", ["threads"], indirect=True)
+only_tasks = pytest.mark.parametrize("api", ["tasks"], indirect=True)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id = mapped_column(sa.Integer, primary_key=True)
+
+
+class Shop:
+    """A session of either kind. Each awaited call runs in a task of its own."""
+
+    def __init__(self, api, valkey, path):
+        self.url, self.runner = valkey.url, asyncio.Runner()
+        self.engine = sa.create_engine(f"sqlite:///{path}", poolclass=sa.NullPool)
+        Base.metadata.create_all(self.engine)
+        self.api = redbolt if api == "threads" else redbolt.asyncio
+        if api == "threads":
+            self.session = self.sync_session = Session(self.engine)
+        else:
+            self.session = AsyncSession(
+                create_async_engine(f"sqlite+aiosqlite:///{path}", poolclass=sa.NullPool)
+            )
+            self.sync_session = self.session.sync_session
+
+    def run(self, result):
+        async def wait():
+            return await result
+
+        return self.runner.run(wait()) if inspect.isawaitable(result) else result
+
+    def hold(self, lock=None, **options):
+        lock = lock or self.api.Lock(self.url, "item", **options)
+        return self.run(self.api.sqlalchemy.hold_until_commit(lock, self.session))
+
+    def buy(self, lock=None, **options):
+        lease = self.hold(lock, **options)
+        self.session.add(Order())
+        return lease
+
+    def commit(self):
+        self.run(self.session.commit())
+
+    def is_locked(self):
+        return bool(raw(self.url, "EXISTS", "item"))
+
+    def orders(self):
+        with self.engine.connect() as connection:
+            return connection.scalar(sa.text("SELECT count(*) FROM orders"))
+
+
+@pytest.fixture
+def shop(api, forced_engine, valkey, tmp_path):
+    made = Shop(api, valkey, tmp_path / "shop")
+    with made.runner:
+        yield made
+        made.run(made.session.close())
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback", "close"])
+@pytest.mark.parametrize("kind", LOCKS)
+def test_lock_is_held_until_the_transaction_ends(shop, valkeys, kind, end, caplog):
+    def new(kind=kind):
+        return LOCKS[kind](shop.api, urls_of(valkeys))
+
+    lease = shop.buy(new())
+    gc.collect()
+    assert shop.hold(new()) is lease
+    assert lease.held
+    contender = new("write" if kind == "read" else kind)
+    assert shop.run(contender.locked())
+
+    shop.run(getattr(shop.session, end)())
+    assert not lease.held
+    eventually(lambda: not shop.run(contender.locked()))
+    assert shop.orders() == (end == "commit")
+    assert not caplog.records
+
+
+def test_lock_is_released_after_the_commit_with_one_command(shop):
+    seen = []
+    sa.event.listen(shop.sync_session, "after_commit", lambda _: seen.append(shop.is_locked()))
+    for _ in range(4):  # the first releases find out which command the server supports
+        raw(shop.url, "CONFIG", "RESETSTAT")
+        shop.buy()
+        shop.commit()
+
+    stats = raw(shop.url, "INFO", "commandstats")
+    assert seen == [True] * 4
+    assert stats["cmdstat_set"]["calls"] == stats["cmdstat_delifeq"]["calls"] == 1
+    assert not {"cmdstat_get", "cmdstat_getrange", "cmdstat_eval", "cmdstat_evalsha"} & stats.keys()
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_end_of_a_savepoint_keeps_the_lock(shop, end):
+    savepoint = shop.run(shop.session.begin_nested())
+    shop.buy()
+    shop.run(getattr(savepoint, end)())
+    assert shop.is_locked()
+    shop.commit()
+    assert not shop.is_locked()
+
+
+@pytest.mark.parametrize("event", ["before_commit", "after_flush"])
+def test_lease_lost_during_the_last_flush_rolls_back(shop, clock, event):
+    shop.buy(timeout=100)
+    sa.event.listen(shop.sync_session, event, lambda *_: clock(101), once=True)
+    with pytest.raises(redbolt.LockLost, match="before the commit"):
+        shop.commit()
+    shop.commit()
+    assert shop.orders() == 0
+    eventually(lambda: not shop.is_locked())
+
+
+def test_failed_commit_releases(shop):
+    shop.hold()
+    shop.run(shop.session.execute(sa.insert(Order).values(id=1)))
+    shop.session.add(Order(id=1))
+    with pytest.raises(sa.exc.IntegrityError):
+        shop.commit()
+    assert not shop.is_locked()
+
+
+def test_commit_that_can_be_retried_keeps_the_lock(shop):
+    shop.buy()
+    sa.event.listen(shop.sync_session, "before_commit", lambda _: 1 / 0, once=True)
+    with pytest.raises(ZeroDivisionError):
+        shop.commit()
+    assert shop.is_locked()
+    shop.commit()
+    assert (shop.orders(), shop.is_locked()) == (1, False)
+
+
+def test_cancelled_commit_leaves_the_lock_to_expire(shop):
+    lease = shop.buy()
+    with patch.object(shop.sync_session.bind.dialect, "do_commit", side_effect=asyncio.CancelledError):
+        with pytest.raises(asyncio.CancelledError):
+            shop.commit()
+    shop.run(shop.session.close())
+    assert shop.is_locked()
+    assert lease._abandoned
+
+
+def test_failed_release_after_the_commit_is_only_logged(shop, valkey, caplog):
+    shop.buy()
+    valkey.kill()
+    shop.commit()
+    assert shop.orders() == 1
+    assert "not released cleanly" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"blocking": False},
+        {"blocking_timeout": 0.05},
+        pytest.param({"timeout": 0.1}, marks=[pytest.mark.slow, pytest.mark.gate]),
+    ],
+)
+def test_wait_ends_with_a_timeout_that_names_the_holder(shop, options):
+    with Session(shop.engine) as other:
+        hold_until_commit(redbolt.Lock(shop.url, "item"), other)
+        with pytest.raises(redbolt.LockTimeout, match=r"test_sqlalchemy\.py"):
+            shop.hold(**options)
+
+
+def test_write_lock_covers_reads_but_a_read_lock_cannot_be_upgraded(shop):
+    lock = shop.api.ReadWriteLock(shop.url, "item")
+    assert shop.hold(lock.write) is shop.hold(lock.read)
+    shop.commit()
+    shop.hold(lock.read)
+    with pytest.raises(redbolt.LockError, match="write lock first"):
+        shop.hold(lock.write)
+
+
+def test_dropped_session_releases(shop):
+    session = type(shop.session)()
+    lease = shop.run(shop.api.sqlalchemy.hold_until_commit(shop.api.Lock(shop.url, "item"), session))
+    del session
+    eventually(lambda: gc.collect() >= 0 and not shop.is_locked())
+    assert not lease.held
+
+
+def test_mocked_acquire_decides_the_outcome(shop):
+    with patch.object(shop.api.Lock, "acquire", side_effect=[False, True]):
+        with pytest.raises(redbolt.LockTimeout):
+            shop.hold()
+        shop.buy()
+    shop.commit()
+    assert shop.orders() == 1
+
+
+@only_threads
+def test_pool_thread_does_not_reenter_for_another_request(shop):
+    lock = redbolt.ReentrantLock(shop.url, "item")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(shop.hold, lock).result()
+        assert not pool.submit(lock.acquire, blocking=False).result()
+        waiting = pool.submit(lock.acquire)
+        eventually(lambda: lock._wait_queue.waiters)
+        shop.commit()
+        assert waiting.result(10)
+        pool.submit(lock.release).result()
+
+
+@only_threads
+@pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.ReentrantLock])
+def test_mixing_with_a_block_raises_instead_of_deadlocking(shop, kind):
+    with kind(shop.url, "item") as lock:
+        with pytest.raises(redbolt.LockError, match="outside the transaction"):
+            shop.hold(lock)
+        assert lock.owned()
+
+    shop.hold(lock)
+    with pytest.raises(redbolt.LockError, match="wait for itself"), kind(shop.url, "item"):
+        pass
+
+
+@only_threads
+def test_forked_child_that_closes_the_session_keeps_the_parents_lock(shop):
+    shop.hold()
+    if (child := os.fork()) == 0:
+        try:
+            shop.session.close()
+            os._exit(not redbolt.Lock(shop.url, "item").locked())
+        finally:
+            os._exit(2)
+    assert os.waitpid(child, 0)[1] == 0
+    assert shop.is_locked()
+
+
+@only_threads
+def test_flask_releases_at_the_end_of_the_request(shop):
+    import flask
+    import flask_sqlalchemy
+
+    app = flask.Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    db = flask_sqlalchemy.SQLAlchemy(app)
+    with app.app_context():
+        hold_until_commit(redbolt.Lock(shop.url, "item"), db.session)
+        assert shop.is_locked()
+    assert not shop.is_locked()
+
+
+@only_tasks
+def test_cancelled_task_releases_the_lock_of_its_scoped_session(shop):
+    scoped = async_scoped_session(lambda: shop.session, asyncio.current_task)
+
+    async def request():
+        async with asyncio.timeout(None) as timeout, scoped.begin():
+            await redbolt.asyncio.sqlalchemy.hold_until_commit(shop.api.Lock(shop.url, "item"), scoped)
+            assert shop.is_locked()
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        shop.run(request())
+    assert not shop.is_locked()
+
+
+@only_tasks
+def test_session_closed_during_the_wait_keeps_no_lock(shop):
+    async def request():
+        lock = shop.api.Lock(shop.url, "item")
+        async with lock:
+            holding = asyncio.create_task(redbolt.asyncio.sqlalchemy.hold_until_commit(lock, shop.session))
+            await asyncio.sleep(0)
+            await shop.session.close()
+        await holding
+
+    with pytest.raises(redbolt.LockError, match="another task ended"):
+        shop.run(request())
+    assert not shop.is_locked()
+
+
+@pytest.mark.parametrize(
+    ("make", "advice"),
+    [
+        (lambda url: redbolt.sql.Lock("postgresql://127.0.0.1:1/shop", "item"), "verify"),
+        (lambda url: redbolt.ReadWriteLock(url, "item"), "lock.write"),
+        (lambda url: redbolt.MultiLock([redbolt.Lock(url, "item")]), "each lock"),
+        (lambda url: redbolt.asyncio.Lock(url, "item"), "pass redbolt.Lock"),
+        (lambda url: redbolt.CountDownLatch(url, "item"), "has a lease"),
+        (lambda url: redis.Redis.from_url(url).lock("item"), "pass redbolt.Lock"),
+        (lambda url: Mock(spec=redbolt.Lock), "isolated_locks"),
+    ],
+)
+def test_unsupported_lock_raises_with_an_alternative(valkey, make, advice):
+    with pytest.raises(TypeError, match=advice):
+        hold_until_commit(make(valkey.url), Session())
+
+
+def test_async_session_is_pointed_to_the_asyncio_function(valkey):
+    with pytest.raises(TypeError, match=r"redbolt\.asyncio\.sqlalchemy"):
+        hold_until_commit(redbolt.Lock(valkey.url, "item"), AsyncSession())
+
+
+def test_importing_redbolt_imports_no_framework():
+    code = (
+        "import sys, redbolt.asyncio, redbolt.compat; assert not {'django', 'sqlalchemy'} & set(sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("as_option", [False, True])
+@pytest.mark.parametrize("level", [None, "READ COMMITTED", "REPEATABLE_READ", "AUTOCOMMIT"])
+def test_earlier_read_at_repeatable_read_is_refused(valkey, database, level, as_option):
+    options = {"isolation_level": level} if level else {}
+    options = {"execution_options": options} if as_option else options
+    engine = sa.create_engine(sqlalchemy_url(database.url), poolclass=sa.NullPool, **options)
+    is_refused = level == "REPEATABLE_READ" or (level is None and database.url.startswith("mysql"))
+
+    with Session(engine) as session:
+        first = hold_until_commit(redbolt.Lock(valkey.url, "first"), session)
+        session.scalar(sa.text("SELECT 1"))
+        assert hold_until_commit(redbolt.Lock(valkey.url, "first"), session) is first
+        if is_refused:
+            with pytest.raises(redbolt.SetupError, match="READ COMMITTED"):
+                hold_until_commit(redbolt.Lock(valkey.url, "second"), session)
+        else:
+            hold_until_commit(redbolt.Lock(valkey.url, "second"), session)
+        assert raw(valkey, "EXISTS", "second") == (not is_refused)
