@@ -402,6 +402,7 @@ cdef struct Request:
     uint8_t[MAX_NODES] variant # that was sent last, by node; with companions only
     uint64_t tag
     Bytes ahead                 # see `redbolt._engine.Votes`; empty once it is sent
+    int awaits_all              # see `redbolt._engine.Votes`
     int asking                  # it follows an ASKING: the node gets its slot, but does not have it yet
     int fresh                   # the token is new, so it has no unanswered writes
     uint64_t follows            # hash of the token whose unanswered writes must come first, 0: none

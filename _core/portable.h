@@ -421,7 +421,7 @@ static inline uint64_t rb_hash(const char *bytes, size_t size) { /* FNV-1a, eigh
 
 static inline uint32_t rb_random(void) { /* for jitter only; tokens come from the operating system */
     static __thread uint64_t state;
-    if (!state) state = (uint64_t)rb_now_ns() ^ (uint64_t)(uintptr_t)&state;
+    state ^= (uint64_t)rb_now_ns() ^ (uint64_t)getpid() << 32; /* each time, since a forked child inherits the state */
     state = state * 6364136223846793005u + 1442695040888963407u;
     return (uint32_t)(state >> 33);
 }

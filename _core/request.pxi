@@ -329,6 +329,8 @@ cdef void count_votes(Request* r) noexcept nogil:
         elif r.vote[i] == OPEN:
             still_open += 1
     r.verdict = verdict(r.yes, r.no, still_open, asked, r.quorum)
+    if r.awaits_all and still_open and r.verdict == GRANTED:
+        r.verdict = WAITING
 
 
 cdef void wait_for_votes(Request* r) noexcept nogil:

@@ -15,6 +15,7 @@ cdef class Votes:
     cdef uint8_t[MAX_NODES] vote
     cdef char* causes
     cdef public bint asking             # see `redbolt._engine.Votes`
+    cdef public bint awaits_all         # likewise
     cdef public bytes ahead             # likewise
     cdef bytes companions               # packed, for the next request, or None
     cdef int companion_count, least
@@ -67,6 +68,7 @@ cdef class Votes:
     cdef void accompany(self, Request* r) noexcept:
         """Send the companions with this request."""
         r.asking = self.asking
+        r.awaits_all = self.awaits_all
         if self.ahead:
             r.ahead.bytes = self.ahead
             r.ahead.length = PyBytes_GET_SIZE(self.ahead)

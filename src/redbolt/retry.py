@@ -10,9 +10,8 @@ from redbolt._base.arguments import Seconds, check_tries, seconds
 
 __all__ = ["Retry"]
 
-_random = (
-    random.Random()
-)  # seeded by the operating system; a program's random.seed() must not align its workers
+# It has no state, so neither a fork nor the program's random.seed() can align the workers.
+_random = random.SystemRandom()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,5 +66,5 @@ class Retry:
 
 
 def jitter(bound: float) -> float:
-    """Return a random number of seconds between 0 and ``bound``, uniformly distributed."""
+    """Return a random number between 0 and ``bound``, uniformly distributed."""
     return _random.uniform(0, bound)

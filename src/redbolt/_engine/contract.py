@@ -271,9 +271,12 @@ class Votes(Protocol):
     Attributes:
         ahead: empty, or a packed command that is sent once, before the first copy of an attempt on one node.
             It may block, and its reply is ignored. It is left out while the node is full; see rule 20.
+        awaits_all: whether a request that a quorum has granted still waits for the other nodes, for as long
+            as it would after a split vote.
     """
 
     ahead: bytes
+    awaits_all: bool
 
     @property
     def verdict(self) -> int:

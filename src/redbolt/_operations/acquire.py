@@ -34,6 +34,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
+from redbolt._waiting.split_vote import settle_split
 from redbolt._waiting.wait_loop import QueuePlace, WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Companions, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
@@ -184,7 +185,8 @@ class _Acquire:
         )
         if (first is None or first.verdict == REFUSED) and unconfirmed.was_used:
             first = yield from self._after_own_releases(first)
-        if first is not None and first.verdict == REFUSED and not options.blocking and write_lease is None:
+        is_taken = first is not None and first.verdict == REFUSED and not first.yes
+        if is_taken and not options.blocking and write_lease is None:
             return _Start.REFUSED
 
         holds_many = layout.is_shared and not lock._is_per_caller  # any number of permits
@@ -211,11 +213,25 @@ class _Acquire:
             if (write_lease is not None or self._may_try_at_once()) and (yield from self._attempt()):
                 return _Start.ACQUIRED
 
-        if options.blocking:
-            return _Start.MUST_WAIT
+        return _Start.MUST_WAIT if options.blocking else (yield from self._end_without_waiting())
+
+    def _end_without_waiting(self) -> Operation[_Start]:
+        """End a non-blocking acquire whose attempt has failed. After a split vote, retry it first."""
+        if self._first is not None and (
+            yield from settle_split(self._engine, self._spec, self._first, self._retry)
+        ):
+            return _Start.ACQUIRED
         if self._first is not None and self._first.verdict == REFUSED:
             return _Start.REFUSED
         raise unavailable_error(self._engine, self._first, self._spec, "cannot acquire")
+
+    def _retry(self, spec: LockSpec) -> Operation[Votes | None]:
+        token = self._options.token
+        if token is not None and self._engine.pending(token):
+            return None
+        self._spec = spec
+        yield from self._attempt()
+        return self._first
 
     def _after_own_releases(self, first: Votes | None) -> Operation[Votes | None]:
         """Wait for this process's unconfirmed releases of the key. Return the votes of the first attempt, or

@@ -13,8 +13,10 @@ from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence
 from redbolt._operations.late_grants import is_late
 from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, repeat_delete
-from redbolt._redis.commands import EXTEND, RELEASE
+from redbolt._operations.restore import restore
+from redbolt._redis.commands import ACQUIRE, EXTEND, IS_OWNER, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
+from redbolt._redis.timeouts import shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
@@ -84,14 +86,28 @@ class ByKey(NamedTuple):
         token = token_bytes(given)
 
         votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
-        yield Request(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
+        # Any process may release the token, and could overtake a restore in the background. So the slower
+        # nodes are awaited too, unless the timeout for a silent one would use up the lease.
+        votes.awaits_all = spec.node_timeout_ns < length_ms * 1_000_000 // 3
+        arguments = token, b"%d" % length_ms
+        yield Request(votes, EXTEND, spec.key, arguments, spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, spec, "cannot extend")
-        if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - spec.drift_ns:
+
+        valid_until_ns = votes.started_ns + length_ms * 1_000_000 - spec.drift_ns
+        restored = 0
+        if votes.verdict == GRANTED and votes.yes < len(sender.nodes) and now_ns() < valid_until_ns:
+            restored = yield from restore(sender, spec, votes, ACQUIRE, (EXTEND, arguments))
+        if restored:  # a concurrent release may have come before the restore
+            timeout_ns = shortened_ns(spec.node_timeout_ns, now_ns() - votes.started_ns)
+            check = sender.votes()
+            yield Request(check, IS_OWNER, spec.key, (token, b"%d" % len(token)), spec.quorum, timeout_ns)
+            valid_until_ns = 0 if check.verdict == REFUSED else valid_until_ns
+        if votes.verdict == GRANTED and now_ns() < valid_until_ns:
             return True
 
-        if votes.maybe_written:  # the lock is lost: no node should keep the token for the whole TTL
-            spec.undo(sender, token, votes.maybe_written)
+        if written := votes.maybe_written | restored:  # the lock is lost: no node should keep the token
+            spec.undo(sender, token, written)
         return False
 
 

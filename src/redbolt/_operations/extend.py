@@ -12,6 +12,7 @@ from redbolt._holders.callers import Caller
 from redbolt._holders.loss_messages import explain_loss, why_gone
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, lease_of_caller, required, through_engine_of
+from redbolt._operations.restore import restore_lease
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
 from redbolt._redis.timeouts import longest_ns
@@ -103,6 +104,7 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
         )
     if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
         lease.renew(now, length_ms, valid_until_ns)
+        yield from restore_lease(lock, engine, lease, votes, length_ms)
         return True
     if votes.verdict == REFUSED or (votes.verdict == GRANTED and not lease.held):
         lease.lose()

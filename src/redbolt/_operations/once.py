@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import random
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
@@ -18,9 +17,11 @@ from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._redis.commands import EXISTS, ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
 from redbolt._redis.server_errors import is_setup_fault
+from redbolt._waiting.split_vote import has_holder
 from redbolt.errors import NodesUnavailable, quoted
 from redbolt.lease import Lease
 from redbolt.node import Node
+from redbolt.retry import jitter
 
 __all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key", "record_run"]
 
@@ -81,7 +82,6 @@ class OnceLayout(StringLayout):
 
     acquire = ONCE_ACQUIRE
     hand_off = None
-    restore = None
     has_related_keys = True
     has_transactions = False
     needs_release_reply = True
@@ -220,7 +220,17 @@ def _contend(
         if (yield from _rests(lock, layout, engine)):
             return False
         yield _pause(pause)
-    return (yield from acquire())
+
+    if (yield from acquire()):
+        return True
+    is_running = options.quorum == 1 or (yield from has_holder(engine, lock._lock_spec, awaits_all=True))
+    if not is_running and not (yield from _rests(lock, layout, engine)):
+        _log.warning(
+            "job %s is skipped, although no quorum of its servers shows another host's run: they disagree, or"
+            " that run has just failed",
+            quoted(lock._server_key),
+        )
+    return False
 
 
 def _rests(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[bool]:
@@ -265,4 +275,4 @@ def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> O
 
 def _pause(longest: float) -> Sleep:
     """A pause of random length, so that hosts do not try at the same time again."""
-    return Sleep(now_ns() + int(random.uniform(0.2, 1) * longest * 1e9))
+    return Sleep(now_ns() + int((0.2 + jitter(0.8)) * longest * 1e9))

@@ -18,6 +18,7 @@ from redbolt._holders.loss_messages import explain_loss
 from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, through_engine_of
+from redbolt._operations.restore import restore_lease
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._profile.layout import settings_for
 from redbolt._profile.options import NEVER, AcquireOptions
@@ -67,6 +68,7 @@ def _set_count(
 
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(started_ns, spec.lease_ms, valid_until_ns)
+            yield from restore_lease(lock, engine, lease, votes, spec.lease_ms)
             start_renewal()
         elif votes.verdict == UNDECIDED and votes.maybe_written:
             lease.note_unanswered(started_ns, valid_until_ns)

@@ -12,6 +12,7 @@ from redbolt._operations.leases import label_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_held_by
 from redbolt._operations.queries import find_holder
+from redbolt._operations.restore import restore_lease
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import RESUME
 from redbolt._redis.quorum import FAULT, OPEN, REFUSED
@@ -47,6 +48,8 @@ def exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Ope
     hold_if_valid(lock, lease, votes)
     if missed := _missed_nodes(votes):
         spec.undo(engine, token, missed)
+    if lease.held:
+        yield from restore_lease(lock, engine, lease, votes, spec.lease_ms)
     return True
 
 

@@ -7,7 +7,16 @@ from functools import lru_cache
 from typing import ClassVar, TypeAlias
 
 from redbolt._engine import Settings, Votes
-from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, Command
+from redbolt._redis.commands import (
+    ACQUIRE,
+    EXISTS,
+    EXTEND,
+    HAND_OFF,
+    HOLDER_QUERIES,
+    IS_OWNER,
+    RELEASE,
+    Command,
+)
 from redbolt._redis.keys import related_key
 from redbolt.lease import Lease, Terms
 from redbolt.node import Node
@@ -128,7 +137,7 @@ class StringLayout(Layout):
     has_queue = True
     has_related_keys = False
     has_transactions = True
-    holder_query = b"GET", None
+    holder_query = HOLDER_QUERIES["string"]
     labels_tokens = True
 
     def release(self, lease: Lease) -> CommandCall:

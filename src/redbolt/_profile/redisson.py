@@ -15,6 +15,7 @@ from redbolt._redis.commands import (
     FAIR_ACQUIRE,
     FAIR_FORCE_UNLOCK,
     FAIR_RELEASE,
+    HOLDER_QUERIES,
     LATCH_WAIT,
     PERMIT_ACQUIRE,
     PERMIT_NONE_FREE,
@@ -55,15 +56,6 @@ __all__ = [
 
 _RECEIPT_MS: Final = b"20000"  # longer than a release is repeated; Redisson itself uses 16 to 20 s
 _RETRY_MS: Final = 750
-
-
-_FIRST_OWNER: Final = b"""
-for _, field in ipairs(redis.call('hkeys', KEYS[1])) do
-  if field ~= 'mode' then
-    return field
-  end
-end
-return false"""
 
 
 _CHANNEL: Final = b"redisson_lock__channel:"
@@ -107,7 +99,7 @@ class _OwnersLayout(Layout):
     redis_type = "hash"
     is_reentrant = True
     makes_tokens = True
-    holder_query = b"EVAL", _FIRST_OWNER, b"1", None
+    holder_query = HOLDER_QUERIES["hash"]
 
     def is_owner(self, lease: Lease) -> CommandCall:
         return REENTRANT_IS_OWNER, (lease.value,)

@@ -568,7 +568,7 @@ class Engine:
         found = GRANTED
         if request.yes < quorum:
             found = verdict(request.yes, request.no, request.open, request.asked, quorum)
-        while found == WAITING:
+        while found == WAITING or (request.awaits_all and found == GRANTED and request.open):
             if request.yes + request.no >= quorum:
                 request.hurry(now)
             left_ns = request.due_ns - now

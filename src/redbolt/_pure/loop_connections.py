@@ -586,7 +586,7 @@ class LoopConnections:
             for request in answered:
                 if request in self._requests:
                     found = verdict(request.yes, request.no, request.open, request.asked, request.quorum)
-                    if found != WAITING:
+                    if found != WAITING and not (request.awaits_all and found == GRANTED and request.open):
                         self._finish(conn_set, request, found)
                     elif request.yes + request.no >= request.quorum:
                         request.hurry(now_ns())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from redbolt._pure.resolve import Resolver
 from redbolt._pure.sharing import Sharing
 from redbolt._redis.commands import COMMANDS
 from redbolt.node import Node
+from redbolt.retry import jitter
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -36,7 +36,7 @@ _REMEMBERED_NS = 300_000_000_000  # missing features are tested again after this
 
 
 def _after_pause(now: int, bound_ns: int) -> int:
-    return now + _APART_NS + int(random.uniform(0, bound_ns))
+    return now + _APART_NS + int(jitter(bound_ns))
 
 
 class NodeState:

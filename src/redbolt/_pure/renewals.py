@@ -8,7 +8,6 @@ no lock that another thread could hold.
 from __future__ import annotations
 
 import itertools
-import random
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_pause_ns, verdict
+from redbolt.retry import jitter
 
 if TYPE_CHECKING:
     from redbolt._pure.pool import Pool
@@ -523,7 +523,7 @@ class RenewalScheduler:
         pause_ns = renewal_pause_ns(renewal.failures, renewal.lease_ms)
         renewal.failures += 1
         renewal.retry_ns = self._with_a_quorum(
-            now + int(pause_ns * random.uniform(0.5, 1.0)), renewal.settings.quorum
+            now + int(pause_ns * (0.5 + jitter(0.5))), renewal.settings.quorum
         )
         self._schedule(renewal)
 

@@ -66,6 +66,7 @@ class Request:
     grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
     is_hurried = False  # that has shortened its timeout
     ahead = b""  # see `redbolt._engine.Votes`; empty once it is sent
+    awaits_all = False  # see `redbolt._engine.Votes`
     left_out = 0  # a bit for each node that is not asked
     queued_elsewhere: tuple[tuple[int, ConnectionSet], ...] = ()  # on the sets of other users
 

@@ -16,7 +16,7 @@ class Votes:
     companions: tuple[bytes, int, int] | None = None  # their bytes, their number, and the least replicas
     verdict = UNDECIDED
     token = b""
-    asking = False
+    asking = awaits_all = False
     ahead = b""
     started_ns = ended_ns = valid_until_ns = 0
     _request: Request | None = None
@@ -25,6 +25,8 @@ class Votes:
         """Fill the votes by this request."""
         self._request = request
         request.asking = self.asking
+        if self.awaits_all:
+            request.awaits_all = True
         if self.ahead:
             request.ahead = self.ahead
         if self.companions is not None:

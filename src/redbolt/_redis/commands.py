@@ -34,6 +34,7 @@ __all__ = [
     "FAIR_KEEP",
     "FAIR_RELEASE",
     "HAND_OFF",
+    "HOLDER_QUERIES",
     "IN_CLUSTER",
     "IS_OWNER",
     "LATCH_COUNT",
@@ -103,6 +104,19 @@ __all__ = [
 
 MAX_AT_ONCE: Final = 6
 """How many plain keys one command can lock."""
+
+_FIRST_OWNER: Final = b"""
+for _, field in ipairs(redis.call('hkeys', KEYS[1])) do
+  if field ~= 'mode' then
+    return field
+  end
+end
+return false"""
+HOLDER_QUERIES: Final[dict[str, tuple[bytes | None, ...]]] = {
+    "string": (b"GET", None),
+    "hash": (b"EVAL", _FIRST_OWNER, b"1", None),
+}
+"""For each type of key, the command that returns the holder's token. None stands for the key."""
 
 _COMMANDS: list[Command] = []
 

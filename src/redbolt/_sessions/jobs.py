@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import re
 from typing import ClassVar, Final
 
@@ -12,6 +11,7 @@ from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.workers import Pauses
 from redbolt.errors import NodesUnavailable
+from redbolt.retry import jitter
 
 __all__ = ["OnceLock"]
 
@@ -40,7 +40,7 @@ class OnceLock(SessionLock):
         # It polls, since ZooKeeper dates a run by the time at which its caller has joined the queue.
         while pending.granted is None and not pending.cancelled and (left_ns := until_ns - now_ns()) > 0:
             pending.wake.clear()  # the latest try may have left it set
-            yield min(random.uniform(0.2, 1) * _PAUSE, left_ns / 1e9)
+            yield min((0.2 + jitter(0.8)) * _PAUSE, left_ns / 1e9)
             waited_ns = now_ns() - called_ns
             yield from self._take_despite_outage(label, now_ns(), pending)
 

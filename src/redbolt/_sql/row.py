@@ -10,7 +10,6 @@ trying.
 from __future__ import annotations
 
 import hashlib
-import random
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +27,7 @@ from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.pinned_wait import check_wait
 from redbolt._sql.turns import Purpose
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
+from redbolt.retry import jitter
 
 if TYPE_CHECKING:
     from redbolt._sql.pins import Pin
@@ -371,7 +371,7 @@ class _Acquire:
                         raise row.unavailable(str(error)) from error
                     pause_ns = 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
 
-            pause_ns = int(random.uniform(0.8, 1) * pause_ns)
+            pause_ns = int((0.8 + jitter(0.2)) * pause_ns)
             yield (pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9
             waiter.wake.clear()
             asked_ns = patient_from(database.served_ns)

@@ -16,7 +16,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
-from redbolt._engine.drivers import SLICE_NS, Arguments, Attempt, Operation, Sender, Wait
+from redbolt._engine.drivers import SLICE_NS, Arguments, Attempt, LockSpec, Operation, Sender, Wait
 from redbolt._engine.listener import Listener
 from redbolt._engine.outcomes import causes, foreign_key, unavailable_error
 from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
@@ -25,6 +25,7 @@ from redbolt._redis.timeouts import longest_ns
 from redbolt._waiting.outage import one_line
 from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
 from redbolt._waiting.server_queue import NEXT, Ticket, TicketState, TicketTemplate
+from redbolt._waiting.split_vote import settle_split
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch, growing_pause_ns
@@ -200,7 +201,7 @@ class WaitLoop:
                 now = now_ns()
                 step = self._as_first(now) if queue.note_if_first(waiter, now) else self._behind_others(now)
                 if step is None:
-                    return self._end()
+                    return (yield from self._settle_split()) or self._end()
                 if isinstance(step, Wait):
                     until_ns = queue.loop_monitors.check(queue, waiter, self._engine, now)
                     is_thread = self._engine is queue.engine
@@ -253,6 +254,18 @@ class WaitLoop:
     def _leave(self) -> None:
         listener = None if self._watch is None else self._watch.listener
         leave_queues(self._engine, self._queue, self._waiter, self._ticket, listener)
+
+    def _settle_split(self) -> Operation[bool]:
+        """Retry the last attempt if its vote was split. Return whether that has acquired the lock."""
+
+        def retry(spec: LockSpec) -> Operation[Votes | None]:
+            self._spec = spec
+            yield from self._try(now_ns())
+            return self._votes
+
+        if self._votes is None or not self._queue.is_first(self._waiter):
+            return False
+        return (yield from settle_split(self._engine, self._spec, self._votes, retry))
 
     def _end(self) -> bool:
         """End a wait that has not got the lock, and return False.
@@ -519,6 +532,7 @@ class WaitLoop:
                 if companions is not None:
                     companions.receive(token, votes)
                 self._accept(votes, ticket)
+                self._votes = votes
                 return True
         except BaseException:
             if votes.verdict == GRANTED:

@@ -1,0 +1,89 @@
+"""Retries a caller's last attempt after a split vote, so that a free lock is not reported as taken.
+
+Callers that try at the same time each win their nearest servers, and nobody gets a quorum. A holder that
+lacks a server causes the same votes, so the servers are asked whose tokens they have.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._redis.commands import EXISTS, HOLDER_QUERIES
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED, REFUSED, YES
+from redbolt._redis.timeouts import longest_ns, shortened_ns
+from redbolt.retry import jitter
+
+__all__ = ["has_holder", "is_split", "settle_split"]
+
+_MAX_RETRIES: Final = 5
+_SLOTS: Final = 4
+_MS: Final = 1_000_000
+_MARGIN_NS: Final = 20 * _MS  # so that a retry does not time out on healthy servers
+
+
+def is_split(votes: Votes, quorum: int) -> bool:
+    """Whether an attempt has won some servers, and has missed the quorum because others refused it."""
+    return 0 < votes.yes < quorum and (votes.verdict == REFUSED or votes.yes + votes.no >= quorum)
+
+
+def settle_split(
+    engine: Sender, spec: LockSpec, votes: Votes, attempt: Callable[[LockSpec], Operation[Votes | None]]
+) -> Operation[bool]:
+    """Retry while the votes are split, within the node timeout of the attempt that had these ``votes``.
+
+    Returns:
+        Whether a retry has acquired the lock. ``attempt`` makes one, and returns its votes, or None if the
+        caller's own token cannot be sent again yet.
+    """
+    started_ns = votes.started_ns
+    round_trip_ns = votes.ended_ns - started_ns
+
+    def time_to_spare_ns() -> int:
+        return started_ns + longest_ns(spec.node_timeout_ns) - _MARGIN_NS - round_trip_ns * 5 // 4 - now_ns()
+
+    def remaining() -> LockSpec:
+        return spec._replace(node_timeout_ns=shortened_ns(spec.node_timeout_ns, now_ns() - started_ns))
+
+    for retries in range(_MAX_RETRIES):
+        if not is_split(votes, spec.quorum) or time_to_spare_ns() < 0:
+            break
+
+        slot = int(jitter(_SLOTS))
+        backoff_from_ns = now_ns()
+        if retries == 0 or slot >= 2:  # later queries fit into the backoff, and so cost no time
+            if (yield from has_holder(engine, remaining())):
+                break
+            if retries == 0:
+                round_trip_ns = min(
+                    round_trip_ns, now_ns() - backoff_from_ns
+                )  # the attempt may have connected
+                backoff_from_ns = now_ns()
+
+        # A caller that leads by over half a round trip reaches a distant server before its neighbour does.
+        slot_ns = max(round_trip_ns * 3 // 5, _MS << retries)
+        if (spare_ns := time_to_spare_ns()) < 0:
+            break
+        yield Sleep(min(backoff_from_ns + slot * slot_ns, now_ns() + spare_ns))
+        if time_to_spare_ns() < -_MARGIN_NS:  # the process was paused
+            break
+
+        votes = (yield from attempt(remaining())) or votes
+    return votes.verdict == GRANTED
+
+
+def has_holder(engine: Sender, spec: LockSpec, awaits_all: bool = False) -> Operation[bool]:
+    """Whether a quorum has the same token. Without ``awaits_all``, a contender's token may hide that."""
+    words = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
+    votes = engine.votes(pack_command(words), 1)
+    votes.awaits_all = awaits_all
+    yield Request(votes, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
+
+    answers = zip(votes.outcomes(), votes.replies(), strict=True)
+    tokens = Counter(token for (vote, _), replies in answers if vote == YES for token in replies if token)
+    return max(tokens.values(), default=0) >= spec.quorum
