@@ -44,6 +44,9 @@ def _method(function: F, inherited: Container[str]) -> F:
             left_out += "blocking", "blocking_timeout"
         if options.get("at_most") is not None:
             left_out.append("max_hold")
+        layout = getattr(options.get("lock_class"), "_layout_type", None)
+        if layout is None or not layout.is_reentrant:
+            left_out.append("confirm_reentry")
         defaults = {name: value for name, value in common.items() if name not in left_out}
         return function(without_defaults(self), *arguments, **{**defaults, **options})
 

@@ -106,35 +106,35 @@ class Servers(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReentrantLock:
         """Create a `ReentrantLock`."""
-        return self._reentrant_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
+        return self._reentrant_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
     @lists_options(redbolt.reentrant.ReentrantRedLock)
     def reentrant_red_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ReentrantRedLockKeywords]
     ) -> ReentrantRedLock:
         """Create a `ReentrantRedLock` on all of the servers."""
-        return self._reentrant_red_lock(self._nodes, name, **with_timeout(self._options, timeout, options))
+        return self._reentrant_red_lock(self._nodes, name, **self._reentrant_options(timeout, options))
 
     @lists_options(redbolt.reentrant.FairLock)
     def fair_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> FairLock:
         """Create a `FairLock`."""
-        return self._fair_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
+        return self._fair_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
     @lists_options(redbolt.reentrant.FencedLock)
     def fenced_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> FencedLock:
         """Create a `FencedLock`."""
-        return self._fenced_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
+        return self._fenced_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
     @lists_options(redbolt.read_write.ReadWriteLock)
     def read_write_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReadWriteLock:
         """Create a `ReadWriteLock`."""
-        return self._read_write_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
+        return self._read_write_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
     @lists_options(redbolt.semaphore.Semaphore)
     def semaphore(
@@ -199,6 +199,13 @@ class Servers(
         """Create a `RateLimiter`."""
         merged = self._options_for(self._rate_limiter, RateLimiterKeywords, options)
         return self._rate_limiter(one_server(self), name, *limits, quotas=quotas, **merged)
+
+    def _reentrant_options(self, timeout: Seconds | None, own: Mapping[str, Any]) -> dict[str, Any]:
+        """The options for a reentrant lock."""
+        merged = with_timeout(self._options, timeout, own)
+        if "confirm_reentry" in self._options:
+            merged.setdefault("confirm_reentry", self._options["confirm_reentry"])
+        return merged
 
     def _options_for(self, kind: Any, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
         """The options for a class that takes only these keywords."""

@@ -113,13 +113,15 @@ class Terms(NamedTuple):
 
 class Hold(NamedTuple):
     """One acquisition of a reentrant lock: its terms, the latest time at which it ends, the time until which
-    its holder has extended it, and what is called besides `Lease.on_lost` when the lease is lost.
+    its holder has extended it, and what is called besides `Lease.on_lost` when the lease is lost. A local
+    hold is counted only in this process (``confirm_reentry=False``).
     """
 
     terms: Terms
     until_ns: int
     extended_ns: int = 0
     on_lost: Callable[[Lease, str], object] | None = None
+    is_local: bool = False
 
     @classmethod
     def of(cls, terms: Terms) -> Hold:
@@ -263,13 +265,22 @@ class Lease(LeaseFields, StoredLease):
         self.count = count
         self.holds = holds
 
-    def _drop_hold(self, terms: Terms) -> None:
-        """Its owner releases one of several holds: the latest with these terms, or else the latest of all."""
+    def _drop_hold(self, terms: Terms) -> Hold | None:
+        """Remove and return one of several holds: the latest with these terms, or else the latest of all."""
         self.count -= 1  # first: an interrupted release counts as done
         holds = self.holds or []
         with_terms = [at for at, hold in enumerate(holds) if hold.terms is terms]
         ended = with_terms[-1] if with_terms else len(holds) - 1
         self.holds = holds[:ended] + holds[ended + 1 :]
+        return holds[ended] if holds else None
+
+    def _server_count(self) -> int:
+        """The hold count to store on the server. It excludes local holds, but is at least 1."""
+        count = self.count
+        for hold in self.holds or ():
+            if hold.is_local and count > 1:
+                count -= 1
+        return count
 
     def _note_extension(self) -> None:
         """Its owner has extended it. The extension belongs to the latest hold, if it has holds."""

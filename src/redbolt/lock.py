@@ -52,6 +52,7 @@ class Lock(SyncLock):
             the error. Default True.
         confirm_release: False: a release is sent, and the caller does not wait for the reply. A loss that
             only this reply shows is logged, and reported to ``on_lost`` and to observers. Default True.
+        confirm_reentry: only for reentrant locks; see `ReentrantLock`. Default True.
         prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
             given to `connect`. Default: none.
         retry: a `Retry` that sets the number of attempts and the pauses between them; replaces ``sleep``.
@@ -152,14 +153,12 @@ class RedLock(QuorumLock, Lock):
     The maximum is 1 second. With TLS, Sentinel, a cluster or a custom connection class, it is a quarter of
     ``timeout``, within 1 to 3 seconds. A limit above a second also applies before a quorum has answered.
 
+    Arguments not listed below are those of `Lock`.
+
     Args:
         clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
             best.
         name: name of the lock; None (the default): only the manager style can be used.
-        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, confirm_release,
-        prefix, retry,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
-            replicas, replica_timeout, replica_fsync: as for `Lock`.
         node_timeout: seconds that a node may take to answer. Default: as for `Lock`, but only 0.05 more
             once a quorum has answered, if the nodes are near. A node that takes longer is left out until it
             answers.

@@ -35,15 +35,18 @@ class ReentrantLock(SyncLock):
     release the lock. Its waiters listen to the channel, whereas redbolt prefers ``CLIENT TRACKING``, which
     also reports a ``DEL``.
 
+    Arguments not listed below are those of `Lock`, except ``fence``.
+
     Args:
-        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
-        retry, node_timeout,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas,
-            replica_timeout, replica_fsync: as for `Lock`.
         timeout: length of the lease in seconds, rounded up to whole milliseconds. The lease restarts whenever
             the count changes. None (the default) for 30 seconds, renewed every 10 seconds while the thread
             that holds the lock is alive (in Redisson, while the client is).
         thread_local: must be True; a reentrant lock always belongs to a thread.
+        confirm_reentry: False: a nested acquire and its release are counted in this process, and send
+            nothing. The lease must be valid by the local clock. Neither the lease nor ``max_hold`` restarts,
+            the count on the server does not change, and a deleted key goes unnoticed until the next request.
+            A nested lock that needs a longer lease, a longer ``max_hold``, or renewal of a fixed lease still
+            contacts the server. Default True.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.
@@ -107,13 +110,12 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
 
     It has no manager style, so ``retry_count`` and ``retry_delay`` only cause a warning: use ``retry``.
 
+    Arguments not listed below are those of `RedLock`, except ``fence``. For ``thread_local`` and
+    ``confirm_reentry``, see `ReentrantLock`.
+
     Args:
         clients: the nodes, as for `RedLock`.
         name: name of the lock.
-        timeout, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix, retry,
-        node_timeout,
-            engine, quorum, clock_drift_factor, max_handoffs, local_queue, waiting, renew, max_hold, on_lost,
-            restart_grace, replicas, replica_timeout, replica_fsync: as for `RedLock`.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

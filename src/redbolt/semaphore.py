@@ -30,11 +30,9 @@ class Semaphore(PermitLock, SyncLock):
     the server evicts the list, the semaphore continues with only the free permits until you call
     `set_permits`. If none was free, or Redisson has set the number to 0, it starts again with ``permits``.
 
+    Arguments not listed below are those of `Lock`, except ``fence`` and ``max_handoffs``.
+
     Args:
-        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
-        retry, node_timeout,
-            engine, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas, replica_timeout,
-            replica_fsync: as for `Lock`.
         permits: the maximum number of holders, unless the server already has a limit for this name; see
             `set_permits`.
         timeout: length of the lease of a permit in seconds. None (the default) for 30 seconds, renewed every

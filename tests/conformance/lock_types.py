@@ -118,5 +118,13 @@ TYPES = [
     unconfirmed("Lock", needs="redis", features=SINGLE | FENCE_OPTION),
     unconfirmed("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
     unconfirmed("ReentrantLock", needs="redis", features=REENTRANT),
+    LockType(
+        "local re-entry",
+        arguments={"confirm_reentry": False},
+        needs="redis",
+        features=REENTRANT,
+        rival="ReentrantLock",
+        kind="ReentrantLock",
+    ),
 ]
 BY_NAME = {lock_type.name: lock_type for lock_type in TYPES}

@@ -36,6 +36,7 @@ SAMPLES = {
     "replica_fsync": True, "replica_timeout": 0.07, "replicas": 1, "restart_grace": 700,
     "retry": redbolt.Retry(7), "retry_count": 7, "retry_delay": 0.7, "schema": "shop", "sleep": 0.7,
     "thread_local": False, "timeout": 7, "tz": "Europe/Berlin", "waiting": "polling",
+    "confirm_reentry": False,
 }  # fmt: skip
 """A valid value for each option that is not its default."""
 
@@ -49,6 +50,7 @@ DOES_NOT_APPLY = [
     ("keep log lock", "stock", None),
     ("expire_idle", "semaphore", None),
     ("quorum retry_count retry_delay clock_drift_factor", "redlock reentrantredlock", None),
+    ("confirm_reentry", "reentrantlock reentrantredlock fairlock fencedlock readwritelock", None),
     ("path schema", "", None),
     (f"{_OF_HOLDERS} {_OF_WAITERS}", None, "stock ratelimiter plainsemaphore countdownlatch locker"),
     ("fence", None, "reentrantlock reentrantredlock fairlock readwritelock semaphore"),
@@ -172,8 +174,8 @@ def test_as_a_default_of_connect(maker, trial):
     outcomes = outcomes_of(trial, partial(trial.make, {}))
     for option in OPTIONS:
         is_own = option in maker.options and maker.kind not in ("locked", "once", "leader")
-        if option == "fence" or (option, maker.kind) == ("keep", "idempotent"):
-            is_own = False  # some signatures have a fence only to refuse it, and connect's keep is for stocks
+        if option in ("fence", "confirm_reentry") or (option, maker.kind) == ("keep", "idempotent"):
+            is_own = False  # all locks share one signature, and connect's keep is for stocks
         if outcomes.get(option) == "dropped" and not is_own and does_not_apply(maker, option):
             del outcomes[option]
 

@@ -42,6 +42,19 @@ def other_types(worker):
     worker.count_block(worker.lock("Semaphore", permits=2))
 
 
+@row("a nested `with` on Redis")
+def nested(worker, **options):
+    lock = worker.lock("ReentrantLock", **options)
+    worker.do(lock.acquire)
+    worker.count_block(lock)
+    worker.do(lock.release)
+
+
+@row("a nested `with`, with `confirm_reentry=False`")
+def nested_locally(worker):
+    nested(worker, confirm_reentry=False)
+
+
 @row(ON_A_QUORUM)
 def quorum(worker):
     worker.count_block(worker.lock("RedLock"))

@@ -197,8 +197,9 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
 
     given = dict(lock._init_arguments())
-    if given.get("confirm_release"):  # the default, which version 0.2.0 does not know
-        del given["confirm_release"]
+    for name in ("confirm_release", "confirm_reentry"):
+        if given.get(name):  # omit the default, so that versions without the option can load the pickle
+            del given[name]
     ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
     state = vars(lock).copy()  # another thread may use the lock
     changed = {name: value for name, value in state.items() if name not in ours or name in _CHANGEABLE}

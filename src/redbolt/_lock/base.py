@@ -52,7 +52,7 @@ __all__ = ["OPTIONS", "LockBase", "with_prefix_of"]
 OPTIONS = (
     "timeout", "sleep", "blocking", "thread_local", "raise_on_release_error", "prefix", "node_timeout",
     "engine", "max_handoffs", "local_queue", "waiting", "renew", "max_hold", "restart_grace", "fence",
-    "replicas", "replica_timeout", "replica_fsync", "confirm_release",
+    "replicas", "replica_timeout", "replica_fsync", "confirm_release", "confirm_reentry",
 )  # fmt: skip
 """The options of a profile, in the order in which the constructor lists them."""
 _PREFIX = OPTIONS.index("prefix")
@@ -135,6 +135,7 @@ class LockBase(ABC):
         replica_timeout: Seconds | None = None,
         replica_fsync: bool = False,
         confirm_release: bool = True,
+        confirm_reentry: bool = True,
         **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown or client is NOT_GIVEN or name is NOT_GIVEN:
@@ -142,7 +143,7 @@ class LockBase(ABC):
         options = (
             timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
-            replica_timeout, replica_fsync, confirm_release,
+            replica_timeout, replica_fsync, confirm_release, confirm_reentry,
         )  # fmt: skip
 
         # The native constructor sets up a lock whose nodes and options it has seen before.
@@ -175,6 +176,8 @@ class LockBase(ABC):
             given["expire_idle"] = vars(self).get("_expire_idle", False)
             if self._layout_type is not StringLayout:
                 given["fence"] = True  # the type decides, so there is nothing to pass
+            if not self._layout_type.is_reentrant:
+                given["confirm_reentry"] = False  # this default is only meant for reentrant locks
             warn_of_unused(client, type(self), given)
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:

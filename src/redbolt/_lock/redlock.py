@@ -99,6 +99,7 @@ class QuorumLock(LockBase):
         replica_timeout: Seconds | None = None,
         replica_fsync: bool = False,
         confirm_release: bool = True,
+        confirm_reentry: bool = True,
         **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown:
@@ -106,8 +107,8 @@ class QuorumLock(LockBase):
         options = (
             timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
-            replica_timeout, replica_fsync, confirm_release, quorum, retry_count, retry_delay,
-            clock_drift_factor,
+            replica_timeout, replica_fsync, confirm_release, confirm_reentry, quorum, retry_count,
+            retry_delay, clock_drift_factor,
         )  # fmt: skip
 
         if not native.set_up_known(known, self, clients, name, options):

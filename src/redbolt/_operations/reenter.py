@@ -2,6 +2,8 @@
 
 The server receives the total number of holds, not an increment or decrement. So it does not matter whether an
 earlier command was lost or executed twice.
+
+With ``confirm_reentry=False``, a hold that needs no change to the lease is local: nothing is sent for it.
 """
 
 from __future__ import annotations
@@ -139,10 +141,15 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
     count = lease.count
     holds = lease.holds
     hold = _hold(lock, lease)
+    if not lock._lock_profile.options.confirm_reentry:
+        hold = _local_if_covered(hold, lease)
     try:
         lease._add_hold(hold)
-        if (yield from _reenter(lock, engine, lease, retry, deadline_ns)):
+        if hold.is_local or (yield from _reenter(lock, engine, lease, retry, deadline_ns)):
             if hold.on_lost is not None:
+                if lease.renewal is None:  # nothing monitors the expiry yet
+                    _, start_renewal = _wanted(lock, lease)
+                    start_renewal()
                 leases.report_loss(lease)
             return True
     except BaseException:
@@ -167,13 +174,37 @@ def _hold(lock: RedisLock, lease: Lease) -> Hold:
     return hold._replace(on_lost=lease._caller.listener(on_lost))
 
 
+def _covering_hold(lease: Lease, terms: Terms) -> Hold | None:
+    """Return an open hold whose lease length and renewal satisfy ``terms``, or None."""
+    for hold in reversed(lease.holds or ()):
+        granted = hold.terms
+        covers_renewal = not terms.renewed or (granted.renewed and granted.hold_ns >= terms.hold_ns)
+        if covers_renewal and granted.lease_ms >= terms.lease_ms:
+            return hold
+    return None
+
+
+def _local_if_covered(hold: Hold, lease: Lease) -> Hold:
+    """Return ``hold`` as a local hold if the lease is valid and satisfies its terms; otherwise unchanged."""
+    covering = _covering_hold(lease, hold.terms)
+    if covering is None or lease.length_ms < hold.terms.lease_ms or not lease.held:
+        return hold
+
+    until_ns = min(hold.until_ns, covering.until_ns)  # like the lease, max_hold does not restart
+    return Hold(hold.terms, until_ns, on_lost=hold.on_lost, is_local=True)
+
+
 def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
     """Release one of several holds: the one that was acquired on the terms of this lock.
 
     The server receives the total count, not a decrement, so it does not matter if this command is lost.
     """
-    lease._drop_hold(lock._lease_terms)
+    hold = lease._drop_hold(lock._lease_terms)
     if lease.held:
+        # After releases out of order, a local hold may be the one that determines the lease.
+        if hold is not None and hold.is_local and _covering_hold(lease, hold.terms) is not None:
+            return
+
         spec, start_renewal = _wanted(lock, lease)
         votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
         if votes.verdict != REFUSED:

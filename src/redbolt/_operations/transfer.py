@@ -81,6 +81,10 @@ def _apply_terms(lock: RedisLock, lease: Lease) -> None:
     """Have the agent renew or monitor an adopted lease as its new lock wants."""
     terms = lock._lease_terms
     until_ns = Hold.of(terms).until_ns
+    if terms.renewed and lease.holds:  # after a nested block, the lease returns to the terms of these holds
+        holds = [hold._replace(terms=terms, until_ns=until_ns) for hold in lease.holds]
+        lease._restore_holds(lease.count, holds)
+
     if lease.renewal is not None and (lease.renewed or not terms.renewed):
         lease.renewal.bound(until_ns)
         if until_ns != NEVER:

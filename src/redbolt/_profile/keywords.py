@@ -68,6 +68,7 @@ class LeaseKeywords(_Server, total=False):
     replica_timeout: Seconds | None
     replica_fsync: bool
     confirm_release: bool
+    confirm_reentry: bool
 
 
 class _Common(LeaseKeywords, total=False):

@@ -52,7 +52,8 @@ _LONGEST_DIALED_MS: Final = 3000  # TLS, redis-py's handshake and finding a prim
 _MAX_REPLICAS: Final = 1000
 _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
-_OF_OTHER_CLASSES: Final = frozenset(("keep", "log", "lock", "expire_idle"))  # of a stock, or a semaphore
+# Defaults of `connect` that apply only to stocks, semaphores or reentrant locks.
+_OF_OTHER_CLASSES: Final = frozenset(("keep", "log", "lock", "expire_idle", "confirm_reentry"))
 
 
 def node_limit(node: Node) -> float:
@@ -211,6 +212,7 @@ class LockOptions(NamedTuple):
             must have it on disk; None if none has to.
         errors: the classes that the lock raises.
         confirm_release: whether a release waits for its reply.
+        confirm_reentry: whether every nested acquire and release is sent to the server.
     """
 
     terms: Terms
@@ -225,6 +227,7 @@ class LockOptions(NamedTuple):
     replicas: ReplicaOptions | None
     errors: Errors
     confirm_release: bool
+    confirm_reentry: bool
 
     @classmethod
     def check(
@@ -278,4 +281,5 @@ class LockOptions(NamedTuple):
             replicas=replicas,
             errors=errors_for(nodes),
             confirm_release=check_bool(given["confirm_release"], "confirm_release"),
+            confirm_reentry=check_bool(given["confirm_reentry"], "confirm_reentry"),
         )

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
+from redbolt._base.log import warn_once
 from redbolt._base.redirects import redirects
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
 from redbolt._clients.sameness import aliases, rank_of, servers_of
@@ -135,6 +136,11 @@ def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
         raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
     if options.waiting == "queue" and not ((layout.has_queue or layout.side) and options.local_queue):
         raise ValueError("waiting='queue' needs local_queue=True, and is not for fair locks or latches")
+    if not options.confirm_reentry and not layout.is_reentrant:
+        warn_once(
+            "confirm_reentry has no effect on a lock that is not reentrant: leave it out, or use a"
+            " ReentrantLock"
+        )
     if layout.needs_release_reply:
         options = options._replace(confirm_release=True)
     if layout.has_fence or layout.hand_off is None:

@@ -34,13 +34,11 @@ class Lock(AsyncLock):
     threads and loops. If a signal handler raises an exception at the very end of a block, the lock is given
     up when the task ends.
 
+    Arguments not listed below are those of `redbolt.Lock`.
+
     Args:
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a client of redis-py or valkey-py,
             for threads or asyncio, whose settings are copied, or a `Node`.
-        name, timeout, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
-        retry, node_timeout,
-            engine, max_handoffs, local_queue, waiting, max_hold, restart_grace, fence, replicas,
-            replica_timeout, replica_fsync: as for `redbolt.Lock`.
         thread_local: True (the default): a lease belongs to the task that acquired it, and no other task
             can release it. False: the object has one current lease, which any task may release.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
@@ -75,12 +73,10 @@ class RedLock(QuorumLock, Lock):
 
         asyncio.run(main())
 
+    Arguments not listed below are those of `Lock`.
+
     Args:
         clients: the nodes, each as for `Lock`; an odd number is best.
-        name, timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error,
-        confirm_release, prefix, retry,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
-            replicas, replica_timeout, replica_fsync: as for `Lock`.
         node_timeout, quorum, retry_count, retry_delay, clock_drift_factor: as for `redbolt.RedLock`.
 
     Raises:

@@ -18,15 +18,14 @@ class ReentrantLock(AsyncLock):
     """A mutual exclusion lock on one server. The task that holds it may acquire it again, also with another
     object of the same server and name. The key has Redisson's layout; see `redbolt.ReentrantLock`.
 
+    Arguments not listed below are those of `Lock`, except ``fence``.
+
     Args:
-        client, name, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix,
-        retry, node_timeout,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas,
-            replica_timeout, replica_fsync: as for `Lock`.
         timeout: length of the lease in seconds, which restarts whenever the hold count changes; rounded up to
             whole milliseconds. None (the default) for 30 seconds, renewed every third of that while the
             task that holds it lives.
         thread_local: only True: a reentrant lock always belongs to a task.
+        confirm_reentry: as for `redbolt.ReentrantLock`.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
@@ -70,13 +69,12 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     """A `ReentrantLock` on a quorum of independent servers: the task that holds it can acquire it again, and
     it survives the loss of a minority. On each server the data is that of Redisson's RLock.
 
+    Arguments not listed below are those of `RedLock`, except ``fence``. For ``thread_local`` and
+    ``confirm_reentry``, see `ReentrantLock`.
+
     Args:
         clients: the nodes, as for `RedLock`.
         name: name of the lock.
-        timeout, sleep, blocking, blocking_timeout, raise_on_release_error, confirm_release, prefix, retry,
-        node_timeout,
-            engine, quorum, clock_drift_factor, max_handoffs, local_queue, waiting, renew, max_hold, on_lost,
-            restart_grace, replicas, replica_timeout, replica_fsync: as for `RedLock`.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

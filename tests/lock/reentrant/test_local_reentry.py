@@ -1,0 +1,231 @@
+"""With ``confirm_reentry=False``, nested holds are counted in the process."""
+
+import pickle
+import queue
+from functools import partial
+
+import pytest
+
+import redbolt
+from redbolt import LockError, LockLost
+from redbolt._base.log import warn_once
+from tests.support.actors import each_way
+from tests.support.clients import eventually, raw
+
+LEASE = 600
+
+
+@pytest.fixture
+def local(spot):
+    return partial(spot.lock, timeout=LEASE, confirm_reentry=False)
+
+
+def scripts_run(node):
+    stats = raw(node, "INFO", "commandstats")
+    return sum(entry["calls"] for name, entry in stats.items() if name.startswith("cmdstat_eval"))
+
+
+@each_way
+@pytest.mark.parametrize(
+    "kind", ["reentrant_lock", "reentrant_red_lock", "fenced_lock", "fair_lock", "read", "write"]
+)
+def test_nested_holds_send_nothing(actors, engine_kind, valkey, kind):
+    api = redbolt if actors.api == "threads" else redbolt.asyncio
+    factory = api.connect(valkey.url, engine=engine_kind, node_timeout=10, confirm_reentry=False)
+    is_side = kind in ("read", "write")
+    lock = getattr(factory.read_write_lock("name"), kind) if is_side else getattr(factory, kind)("name")
+    assert actors.do(lock.acquire)
+    before = scripts_run(valkey)
+
+    assert actors.do(lock.acquire)
+    assert actors.do(lock.acquire)
+    assert actors.do(lambda: lock.hold_count) == 3
+    actors.do(lock.release)
+    actors.do(lock.release)
+
+    assert scripts_run(valkey) == before
+    assert raw(valkey, "EXISTS", "name")
+    actors.do(lock.release)
+    assert not raw(valkey, "EXISTS", "name")
+
+
+@each_way
+def test_lease_is_not_restarted(local, clock):
+    with local() as lock:
+        clock(LEASE / 2)
+        with local(timeout=LEASE - 1):
+            assert lock.left() < LEASE / 2
+        assert lock.left() < LEASE / 2
+
+
+@each_way
+@pytest.mark.parametrize(
+    ("outer", "inner"),
+    [
+        ({}, {"timeout": 2 * LEASE}),
+        ({}, {"renew": True}),
+        ({"renew": True, "max_hold": 2 * LEASE}, {"renew": True}),
+    ],
+    ids=["longer lease", "renewal", "longer max_hold"],
+)
+def test_nested_lock_that_needs_more_contacts_server(spot, local, outer, inner):
+    with local(**outer) as lock:
+        with local(**inner):
+            assert spot.counts() == [2]
+        assert spot.counts() == [1]
+        assert lock.left() < LEASE
+        assert lock.lease.renewed == bool(outer)
+
+
+def test_same_max_hold_stays_local(spot, local):
+    lock = local(renew=True, max_hold=2 * LEASE)
+    with lock, lock:
+        assert spot.counts() == [1]
+
+
+def test_shortened_lease_is_restored_by_nested_lock(local):
+    with local() as lock:
+        lock.extend(60, replace_ttl=True)
+        with lock:
+            assert lock.left() > 60
+
+
+@each_way
+def test_server_counts_only_default_locks_in_mixed_nesting(spot, local):
+    default = spot.lock(timeout=LEASE)
+    with default, local():
+        with default, local():
+            assert (default.hold_count, spot.counts()) == (4, [2])
+        assert spot.counts() == [1]
+    assert spot.locks() == []
+
+
+@each_way
+def test_extension_outlasts_nested_block(spot, local):
+    with local() as lock:
+        with lock:
+            lock.extend(LEASE)
+        assert spot.counts() == [1]
+        assert lock.left() > LEASE
+        spot.lives(LEASE + 1, 2 * LEASE)
+
+
+def test_releases_out_of_order_keep_lock_and_end_renewal(spot, local):
+    outer, renewed, fixed = local(renew=True), local(timeout=300, renew=True), local(timeout=100)
+    for lock in outer, renewed, fixed:
+        assert lock.acquire()
+
+    outer.release()
+    assert spot.counts() == [1]
+    assert fixed.lease.renewed
+    renewed.release()
+    assert not fixed.lease.renewed
+    fixed.release()
+    assert spot.locks() == []
+
+
+@each_way
+def test_expired_lease_is_not_reentered(spot, local, clock):
+    lock = local()
+    assert lock.acquire()
+    spot.ask("DEL", "name")
+    spot.ask("HSET", "name", "another holder", 1)
+    clock(LEASE)
+
+    assert not lock.acquire(blocking=False)
+
+
+@each_way
+def test_expiry_calls_nested_on_lost_and_fails_nested_release(local, clock):
+    reasons = queue.SimpleQueue()
+    outer, inner = local(), local(on_lost=lambda lease, reason: reasons.put(reason))
+    assert outer.acquire()
+    assert inner.acquire()
+
+    clock(LEASE)
+
+    assert reasons.get(timeout=20) == "it ran out"
+    with pytest.raises(LockLost):
+        inner.release()
+
+
+@each_way
+def test_deleted_key_is_reported_by_final_release(spot, local):
+    lock = local()
+    assert lock.acquire()
+    spot.ask("DEL", "name")
+    with lock:
+        assert lock.hold_count == 2
+
+    with pytest.raises(LockLost):
+        lock.release()
+
+
+def test_waiter_gets_lock_only_after_final_release(spot, local, background):
+    lock = local()
+
+    def wait():
+        with lock:
+            return lock.hold_count, spot.counts()
+
+    with lock:
+        with lock:
+            waiter = background.submit(wait)
+            eventually(lambda: lock._wait_queue.waiters)
+        assert lock.owned()
+    assert waiter.result(60) == (1, [1])
+
+
+def test_transaction_commits_only_if_nested_holds_are_released(spot, local):
+    lock = local()
+    with lock.transaction("data") as transaction, lock:
+        transaction.set("data", "first")
+    with pytest.raises(LockError, match="not released"), lock.transaction("data"):
+        lock.acquire()
+
+    assert spot.ask("GET", "data") == b"first"
+    assert spot.counts() == []
+
+
+def test_default_of_connect_reaches_reentrant_decorator_and_causes_no_warning(spot, caplog):
+    warn_once.cache_clear()
+    factory = redbolt.connect(spot.node.url, confirm_reentry=False)
+    reentrant = factory.locked("name", lock_class=redbolt.ReentrantLock)
+
+    assert reentrant(reentrant(lambda: spot.counts()))() == [1]
+
+    factory.locked("plain")(lambda: None)()
+    factory.lock("plain")
+    factory.semaphore("permits", 2)
+    redbolt.Lock(factory, "plain")
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("kind", ["lock", "red_lock", "multi_lock"])
+def test_lock_that_is_not_reentrant_warns(valkey, caplog, kind):
+    redbolt.close()
+    warn_once.cache_clear()
+    getattr(redbolt.connect(valkey.url), kind)("name", confirm_reentry=False)
+    assert "confirm_reentry has no effect" in caplog.text
+
+
+def test_pickle_contains_option_only_if_it_is_set(spot, local):
+    assert b"confirm_reentry" not in pickle.dumps(spot.lock())
+    copy = pickle.loads(pickle.dumps(local()))
+    with copy, copy:
+        assert spot.counts() == [1]
+
+
+@pytest.mark.parametrize("confirm_reentry", [True, False])
+def test_adopted_lease_is_still_renewed_after_nested_block(spot, confirm_reentry):
+    fixed, renewed = spot.lock(), spot.lock(timeout=None, confirm_reentry=confirm_reentry)
+    assert fixed.acquire()
+    lease = fixed.lease
+    lease.hand_over()
+    renewed.adopt(lease)
+
+    with renewed:
+        pass
+
+    assert lease.renewed
+    renewed.release()
