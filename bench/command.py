@@ -54,21 +54,20 @@ OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
 """Without a command, any other option asks for the detailed tables."""
 COMMANDS = """\
 commands:
-  overview      should I switch? One screen, in 80 s. It is the default, and takes --nodes,
-                --engine, and if it is named also --json and --seconds (of a busy row; 4)
-  tables        all detailed tables of single locks; the default with any other option
-  usage         a new lock and name each time, as applications write it, and a rate limiter
-                beside its peers; half a minute. Its passes and slices are multiples of --passes
-                and --seconds
-  sales         transactions of 100 contenders beside a Lua script; half a minute, likewise
-  workers       processes sell one article, also behind gunicorn; four minutes, --quick seconds
+  overview      the main comparisons, in under two minutes (the default). Accepts --nodes and
+                --engine; if named, also --json, --rows and --seconds (scales all slices; default: 4)
+  tables        detailed tables for single locks (the default if any other option is given)
+  usage         a new lock object and name per call, and rate limiters; half a minute.
+                --passes and --seconds scale its passes and slices
+  sales         transactions by 100 contenders vs. a Lua script; half a minute, scaled like usage
+  workers       processes sell one item, also behind gunicorn; four minutes, or seconds with --quick
 
-commands with options of their own:
-  python -m bench switch --help        each way of switching from redis-py; confirm_release=False
-  python -m bench stock --help         many contenders for one lock
-  python -m bench handoff --help       how fast a lock is passed on
-  python -m bench renew --help         what it costs that leases are renewed
-  python -m bench instructions --help  what each usual line costs, counted by valgrind
+commands with their own options:
+  python -m bench switch --help        migration paths from redis-py; confirm_release=False
+  python -m bench stock --help         throughput of one contended lock
+  python -m bench handoff --help       hand-off latency from holder to waiter
+  python -m bench renew --help         the cost of lease renewal
+  python -m bench instructions --help  CPU instructions per call, counted by valgrind
 """
 
 
@@ -91,60 +90,66 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--rows",
         type=pattern,
         metavar="REGEX",
-        help='with a table: only the rows of redbolt whose "table: row" matches, and their peers',
+        help='run only the redbolt rows whose "table: row" matches, and their peers; '
+        "with overview, only the sections whose name in the progress messages matches",
     )
-    add("--quick", action="store_true", help="the tables in about a minute; without it about seven")
+    add("--quick", action="store_true", help="run the tables in about one minute instead of seven")
     add(
         "--peers",
         action="store_true",
-        help="more peers, each installed below build/peers when first needed; one that is missing ends the "
-        "run, with --quick it is left out",
+        help="also measure more libraries, installed in build/peers on first use; "
+        "an unavailable library is an error, or is skipped with --quick",
     )
     add(
         "--asyncio",
         nargs="*",
         choices=aio.GROUPS,
         metavar="|".join(aio.GROUPS),
-        help="tasks instead of threads: cycles of one, of many, and many for one lock; about eight minutes "
-        "in all, --quick two. Its peers are installed as those of --peers are, and always run",
+        help="benchmark asyncio: one task, many tasks, and a contended lock; about eight minutes, or two "
+        "with --quick. Implies --peers",
     )
     add(
         "--types",
         action="store_true",
-        help="cycles of every type of lock, beside those of Redisson; about five minutes, --quick two. "
-        "Redisson needs Java and Maven; with --quick it is left out where these are missing",
+        help="compare each lock type with Redisson; about five minutes, or two with --quick. "
+        "Redisson needs Java and Maven; --quick skips it if they are missing",
     )
     add(
         "--zookeeper",
         action="store_true",
-        help="cycles on one server, on a quorum, and on one and three ZooKeeper servers; about two minutes",
+        help="compare Lock and RedLock with one and three ZooKeeper servers; about two minutes",
     )
     add(
         "--sql",
         action="store_true",
-        help="cycles on PostgreSQL and MariaDB, beside their bare statements and peers; about two minutes",
+        help="compare PostgreSQL and MariaDB locks with raw SQL and other libraries; about two minutes",
     )
     add(
         "--ways",
         action="store_true",
-        help="cycles over TLS, by Sentinel, in a cluster and with latency; about two minutes",
+        help="measure TLS, Sentinel, cluster and added round-trip time; about two minutes",
     )
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
     add("--nodes", nargs="+", metavar="URL", help="standalone primaries; one-node rows use the first")
-    add("--unix", action="store_true", help="reach the throwaway servers by unix sockets")
+    add("--unix", action="store_true", help="connect to the embedded servers over Unix sockets")
     add(
         "--pin",
         choices=HOW,
-        help="servers on other cores (apart), all on one core (together), as the system "
-        "likes (free), or what suits each scenario (best); default: best, on throwaway servers",
+        help="CPU pinning: servers on separate cores (apart), all on one core (together), none (free), "
+        "or chosen per scenario (best); default: best, with embedded servers",
     )
     add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
-    add("--seconds", type=float, metavar="S", help=f"a slice; {FULL.seconds}; quick: {QUICK.seconds}")
+    add(
+        "--seconds",
+        type=float,
+        metavar="S",
+        help=f"slice length; default: {FULL.seconds}; quick: {QUICK.seconds}",
+    )
     add(
         "--cycles",
         type=int,
         metavar="N",
-        help="most cycles in a slice, and no workers; default: as many as fit",
+        help="maximum lock cycles per slice; skips the worker tables; default: no limit",
     )
     add(
         "--json",
@@ -157,17 +162,17 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--plot",
         metavar="FILE.svg",
         type=Path,
-        help="draw how the durations of the cycles are distributed; with workers: their sales and fairness",
+        help="plot the latency distribution, or with workers, sales and fairness",
     )
     args = parser.parse_args(argv)
     given = {name for name, value in vars(args).items() if value != parser.get_default(name)}
-    if args.tables == "overview" and (unknown := given - OF_OVERVIEW - {"json", "seconds"}):
+    if args.tables == "overview" and (unknown := given - OF_OVERVIEW - {"json", "seconds", "rows"}):
         parser.error(f"overview does not take --{min(unknown)}")
     args.is_overview = args.tables == "overview" or (not args.tables and given <= OF_OVERVIEW)
     if args.tables in ("overview", "tables"):
         args.tables = None
-    if args.rows and not args.tables:
-        parser.error("--rows is for `python -m bench usage`, `sales` and `workers`")
+    if args.rows and not (args.tables or args.is_overview):
+        parser.error("--rows is for `python -m bench overview`, `usage`, `sales` and `workers`")
     others = args.peers, args.types, args.zookeeper, args.sql, args.ways, args.asyncio is not None
     if args.tables and any(others):
         parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --sql, --ways, --asyncio")
@@ -178,7 +183,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     if args.cycles and args.tables == "workers":
         parser.error("workers sell for a time: give --seconds instead of --cycles")
     if args.unix and args.nodes:
-        parser.error("--unix is for the throwaway servers; give --nodes unix:// URLs")
+        parser.error("--unix is for the embedded servers; give --nodes unix:// URLs")
     if args.types + args.zookeeper + args.sql + args.ways + (args.asyncio is not None) > 1:
         parser.error("--types, --zookeeper, --sql, --ways and --asyncio are different runs")
     if any(value is not None and value <= 0 for value in (args.passes, args.seconds, args.cycles)):
@@ -317,7 +322,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
             if cores and pin and scenario.fastest:
                 how = scenario.fastest if pin == "best" else pin
                 cores.pin(how)
-                scenario.title += f" ({'cores as they come' if how == 'free' else f'pinned {how}'})"
+                scenario.title += f" ({'not pinned' if how == 'free' else f'pinned {how}'})"
             progress.begin(scenario.title)
             try:
                 results.append(scenario.outcome(progress.step))
@@ -349,9 +354,8 @@ def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
     if args.engine != "both":
         os.environ["REDBOLT_ENGINE"] = args.engine
     try:
-        return command.run(
-            args.nodes or (), (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS, args.json, argv
-        )
+        scale = (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS
+        return command.run(args.nodes or (), scale, args.rows, args.json, argv)
     except (redis.RedisError, RuntimeError) as error:  # a server has refused or failed, or a worker says so
         raise environments.Unavailable(" ".join(str(error).split())) from error
 

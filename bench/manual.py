@@ -35,7 +35,7 @@ RUNS = {
     "ways": f"--ways --engine native {PLAN}",
     "sql": "--sql --passes 12 --seconds 0.15",
     "server": "instructions --rows ^server:",
-    "workers": "workers --passes 2 --seconds 2 --rows ^32|away|:.(Lock|Stock.take)$ --plot workers.svg",
+    "workers": "workers --passes 2 --seconds 2 --rows ^32|RTT|:.(Lock|Stock.take)$ --plot workers.svg",
 }
 TRIALS = {"overview": "--seconds 0.4", "switch": "--passes 1 --seconds 1", "server": ""}
 """The options for ``--trial``, where they differ from those of the other runs."""
@@ -54,12 +54,12 @@ ON_DATABASES = {
 """The rows of ``--sql``, and their labels in the manual."""
 ON_THE_SERVER = {
     "script": "Lua script, no lock",
-    "script with an id": "Lua script with an id",
-    "take": "`Stock.take` with an id",
-    "take beside a reservation": "the same, if the article has a reservation",
+    "script with an id": LUA_WITH_ID,
+    "take": "`Stock.take` with an order id",
+    "take beside a reservation": "the same, if the item has a reservation",
     "take, log": "the same, with `log=`",
-    "take, customer": "the same, with a limit for the customer",
-    "sold out": "the same, if the article is sold out",
+    "take, customer": "the same, with a per-customer limit",
+    "sold out": "the same, if the item is sold out",
     "reserve and confirm": "`Stock.reserve` and `confirm`, together",
     "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
 }
@@ -135,20 +135,14 @@ def usage_tables() -> Iterator[str]:
 
 
 def workers() -> str:
-    """Return the table of the sales of many processes, without those on the screen of ``make bench``."""
-    beside, away, behind_gunicorn = (
-        rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")
-    )
-    on_screen = {row["name"] for row in front_page.section(read("overview"), "Sales a second")["rows"]}
+    """Return the table of multi-process sales. Each column is one interleaved measurement."""
+    columns = [rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")]
 
     def cell(row: Mapping[str, Any]) -> str:
         return f"{row['sales']:,.0f} ({row['share']:.0%})"
 
-    body = []
-    for name, row in beside.items():
-        distant = "[above](#over-a-network)" if name.removesuffix(" lock") in on_screen else cell(away[name])
-        body.append((name, cell(row), distant, cell(behind_gunicorn[name])))
-    head = "sales per second (fairness)", "32 workers", "16 workers, 0.5 ms away", "32 gunicorn workers"
+    body = ((name, *(cell(column[name]) for column in columns)) for name in columns[0])
+    head = "sales per second (fairness)", "32 workers", "16 workers, +0.5 ms RTT", "32 gunicorn workers"
     return markdown(head, body)
 
 
@@ -184,7 +178,7 @@ def server_costs() -> str:
     }
     unit = costs[LUA_WITH_ID]
     body = ((label, f"{cost:,}", f"{cost / unit:.1f}") for label, cost in costs.items())
-    return markdown(("one sale", "instructions", "cost vs. the script with an id"), body)
+    return markdown(("one sale", "instructions", "cost vs. the script with an order id"), body)
 
 
 def databases() -> str:
@@ -243,7 +237,7 @@ def circumstances() -> str:
 
 def origin(old: str, only_overview: bool) -> str:
     """Return the paragraph that says which run the figures are from, in the place of the ``old`` one."""
-    text = f"All figures of this page and of the README are from one run, {circumstances()}"
+    text = f"All figures on this page and in the README are from one run, {circumstances()}"
     if only_overview:
         of_tables = " ".join(old.split()).rpartition(" run, ")[2]
         text = f"The first section and the README are from one run, {circumstances()}"

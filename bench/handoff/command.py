@@ -58,22 +58,25 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--between", choices=(*BETWEEN, "both"), default="both", help="default: both")
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
     add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
-    add("--samples", type=int, metavar="N", help=f"in a slice; {FULL.limit}; quick: {QUICK.limit}")
+    add("--samples", type=int, metavar="N", help=f"per slice; default: {FULL.limit}; quick: {QUICK.limit}")
     add(
-        "--seconds", type=float, metavar="S", help=f"most for a slice; {FULL.seconds}; quick: {QUICK.seconds}"
+        "--seconds",
+        type=float,
+        metavar="S",
+        help=f"maximum slice length; default: {FULL.seconds}; quick: {QUICK.seconds}",
     )
     add("--quick", action="store_true", help="fewer and shorter slices")
     add(
         "--peers",
         action="store_true",
-        help="more peers, between processes, each installed below build/peers when first needed; one that "
-        "is missing ends the run, with --quick it is left out",
+        help="also measure more libraries (between processes), installed in build/peers on first use; "
+        "an unavailable library is an error, or is skipped with --quick",
     )
     add(
         "--pin",
         choices=HOW[1:],
-        help="servers on other cores than both contenders (apart), all on one core (together), or as the "
-        "system likes (free); default: together, where the system can",
+        help="CPU pinning: servers and contenders on separate cores (apart), all on one core (together), "
+        "or none (free); default: together, where supported",
     )
     add(
         "--json",

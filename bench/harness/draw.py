@@ -133,7 +133,7 @@ def figure(data: dict[str, Any]) -> Any:
     def say(text: str, inches: float, **how: Any) -> None:
         drawn.text(0.025, 1 - inches / total, text, va="top", **how)
 
-    say("How long it takes to acquire and release a free lock", 0.2, size=14, weight="bold")
+    say("Time to acquire and release an uncontended lock", 0.2, size=14, weight="bold")
     say(f"Further left is faster. Measured on {machine(data)}.", 0.55, color=FAINT)
     legend = (
         "The shapes show how often each duration occurred. Thick line: median. Bar: 99th percentile. "
@@ -167,7 +167,7 @@ def sales_figure(data: dict[str, Any]) -> Any:
         axes.grid(color=GRID, lw=0.8)
         axes.spines[["right", "top"]].set_visible(False)
     drawn.legend(loc="outside lower center", ncols=3, frameon=False)
-    drawn.text(0.01, 0.97, "Many workers sell one article", va="top", size=14, weight="bold")
+    drawn.text(0.01, 0.97, "Many workers sell one item", va="top", size=14, weight="bold")
     drawn.text(0.01, 0.905, f"Higher is better. Measured on {machine(data)}.", va="top", color=FAINT)
     return drawn
 
@@ -213,11 +213,11 @@ def overview_figure(data: dict[str, Any]) -> Any:
             bars(drawn.add_axes((*place, BAR_PLOT / wide, rows / total)), one)
         top += height
 
-    names = {"ours": "redbolt", "peer": "other libraries", "limit": "the bare commands, sent from C"}
+    names = {"ours": "redbolt", "peer": "alternatives", "limit": "the bare commands, sent from C"}
     key = [Patch(color=TINTS[kind], label=name) for kind, name in names.items()]
     drawn.legend(handles=key, loc="upper center", ncols=3, frameon=False, fontsize=10.5)
     foot = (
-        "Shorter is better, except for sales. A broken bar is too long for its panel.\n"
+        "Shorter is better, except for sales. A broken bar is truncated. +RTT: added round-trip time.\n"
         f"Fair: sales of the slowest process ÷ those of the fastest. Measured on {machine(data)}."
     )
     say(foot, MARGIN, top + 0.2, size=8.5, color=FAINT, linespacing=1.5)

@@ -1,4 +1,4 @@
-"""Counts the client's rows: one Python process under callgrind runs them all, against an ordinary server."""
+"""Counts the client's rows: one Python process under callgrind runs them all, against ordinary servers."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from redbolt._base.clock import NEVER
 from redbolt._pure import engine as pure
 from redbolt.local import LocalNodes
 
+SERVERS = 5
+"""Only the RedLock row uses more than the first."""
 WARM_UP = 80
 """Calls before the count: they connect, load scripts, and let the interpreter specialize its code."""
 BATCHES = 5
@@ -49,8 +51,9 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
             for row in rows
         }
 
-    with LocalNodes(start_timeout=120) as (node,):
-        command = [*valgrind, *program, node.url, *(row.name for row in rows)]
+    with LocalNodes(SERVERS, start_timeout=120) as nodes:
+        urls = ",".join(node.url for node in nodes)
+        command = [*valgrind, *program, urls, *(row.name for row in rows)]
         with subprocess.Popen(command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL) as process:
             try:
                 yield result
@@ -71,10 +74,10 @@ def _run(row: Row, shop: Shop, calls: int) -> None:
         row.run(shop)
 
 
-def main(library: str, url: str, *names: str) -> None:
+def main(library: str, urls: str, *names: str) -> None:
     """Run the rows, with one dump for each batch."""
     switch = ctypes.PyDLL(library)
-    shop = Shop(url)
+    shop = Shop(*urls.split(","))
     pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often take a connection for idle
     gc.freeze()  # a full collection would cost as much as hundreds of calls
     switch.start()
@@ -84,7 +87,7 @@ def main(library: str, url: str, *names: str) -> None:
         row.add_package()
         shop.restock()
         gc.collect()
-        with contending(row, url):
+        with contending(row, shop.url):
             _run(row, shop, WARM_UP)
             for _ in range(BATCHES):
                 switch.zero()

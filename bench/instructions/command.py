@@ -1,4 +1,4 @@
-"""``python -m bench instructions``: counts what each usual line costs the client and the server.
+"""``python -m bench instructions``: counts client and server CPU instructions for typical calls.
 
 valgrind counts instructions, so a figure is the same on a busy machine as on a quiet one. It differs
 between builds of Python and of the server, so each is also given as a share of a peer's in the same run.
@@ -48,7 +48,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--profile",
         type=one_row,
         metavar="ROW",
-        help="say where the instructions of one row go, such as 'client: Lock'",
+        help="profile one row by function, such as 'client: Lock'",
     )
     add(
         "--check",

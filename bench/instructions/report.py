@@ -1,4 +1,4 @@
-"""What the meter prints: its table, its figures as JSON, and the profile of a row."""
+"""Output of the instruction-count benchmark: the table, the JSON and a row's profile."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rows of the meter: what each one calls, and which peer it is compared with."""
+"""The rows of the instruction-count benchmark: what each calls, and the peer that it is compared with."""
 
 from __future__ import annotations
 
@@ -50,11 +50,12 @@ def add_one(tx: Any) -> None:
 
 
 class Shop:
-    """What the rows use: a client of one server, goods that never run out, and names that never repeat."""
+    """What the rows use: clients, items that never run out, and names that never repeat."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *other_urls: str) -> None:
         self.url = url
         self.client = connect(url)
+        self.clients = [self.client, *map(connect, other_urls)]
         self.names = map("name:{:06}".format, itertools.count())
         self.loop = asyncio.new_event_loop()
 
@@ -78,6 +79,15 @@ class Shop:
         """Return a lock with a new name."""
         return kind(self.client, next(self.names), *arguments, node_timeout=TIMEOUT, **options)
 
+    def new_redlock(self) -> redbolt.RedLock:
+        return redbolt.RedLock(self.clients, next(self.names), node_timeout=TIMEOUT)
+
+    def nest(self, **options: Any) -> None:
+        """Run a block of a new reentrant lock that contains one nested block."""
+        lock = self.new(redbolt.ReentrantLock, **options)
+        with lock:
+            enter_and_leave(lock)
+
     def new_stock(self, **options: Any) -> redbolt.Stock:
         return redbolt.Stock(self.client, node_timeout=TIMEOUT, **options)
 
@@ -100,8 +110,8 @@ class Shop:
         with lock.transaction(SOLD) as tx:
             add_one(tx)
 
-    def take(self, stock: Any, article: str = "chair") -> Any:
-        return stock.take({article: 1}, id=next(self.names))
+    def take(self, stock: Any, item: str = "chair") -> Any:
+        return stock.take({item: 1}, id=next(self.names))
 
     def take_for_customer(self) -> None:
         order = next(self.names)
@@ -189,6 +199,9 @@ _ROWS = [
     Row(CLIENT, "Lock, pure", _with(lambda shop: shop.new(engine="pure")), _LOCK),
     Row(CLIENT, "Lock, fence", _with(lambda shop: shop.new(fence=True)), _LOCK),
     Row(CLIENT, "ReentrantLock", _with(lambda shop: shop.new(redbolt.ReentrantLock)), _LOCK),
+    Row(CLIENT, "nested block", Shop.nest, _LOCK),
+    Row(CLIENT, "nested block, unconfirmed", lambda shop: shop.nest(confirm_reentry=False), _LOCK),
+    Row(CLIENT, "RedLock", _with(Shop.new_redlock), _LOCK),
     Row(CLIENT, "read lock", _with(lambda shop: shop.new(redbolt.ReadWriteLock).read), _LOCK),
     Row(CLIENT, "Semaphore", _with(lambda shop: shop.new(redbolt.Semaphore, 10)), _LOCK),
     Row(CLIENT, "MultiLock of three", _with(_three_locks), _LOCK),

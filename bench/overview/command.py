@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 import redis
 from rich.console import Console
-from rich.progress import Progress
 
 import redbolt
 from bench.harness import environments
@@ -27,29 +28,27 @@ from redbolt.local import LocalNodes
 __all__ = ["run"]
 
 DELAY = 0.0005  # seconds
-FOOT = "Short bars are better, except for sales. `python -m bench --help` lists the detailed tables."
+FOOT = "Shorter is better, except for sales. +RTT: added round-trip time. More: `python -m bench --help`."
+
+Steps = dict[str, Callable[[], Section]]
+"""The function that measures each section, by the name that progress messages and ``--rows`` use."""
 
 
-def run(urls: Sequence[str], scale: float, json_to: str | None, argv: Sequence[str]) -> int:
+def run(
+    urls: Sequence[str], scale: float, only: re.Pattern[str] | None, json_to: str | None, argv: Sequence[str]
+) -> int:
     """Measure and print the overview. Without ``urls`` it starts servers. ``scale`` stretches each slice."""
-    errors = Console(stderr=True)
     with ExitStack() as stack:
-        progress = stack.enter_context(
-            Progress(console=errors, transient=True, disable=not errors.is_terminal, refresh_per_second=2)
-        )
-        task = progress.add_task("measuring", total=Run.steps(len(urls)))
-        measuring = Run(
-            f"redbolt-bench:{os.urandom(6).hex()}:", _peer(), scale, lambda: progress.advance(task)
-        )
-
+        measuring = Run(f"redbolt-bench:{os.urandom(6).hex()}:", _peer(), scale)
         if urls:
             stack.enter_context(_cleaned(urls, measuring.prefix))
-            sections = _on_own_servers(measuring, urls)
+            steps = _on_own_servers(measuring, urls)
         else:
             nodes = stack.enter_context(LocalNodes(5))
             urls = [node.url for node in nodes]
             stack.callback(redbolt.close)
-            sections = _on_embedded_servers(measuring, nodes, stack)
+            steps = _on_embedded_servers(measuring, nodes, stack)
+        sections = _measure(steps, only)
         top = head(urls, "", "", argv)
 
     lines = f"redbolt {top['redbolt']}; {top['python']}; {top['servers'].partition(';')[0]}", top["machine"]
@@ -66,36 +65,63 @@ def _peer() -> str:
         return ""
 
 
-def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) -> list[Section]:
+def _measure(steps: Steps, only: re.Pattern[str] | None) -> list[Section]:
+    """Measure the selected sections, and announce each on stderr."""
+    names = [name for name in steps if only is None or only.search(name)]
+    if not names:
+        raise environments.Unavailable(f"--rows matches none of the sections: {'; '.join(steps)}")
+
+    sections = []
+    for number, name in enumerate(names, 1):
+        print(f"bench: measuring {number}/{len(names)}: {name}", file=sys.stderr, flush=True)
+        sections.append(steps[name]())
+    return sections
+
+
+def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) -> Steps:
     urls = [node.url for node in nodes]
     distant = delayed(stack, DELAY, [str(node.port) for node in nodes])
-    away = f"{DELAY * 1000} ms away"
+    near, far = "on loopback", f"+{DELAY * 1000} ms RTT"
 
-    with ExitStack() as pinned:  # waking an idle core can cost more than a round trip
-        if can_pin():
-            pinned.enter_context(closing(Cores(urls))).pin("together")
-        near = measuring.free_lock(urls[0], "on loopback", 0)
-        quorum = measuring.quorum(urls, nodes[-1])
-    quorum.title += ", on loopback"
-    return [
-        near,
-        measuring.free_lock(distant[0], away, WORK),
-        measuring.occasional_lock(distant[0], away),
-        quorum,
-        measuring.distant_quorum(distant, away),
-        measuring.busy_lock(distant[0], away),
-        measuring.sales(distant[0], away),
-    ]
+    def pinned(measure: Callable[..., Section], *arguments: object) -> Section:
+        with ExitStack() as pinning:  # waking an idle core can cost more than a round trip
+            if can_pin():
+                pinning.enter_context(closing(Cores(urls))).pin("together")
+            return measure(*arguments)
+
+    return {
+        "uncontended lock on loopback": partial(pinned, measuring.uncontended_lock, urls[0], near, 0),
+        "uncontended lock": partial(measuring.uncontended_lock, distant[0], far, WORK),
+        "occasional lock": partial(measuring.occasional_lock, distant[0], far),
+        "nested blocks": partial(measuring.nested_blocks, distant[0], far, is_private=True),
+        "uncontended RedLock on loopback": partial(pinned, measuring.quorum, urls, near, nodes[-1]),
+        "uncontended RedLock": partial(measuring.distant_quorum, distant, far),
+        **_contended(measuring, distant, far),
+    }
 
 
-def _on_own_servers(measuring: Run, urls: Sequence[str]) -> list[Section]:
+def _on_own_servers(measuring: Run, urls: Sequence[str]) -> Steps:
     where = "on your server"
-    free = measuring.free_lock(urls[0], where, WORK)
-    occasional = measuring.occasional_lock(urls[0], where)
-    quorum = (
-        measuring.quorum(urls, None) if len(urls) > 1 else Section("A RedLock needs several URLs: not run")
-    )
-    return [free, occasional, quorum, measuring.busy_lock(urls[0], where), measuring.sales(urls[0], where)]
+    steps: Steps = {
+        "uncontended lock": partial(measuring.uncontended_lock, urls[0], where, WORK),
+        "occasional lock": partial(measuring.occasional_lock, urls[0], where),
+        "nested blocks": partial(measuring.nested_blocks, urls[0], where),
+        "uncontended RedLock": partial(measuring.quorum, urls, "from --nodes"),
+        **_contended(measuring, urls, where),
+    }
+    if len(urls) == 1:
+        steps["uncontended RedLock"] = partial(Section, "A RedLock needs several URLs: not run")
+        del steps["sales under a RedLock"]
+    return steps
+
+
+def _contended(measuring: Run, urls: Sequence[str], where: str) -> Steps:
+    return {
+        "wait for a contended lock": partial(measuring.contended_lock, urls[0], where),
+        "sales under a lock": partial(measuring.lock_sales, urls[0], where),
+        "sales under a RedLock": partial(measuring.quorum_sales, urls, where),
+        "sales without a lock": partial(measuring.stock_sales, urls[0], where),
+    }
 
 
 @contextmanager

@@ -10,9 +10,13 @@ __all__ = ["PANELS", "SPEED_TABLE", "WIDEST_RATIO", "panels", "section", "with_f
 
 Results = Mapping[str, Any]
 
-NEAR_QUORUM, DISTANT_QUORUM = "A free RedLock on 5 servers, on loopback", "A free RedLock on 5 servers, 0.5"
-NEAR_LOCK, DISTANT_LOCK = "A free lock, on loopback", "A free lock, 0.5"
-BUSY, SALES = "A busy lock", "Sales a second"
+NEAR_QUORUM = "Uncontended RedLock on 5 servers, on loopback"
+DISTANT_QUORUM = "Uncontended RedLock on 5 servers, +0.5"
+NEAR_LOCK, DISTANT_LOCK = "Uncontended lock, on loopback", "Uncontended lock, +0.5"
+CONTENDED = "Contended lock"
+LOCK_SALES = "Sales per second under a lock"
+QUORUM_SALES = "Sales per second under a RedLock"
+STOCK_SALES = "Sales per second without a lock"
 TUNED = "redis-py, sleep=0.005"
 
 SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
@@ -31,12 +35,14 @@ class Panel(NamedTuple):
 
 
 PANELS = (
-    Panel(DISTANT_QUORUM, "A free RedLock on 5 servers, 0.5 ms away", "Time to acquire and release"),
+    Panel(DISTANT_QUORUM, "Uncontended RedLock, 5 servers, +0.5 ms RTT", "Time to acquire and release"),
     Panel(NEAR_QUORUM, "The same on loopback", "Time to acquire and release", "redlock-py|RedLock"),
-    Panel(DISTANT_LOCK, "A free lock, 0.5 ms away", "Time to acquire and release"),
+    Panel(DISTANT_LOCK, "Uncontended lock, +0.5 ms RTT", "Time to acquire and release"),
     Panel(NEAR_LOCK, "The same on loopback", "Time to acquire and release"),
-    Panel(BUSY, "A busy lock, 0.5 ms away", "The wait, 99th percentile"),
-    Panel(SALES, "Sales of one article, 0.5 ms away", "Per second, by 16 processes; longer is better"),
+    Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
+    Panel(LOCK_SALES, "Sales under a lock, +0.5 ms RTT", "Per second, 16 processes; longer is better"),
+    Panel(QUORUM_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
+    Panel(STOCK_SALES, "Sales without a lock, +0.5 ms RTT", "Per second, 16 processes; both use order ids"),
 )
 
 
@@ -50,11 +56,13 @@ def with_figures(readme: str, results: Results) -> str:
     """Return a README, in any language, with new figures in its table of speeds."""
     [old] = SPEED_TABLE.findall(readme)
     figures = [
-        _free(results, DISTANT_QUORUM, "redlock-py", "RedLock"),
-        _free(results, NEAR_LOCK, "redis-py", "Lock"),
-        _free(results, DISTANT_LOCK, "redis-py", "Lock"),
-        _busy(results),
-        _sales(results),
+        _uncontended(results, DISTANT_QUORUM, "redlock-py", "RedLock"),
+        _uncontended(results, NEAR_LOCK, "redis-py", "Lock"),
+        _uncontended(results, DISTANT_LOCK, "redis-py", "Lock"),
+        _contended(results),
+        _sales(results, LOCK_SALES, "redis-py", "Lock"),
+        _sales(results, QUORUM_SALES, "redlock-py", "RedLock"),
+        _sales(results, STOCK_SALES, "Lua script", "Stock.take"),
     ]
 
     new = ""
@@ -72,23 +80,22 @@ def _factors(*ratios: float) -> str:
     return "<br>".join(f"{ratio:.0f}x" if ratio >= 10 else f"{ratio:.1f}x" for ratio in ratios)
 
 
-def _free(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+def _uncontended(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
     took = _values(results, title)
     return f"{peer}: {took[peer]:,.0f} µs", f"{took[ours]:,.0f} µs", _factors(took[peer] / took[ours])
 
 
-def _busy(results: Results) -> tuple[str, str, str]:
-    waits = _values(results, BUSY)
+def _contended(results: Results) -> tuple[str, str, str]:
+    waits = _values(results, CONTENDED)
     default, tuned, ours = waits["redis-py"], waits[TUNED], waits["Lock"]
     peers = f"redis-py: {default:,.0f} ms<br>`sleep=0.005`: {tuned:,.0f} ms"
     return peers, f"{ours:,.0f} ms", _factors(default / ours, tuned / ours)
 
 
-def _sales(results: Results) -> tuple[str, str, str]:
-    rates = _values(results, SALES)
-    peer, lock, stock = rates["redis-py"], rates["Lock"], rates["Stock.take"]
-    ours = f"`Lock`: {lock:,.0f}<br>`Stock`: {stock:,.0f}"
-    return f"redis-py: {peer:,.0f}", ours, _factors(lock / peer, stock / peer)
+def _sales(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+    rates = _values(results, title)
+    gain = _factors(rates[ours] / rates[peer]) if rates[peer] else "n/a"  # a trial's slices can be too short
+    return f"{peer}: {rates[peer]:,.0f}", f"{rates[ours]:,.0f}", gain
 
 
 def panels(results: Results) -> list[dict[str, Any]]:
@@ -101,7 +108,7 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
     rows = section(results, panel.section)["rows"]
     shown = [row for row in rows if row["value"] and re.fullmatch(panel.rows, row["name"])]
     values = [row["value"] for row in shown]
-    full_width = min(max(values), WIDEST_RATIO * min(values))
+    full_width = min(max(values, default=0), WIDEST_RATIO * min(values, default=0))
 
     return [
         {

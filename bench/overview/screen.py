@@ -41,12 +41,15 @@ class Section:
     title: str
     rows: list[Row] = field(default_factory=list)
     more_is_better: bool = False
+    compares_options: bool = False
+    """Whether all rows are redbolt's, so that the first row serves as the peer."""
 
 
 def verdict(section: Section, row: Row) -> str:
     """How a row of redbolt compares: with the best peer if it loses to that, and else with the first."""
-    peers = [each for each in section.rows if each.kind == "peer" and each.value]
-    if row.kind != "ours" or not row.value or not peers:
+    others = [each for each in section.rows if each.kind == "peer"]
+    peers = [each for each in (section.rows[:1] if section.compares_options else others) if each.value]
+    if row.kind != "ours" or not row.value or not peers or row in peers:
         return ""
 
     def lead_over(peer: Row) -> float:
@@ -90,9 +93,9 @@ def draw(console: Console, head: Sequence[str], sections: Sequence[Section], foo
 
 def _table(section: Section, can_draw: bool) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0))
-    for width in 32, 16, 17, 31:
+    for width in 32, 13, 20, 31:
         table.add_column(
-            width=width, no_wrap=True, justify="right" if width == 17 else "left", overflow="crop"
+            width=width, no_wrap=True, justify="right" if width == 20 else "left", overflow="crop"
         )
 
     longest = max(row.value or 0 for row in section.rows)
@@ -101,7 +104,7 @@ def _table(section: Section, can_draw: bool) -> Table:
         bar = (
             Bar(1, 0, share, color=COLOURS[row.kind])
             if can_draw
-            else Text("#" * max(round(16 * share), share > 0))
+            else Text("#" * max(round(13 * share), share > 0))
         )
         said = verdict(section, row)
         figure, remark = ("not run", row.text) if row.value is None else (row.text, said)

@@ -17,6 +17,7 @@ import redbolt
 from bench.baselines.baseline import Baseline
 from bench.harness import runner
 from bench.harness.runner import Plan, Slice, figures, interleave, order
+from bench.overview import nested
 from bench.overview.screen import Row, Section
 from bench.peers.in_process import RedlockPy
 from bench.switch import busy, occasional
@@ -33,7 +34,10 @@ OCCASIONAL_PASSES = 5
 BUSY_PASSES = 5
 BUSY_SECONDS = 4.0  # of each row, in all passes together
 SALES = Plan(passes=5, seconds=0.35)
-NO_PEER = "it could not be installed"
+QUORUM_SALES = Plan(passes=4, seconds=1.0)  # a slice spans several of redlock-py's 0.2 s backoffs
+QUORUM_WARM_UP = 0.3  # seconds; the initial collisions would count against redlock-py
+SALES_LABELS = {shop.REDIS_PY: "redis-py", shop.LUA_WITH_ID: "Lua script"}
+NO_PEER = "installation failed"
 
 
 @dataclass
@@ -43,16 +47,8 @@ class Run:
     prefix: str
     packages: str
     scale: float
-    step: Callable[[], None]
 
-    @staticmethod
-    def steps(servers: int) -> int:
-        """About how often `step` is called, with so many servers of the user, or 0 for embedded ones."""
-        timed_rows = {0: 17, 1: 5}.get(servers, 9)
-        slices = 5 * (BUSY_PASSES + SALES.passes)
-        return timed_rows * (LOCKS.passes + 1) + 30 * OCCASIONAL_PASSES + 8 * slices
-
-    def free_lock(self, url: str, where: str, pause: float) -> Section:
+    def uncontended_lock(self, url: str, where: str, pause: float) -> Section:
         with redis.Redis.from_url(url) as client:
             requests = partial(Requests, prefix=self.prefix, pause=pause)
             theirs = partial(client.lock, timeout=LEASE)
@@ -62,22 +58,41 @@ class Run:
                 requests("Lock", partial(redbolt.Lock, client)),
                 requests(f"Lock, {UNCONFIRMED}", partial(redbolt.Lock, client, confirm_release=False)),
             ]
-            return Section(f"A free lock, {where}: time for a `with`", self._timed(rows, [url]))
+            return Section(
+                f"Uncontended lock, {where}: time to acquire and release", self._timed(rows, [url])
+            )
 
     def occasional_lock(self, url: str, where: str) -> Section:
         """``scale`` changes the number of passes here, since the pause is what is measured."""
         passes = max(round(OCCASIONAL_PASSES * self.scale), 1)
-        slices = occasional.measure(url, f"{self.prefix}occasional:", passes, partial(self._steps, 30))
-        title = f"Workers that lock every {occasional.PAUSE} seconds, {where}: time for a `with`"
+        slices = occasional.measure(url, f"{self.prefix}occasional:", passes, _no_progress)
+        title = f"Workers that lock every {occasional.PAUSE} seconds, {where}: time to acquire and release"
         return Section(title, _rows(slices))
+
+    def nested_blocks(self, url: str, where: str, is_private: bool = False) -> Section:
+        """Round trips are counted only on a private server, because other traffic would inflate them."""
+        with redis.Redis.from_url(url) as client:
+            blocks = {
+                "default": partial(nested.block, client),
+                "confirm_reentry=False": partial(nested.block, client, confirm_reentry=False),
+            }
+            requests = [Requests(name, block, self.prefix, pause=WORK) for name, block in blocks.items()]
+            rows = _rows(interleave(requests, self._plan(LOCKS), _no_progress))
+            for row in rows:
+                if is_private and row.value:
+                    trips = nested.round_trips(client, partial(blocks[row.name], f"{self.prefix}nested"))
+                    row.text += f"; {trips} trips"
+
+        title = f"ReentrantLock with {nested.BLOCKS} nested blocks, {where}: total time"
+        return Section(title + ("; round trips" if is_private else ""), rows, compares_options=True)
 
     def distant_quorum(self, urls: Sequence[str], where: str) -> Section:
         with closing(RedlockPy(urls, f"{self.prefix}peer")) as peer:
             ours = Requests("RedLock", partial(redbolt.RedLock, urls), self.prefix, pause=WORK)
-            slices = interleave([peer, ours], self._plan(LOCKS), self.step)
-        return Section(f"A free RedLock on {len(urls)} servers, {where}", _rows(slices))
+            slices = interleave([peer, ours], self._plan(LOCKS), _no_progress)
+        return Section(f"Uncontended RedLock on {len(urls)} servers, {where}", _rows(slices))
 
-    def quorum(self, urls: Sequence[str], spare: LocalNode | None) -> Section:
+    def quorum(self, urls: Sequence[str], where: str, spare: LocalNode | None = None) -> Section:
         """``spare`` is a server that may be stopped."""
         with closing(RedlockPy(urls, f"{self.prefix}peer")) as peer:
             ours = partial(redbolt.RedLock, urls)
@@ -86,7 +101,7 @@ class Run:
                 Requests("RedLock", ours, self.prefix),
                 Requests(f"RedLock, {UNCONFIRMED}", partial(ours, confirm_release=False), self.prefix),
             ]
-            section = Section(f"A free RedLock on {len(urls)} servers", self._timed(rows, urls))
+            section = Section(f"Uncontended RedLock on {len(urls)} servers, {where}", self._timed(rows, urls))
 
         if spare is not None:
             spare.pause()
@@ -95,18 +110,18 @@ class Run:
                     interleave(
                         [Requests("RedLock, one server stopped", ours, self.prefix)],
                         self._plan(LOCKS),
-                        self.step,
+                        _no_progress,
                     )
                 )
             finally:
                 spare.resume()
             section.rows += [
-                Row("redlock-py, one server stopped", "peer", None, "it waits for that server"),
+                Row("redlock-py, one server stopped", "peer", None, "blocks on the stopped server"),
                 stopped,
             ]
         return section
 
-    def busy_lock(self, url: str, where: str) -> Section:
+    def contended_lock(self, url: str, where: str) -> Section:
         names = {
             busy.REDIS_PY: "peer",
             busy.TUNED: "peer",
@@ -117,11 +132,11 @@ class Run:
         measured = [name for name in names if self.packages or name != busy.PEER]
         seconds = BUSY_SECONDS * self.scale / BUSY_PASSES
         waits = busy.measure(
-            url, f"{self.prefix}busy", measured, BUSY_PASSES, seconds, self.packages, partial(self._steps, 8)
+            url, f"{self.prefix}busy", measured, BUSY_PASSES, seconds, self.packages, _no_progress
         )
 
         section = Section(
-            f"A busy lock, {where}, {busy.RATE} requests a second of 5 ms: the wait, median / 99th percentile"
+            f"Contended lock, {where}, {busy.RATE} requests/s, held for 5 ms: wait time, median / p99"
         )
         kind: Any
         for name, kind in names.items():
@@ -131,68 +146,82 @@ class Run:
             section.rows.append(Row(name.removeprefix("redbolt."), kind, wait and wait.p99, text, per_pass))
         return section
 
-    def sales(self, url: str, where: str) -> Section:
-        names = {
-            shop.REDIS_PY: "peer",
-            shop.PEER: "peer",
-            "Lock": "ours",
-            "transaction": "ours",
-            shop.TAKE: "ours",
-        }
+    def lock_sales(self, url: str, where: str) -> Section:
+        rows = self._sales([url], [shop.REDIS_PY, shop.PEER, "Lock", "transaction"], SALES)
+        return _sales_section("under a lock", where, rows)
+
+    def quorum_sales(self, urls: Sequence[str], where: str) -> Section:
+        rows = self._sales(urls, [shop.REDLOCK_PY, "RedLock"], QUORUM_SALES, QUORUM_WARM_UP)
+        return _sales_section(f"under a RedLock on {len(urls)} servers", where, rows)
+
+    def stock_sales(self, url: str, where: str) -> Section:
+        rows = self._sales([url], [shop.LUA_WITH_ID, shop.TAKE], SALES)
+        return _sales_section("without a lock, with an order id", where, rows)
+
+    def _sales(
+        self, urls: Sequence[str], names: Sequence[str], plan: Plan, warm_up: float = tables.WARM_UP
+    ) -> list[Row]:
+        """Measure these rows of `shop.Shop`, interleaved in the same worker processes."""
+        seconds = plan.seconds * self.scale
         passes: dict[str, list[Counter[int]]] = {
             name: [] for name in names if self.packages or name != shop.PEER
         }
-        store = shop.Shop([url], f"{self.prefix}stock:chair", {}, self.packages)
-        with ExitStack() as stack, redis.Redis.from_url(url) as client:
+        store = shop.Shop([*urls], f"{self.prefix}stock:chair", {}, self.packages)
+        with ExitStack() as stack, redis.Redis.from_url(urls[0]) as client:
             sell = pools.processes(stack, store, tables.DISTANT)
             client.set(store.stock, STOCK, ex=3600)
             for name in passes:
                 sell(name, 0)  # imports and connections
-            for number in range(SALES.passes):
+            for number in range(plan.passes):
                 for name in order(list(passes), number):
-                    passes[name].append(self._sell(sell, name, store.stock, client))
-                    self._steps(8)
-
-        title = f"Sales a second of one article, {tables.DISTANT} processes, {where}"
-        section = Section(title, more_is_better=True)
-        kind: Any
-        for name, kind in names.items():
-            section.rows.append(self._sales_row(name.removesuffix(" lock"), kind, passes.get(name, [])))
-        return section
-
-    def _sales_row(self, name: str, kind: Any, passes: Sequence[Counter[int]]) -> Row:
-        if not passes:
-            return Row(name, kind, None, NO_PEER)
-        rates = [sold.total() / (SALES.seconds * self.scale) for sold in passes]
-        totals = sum(passes, Counter[int]()).values()
-        share = min(totals) / max(totals) if len(totals) == tables.DISTANT else 0
-        return Row(name, kind, median(rates), f"{median(rates):,.0f}; {share:.0%} fair", rates)
-
-    def _sell(self, sell: pools.Sell, name: str, stock: str, client: Any) -> Counter[int]:
-        """Run one slice, and count the sales of each worker."""
-        client.set(stock, STOCK, ex=3600)
-        begin = time.monotonic() + tables.WARM_UP
-        end = begin + SALES.seconds * self.scale
-        sales = sell(name, end)
-        audit([sale.left for sale in sales], int(client.get(stock)))
-        return Counter(worker for worker, _, at in sales if begin <= at < end)
+                    passes[name].append(_sell(partial(sell, name), store.stock, client, warm_up, seconds))
+        return [_sales_row(name, passes.get(name, []), seconds) for name in names]
 
     def _timed(self, rows: Sequence[runner.Row], urls: Sequence[str]) -> list[Row]:
         """Measure rows beside the C baseline."""
         try:
             baseline = Baseline(urls, f"{self.prefix}baseline")
         except (OSError, ValueError):
-            missing = Row(Baseline.name, "limit", None, "it needs cc, and has no TLS")
-            return [*_rows(interleave(rows, self._plan(LOCKS), self.step)), missing]
+            missing = Row(Baseline.name, "limit", None, "needs cc; does not support TLS")
+            return [*_rows(interleave(rows, self._plan(LOCKS), _no_progress)), missing]
         with closing(baseline):
-            return _rows(interleave([*rows, baseline], self._plan(LOCKS), self.step))
+            return _rows(interleave([*rows, baseline], self._plan(LOCKS), _no_progress))
 
     def _plan(self, plan: Plan) -> Plan:
         return Plan(plan.passes, plan.seconds * self.scale)
 
-    def _steps(self, count: int) -> None:
-        for _ in range(count):
-            self.step()
+
+def _no_progress() -> None:
+    """Ignore a finished slice: the overview reports progress by section."""
+
+
+def _sell(
+    sell_until: Callable[[float], list[shop.Sale]], stock: str, client: Any, warm_up: float, seconds: float
+) -> Counter[int]:
+    """Run one slice, and count each worker's sales after the warm-up."""
+    client.set(stock, STOCK, ex=3600)
+    begin = time.monotonic() + warm_up
+    end = begin + seconds
+    sales = sell_until(end)
+    audit([sale.left for sale in sales], int(client.get(stock)))
+    return Counter(worker for worker, _, at in sales if begin <= at < end)
+
+
+def _sales_row(name: str, passes: Sequence[Counter[int]], seconds: float) -> Row:
+    label = SALES_LABELS.get(name, name)
+    kind: Any = "ours" if name in shop.OURS else "peer"
+    if not passes:
+        return Row(label, kind, None, NO_PEER)
+
+    rates = [sold.total() / seconds for sold in passes]
+    totals = sum(passes, Counter[int]()).values()
+    share = min(totals) / max(totals) if len(totals) == tables.DISTANT else 0
+    return Row(label, kind, median(rates), f"{median(rates):,.0f}; {share:.0%} fair", rates)
+
+
+def _sales_section(how: str, where: str, rows: list[Row]) -> Section:
+    title = f"Sales per second {how}, {where}: one item, {tables.DISTANT} processes"
+    return Section(title, rows, more_is_better=True)
 
 
 def _rows(slices: Mapping[str, Sequence[Slice]]) -> list[Row]:

@@ -58,28 +58,43 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("what", nargs="?", choices=("leases", "cycle", "both"), default="both", help="default: both")
     add("--leases", type=int, metavar="N", help=f"default: {NORM.leases:,}; quick: {QUICK.leases:,}")
-    add("--lease", type=float, metavar="S", help=f"how long one is; {NORM.lease_s:g}; {QUICK.lease_s:g}")
-    add("--seconds", type=float, metavar="S", help=f"to hold them; {NORM.seconds:g}; {QUICK.seconds:g}")
+    add(
+        "--lease",
+        type=float,
+        metavar="S",
+        help=f"lease duration; default: {NORM.lease_s:g}; quick: {QUICK.lease_s:g}",
+    )
+    add(
+        "--seconds",
+        type=float,
+        metavar="S",
+        help=f"hold time; default: {NORM.seconds:g}; quick: {QUICK.seconds:g}",
+    )
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
-    add("--passes", type=int, metavar="N", help=f"of the cycles; {FULL_PLAN.passes}; {QUICK_PLAN.passes}")
+    add(
+        "--passes",
+        type=int,
+        metavar="N",
+        help=f"lock cycle passes; default: {FULL_PLAN.passes}; quick: {QUICK_PLAN.passes}",
+    )
     add(
         "--slice",
         type=float,
         metavar="S",
-        help=f"seconds of cycles in a row; {FULL_PLAN.seconds}; {QUICK_PLAN.seconds}",
+        help=f"slice length; default: {FULL_PLAN.seconds}; quick: {QUICK_PLAN.seconds}",
     )
-    add("--quick", action="store_true", help="fewer and shorter leases, as many renewals a second; a minute")
+    add("--quick", action="store_true", help="fewer and shorter leases at the same renewal rate; one minute")
     add(
         "--peers",
         action="store_true",
-        help="also a peer that has a thread per lock, installed below build/peers when first needed; if it "
-        "is missing, the run ends, with --quick it is left out",
+        help="also measure a library with a thread per lock, installed in build/peers on first use; "
+        "if unavailable, it is an error, or is skipped with --quick",
     )
     add(
         "--pin",
         choices=HOW,
-        help="of the cycles: servers on other cores (apart), all on one core (together), as the system "
-        "likes (free), or what suits each (best); default: best, where the system can",
+        help="CPU pinning for lock cycles: servers on separate cores (apart), all on one core (together), "
+        "none (free), or chosen per scenario (best); default: best, where supported",
     )
     add(
         "--json",

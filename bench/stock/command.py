@@ -10,7 +10,7 @@ In most rows a contender holds the lock while it reads and writes the stock by r
 "transactions" it uses redbolt's transactions, and all threads or tasks of a process share one lock object.
 ``python -m bench sales`` compares both forms of transactions with a Lua script.
 
-Just before and after each run, C code acquires and releases a free lock as fast as it can. "x C baseline" is
+Just before and after each run, C code acquires and releases an uncontended lock in a loop. "x C baseline" is
 the rate of a row divided by the rate of these cycles. On one node a second table shows what one contender
 alone takes for a transaction, for an acquire and release, and for a block with redis-py calls.
 
@@ -70,28 +70,28 @@ Over the passes: deductions/s, x alone, x C baseline, median, max/median, "at ha
 of the work was done) and time max/median (of the times at which the contenders had sold their shares) are
 medians; starved, max, p99 wait, processes min/max (sales per contender) and the longest gap between two sales
 are of the worst pass; gave up and oversold are sums. "inf": most contenders had nothing.
-tries/grant: of the waiters by the network. C baseline: cycles of a free lock per second."""
+tries/grant: of the waiters by the network. C baseline: uncontended lock cycles per second."""
 JUDGED = "Targets: judged by the medians; starved by the worst pass."
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench stock", description=__doc__)
     add = parser.add_argument
-    add("--contenders", type=int, default=100, metavar="N", help="threads or tasks in all; default: 100")
-    add("--processes", type=int, default=1, metavar="P", help="that they are shared over; default: 1")
-    add("--work", type=int, metavar="M", help=f"deductions in all; default: {WORK}; quick: {QUICK_WORK}")
+    add("--contenders", type=int, default=100, metavar="N", help="total threads or tasks; default: 100")
+    add("--processes", type=int, default=1, metavar="P", help="worker processes; default: 1")
+    add("--work", type=int, metavar="M", help=f"total deductions; default: {WORK}; quick: {QUICK_WORK}")
     add("--nodes", type=int, choices=(1, 5), default=1, help="a Lock on one, a RedLock on 5; default: 1")
     add("--passes", type=int, metavar="K", help=f"runs of each row; default: {PASSES}; quick: {QUICK_PASSES}")
-    add("--limit", type=float, default=120.0, metavar="S", help="seconds a run may take; default: 120")
-    add("--even", action="store_true", help="a contender that has sold its share of the work leaves")
-    add("--stop", action="store_true", help="stop a node half-way, of 5; only with the rows that go on then")
+    add("--limit", type=float, default=120.0, metavar="S", help="timeout for each run; default: 120")
+    add("--even", action="store_true", help="stop each contender once it has sold an equal share")
+    add("--stop", action="store_true", help="stop one of 5 nodes halfway; skips rows that would block")
     add(
         "--peers",
         action="store_true",
-        help="more peers, each installed below build/peers when first needed; one that is missing ends the "
-        "run, with --quick it is left out",
+        help="also measure more libraries, installed in build/peers on first use; "
+        "an unavailable library is an error, or is skipped with --quick",
     )
-    add("--quick", action="store_true", help="less work, and once")
+    add("--quick", action="store_true", help="fewer deductions, in one pass")
     add("--targets", action="store_true", help="also show the project's own targets")
     args = parser.parse_args(argv)
     args.work = (QUICK_WORK if args.quick else WORK) if args.work is None else args.work

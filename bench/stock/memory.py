@@ -53,10 +53,10 @@ def sync(name: str) -> Callable[[redbolt.Stock], None]:
 def main() -> None:
     times = 10**6 / ORDERS
     rows = {
-        "a million orders of one article": times * megabytes(sell_one, deliver),
-        "with three articles and a new customer each": times * megabytes(sell_three, deliver),
+        "a million orders of one item": times * megabytes(sell_one, deliver),
+        "with three items and a new customer each": times * megabytes(sell_three, deliver),
         "and with a log that nobody trims": times * megabytes(sell_three, deliver, "changes"),
-        "hourly sets of 100,000 articles with ids, kept for 30 days": SYNCS
+        "hourly sets of 100,000 items with ids, kept for 30 days": SYNCS
         * megabytes(sync("next"), sync("first")),
     }
     for row, size in rows.items():

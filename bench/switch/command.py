@@ -27,7 +27,9 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
     parser.add_argument("--only", choices=("clients", "busy", "release"), help="one of the three tables")
     parser.add_argument("--passes", type=int, default=2, metavar="N", help="default: 2")
-    parser.add_argument("--seconds", type=float, default=6.0, metavar="S", help="of a busy row in a pass; 6")
+    parser.add_argument(
+        "--seconds", type=float, default=6.0, metavar="S", help="slice length of a contended row; default: 6"
+    )
     parser.add_argument("--json", type=json_file, metavar="FILE", help="write all figures; - for stdout")
     args = parser.parse_args(argv)
     if args.passes <= 0 or args.seconds <= 0:
@@ -36,17 +38,15 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def table_of_clients(speeds: dict[str, dict[str, float]]) -> Table:
-    table = Table(
-        "client", *shapes.WAYS, title="A free lock on loopback, times as fast as redis-py's", box=None
-    )
+    table = Table("client", *shapes.WAYS, title="Uncontended lock on loopback: speed vs. redis-py", box=None)
     for kind, row in speeds.items():
         table.add_row(kind, *(f"{row[way]:.2f}" if way in row else "" for way in shapes.WAYS))
     return table
 
 
 def table_of_waits(waits: dict[str, busy.Waits]) -> Table:
-    title = f"The wait in ms: {busy.RATE} requests a second, {busy.WORKERS} workers, {DELAY * 1000} ms away"
-    table = Table("lock", "median", "99th percentile", "times redis-py's", title=title, box=None)
+    title = f"Wait in ms: {busy.RATE} requests per second, {busy.WORKERS} workers, +{DELAY * 1000} ms RTT"
+    table = Table("lock", "median", "99th percentile", "p99 vs. redis-py", title=title, box=None)
     for row, each in waits.items():
         table.add_row(
             row, f"{each.median:.1f}", f"{each.p99:.0f}", f"{each.p99 / waits[busy.REDIS_PY].p99:.2f}"
@@ -55,7 +55,7 @@ def table_of_waits(waits: dict[str, busy.Waits]) -> Table:
 
 
 def table_of_releases(times: dict[str, float]) -> Table:
-    title = f"A free lock {DELAY * 1000} ms away"
+    title = f"Uncontended lock, +{DELAY * 1000} ms RTT"
     table = Table("lock", "microseconds", "speed", title=title, box=None)
     firsts: dict[str, float] = {}
     for row, time in times.items():

@@ -1,4 +1,4 @@
-"""Free locks after `install()` beside redis-py's, for a number of threads or greenlets on one client.
+"""Uncontended locks after `install()` vs. redis-py's, for a number of threads or greenlets on one client.
 
 python -m bench.switch.crowd --callers 1 --pool 15
 python -m gevent.monkey --module bench.switch.crowd --callers 64

@@ -48,7 +48,7 @@ MOST_OF_PLAIN = {
 """The targets of the other lines, as multiples of the time of a plain ``with`` or ``async with``."""
 NOTE = f"""\
 Rows that show code make a new lock with a new name each time, with default options and garbage collection on.
-redis-py's lock and its replacements get timeout={LEASE}. Sales go round {ARTICLES:,} articles. Each row is
+redis-py's lock and its replacements get timeout={LEASE}. Sales rotate over {ARTICLES:,} items. Each row is
 compared with the redis-py row above it."""
 
 Make = Callable[[str], Any]

@@ -53,7 +53,7 @@ def audit(remainders: list[int], left: int) -> None:
 
 
 class Sales(Table):
-    """All contenders of one process sell the same article."""
+    """All contenders of one process sell the same item."""
 
     note = NOTE
     fastest = "free"
@@ -67,7 +67,7 @@ class Sales(Table):
         self._remainders: list[int] = []
         self._stock = f"{setup.key()}:stock"
         self._options = {"engine": setup.engines[0]} if setup.forced else {}
-        super().__init__(setup, f"{contenders} contenders for one article")
+        super().__init__(setup, f"{contenders} contenders for one item")
         self._auditor = self.client()
 
     def forms(self) -> Iterator[Form]:

@@ -1,4 +1,4 @@
-"""What a worker process does: it sells one article, with a new lock object for each sale or with no lock."""
+"""What a worker process does: it sells one item, with a new lock object for each sale or with no lock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import importlib
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import count
@@ -14,16 +15,18 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import redis
+import redlock
 
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
 
-__all__ = ["LUA", "LUA_WITH_ID", "OURS", "PEER", "REDIS_PY", "RESERVE", "TAKE", "Sale", "Shop"]
+__all__ = ["LUA", "LUA_WITH_ID", "OURS", "PEER", "REDIS_PY", "REDLOCK_PY", "RESERVE", "TAKE", "Sale", "Shop"]
 
 TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
 OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
-LUA_WITH_ID = "Lua script with an id"
+LUA_WITH_ID = "Lua script with an order id"
+REDLOCK_PY = "redlock-py"
 LEASE = 30  # seconds, for the peers: redbolt's default
 SCRIPT_WITH_ID = """
 local before = redis.call('get', KEYS[2])
@@ -44,12 +47,23 @@ class Sale(NamedTuple):
     at: float
 
 
+@contextmanager
+def _redlock_py(manager: redlock.Redlock, name: str) -> Iterator[None]:
+    """Hold a redlock-py lock. `lock` gives up after three attempts, with its default backoff after each."""
+    while not (held := manager.lock(name, LEASE * 1000)):
+        pass
+    try:
+        yield
+    finally:
+        manager.unlock(held)
+
+
 @dataclass
 class Shop:
     """The ways to sell; also a WSGI application that takes the name of one as its query.
 
     Attributes:
-        urls: the servers. Only RedLock uses more than the first.
+        urls: the servers. Only RedLock and redlock-py use more than the first.
         stock: the key of the stock. Its last colon ends the prefix of `redbolt.Stock`.
         options: for the objects of redbolt.
         packages: the folder that has python-redis-lock. It uses the same redis-py as the other rows.
@@ -62,12 +76,12 @@ class Shop:
 
     @property
     def prefix(self) -> str:
-        """The part of the stock's key before the article."""
+        """The part of the stock's key before the item."""
         return self.stock[: self.stock.rindex(":") + 1]
 
     @property
     def orders(self) -> str:
-        """The beginning of the keys that `redbolt.Stock` and the script with an id keep beside the count."""
+        """The beginning of the keys that `redbolt.Stock` and the script with an order id create."""
         return f"redbolt_stock:{{{self.prefix}}}:"
 
     def forget_orders(self, client: redis.Redis) -> None:
@@ -82,13 +96,13 @@ class Shop:
         client: Any = clients[0]
         stock, name, sell = self.stock, f"{self.stock}:lock", partial(deduct, self.stock)
         lock = partial(redbolt.Lock, client, name, **self.options)
-        goods, article = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
+        goods, item = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
         ids = map(f"{os.getpid()}-{{}}".format, count())
         script_with_id = client.register_script(SCRIPT_WITH_ID)
         script_orders = f"{self.orders}script:"
 
         def reserve() -> int:
-            left = goods.reserve({article: 1}, id=(order := next(ids)))[article]
+            left = goods.reserve({item: 1}, id=(order := next(ids)))[item]
             goods.confirm(order)
             return left
 
@@ -105,6 +119,7 @@ class Shop:
             "ReentrantLock": partial(redbolt.ReentrantLock, client, f"{name}:reentrant", **self.options),
             "RedLock": partial(redbolt.RedLock, clients, f"{name}:quorum", **self.options),
             REDIS_PY: partial(client.lock, name, LEASE),
+            REDLOCK_PY: partial(_redlock_py, redlock.Redlock(clients), f"{name}:redlock-py"),
         }
         if self.packages:
             sys.path.append(self.packages)
@@ -112,7 +127,7 @@ class Shop:
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
-            TAKE: lambda: goods.take({article: 1}, id=next(ids))[article],
+            TAKE: lambda: goods.take({item: 1}, id=next(ids))[item],
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),

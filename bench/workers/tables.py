@@ -1,4 +1,4 @@
-"""``python -m bench workers``: worker processes of one thread sell the same article."""
+"""``python -m bench workers``: single-threaded worker processes sell the same item."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Workers(Scenario):
         self, setup: Setup, count: int, ours: Sequence[str] = OURS, delay: float = 0.0, http: bool = False
     ) -> None:
         kind = "gunicorn workers under HTTP load" if http else "workers" if count > 1 else "worker"
-        super().__init__(setup, f"{count} {kind}" + (f", {delay * 1000:g} ms away" if delay else ""))
+        super().__init__(setup, f"{count} {kind}" + (f", +{delay * 1000:g} ms RTT" if delay else ""))
         self.count, self.delay, self.http = count, delay, http
         self.few: Workers | None = None
         self.passes: dict[str, list[Measured]] = {}

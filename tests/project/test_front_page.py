@@ -44,9 +44,9 @@ def test_both_readmes_have_the_same_programs():
 
 
 def test_both_readmes_have_the_same_figures():
-    english, chinese = (re.findall(r"(?m)\| red[\w-]+: .*", read(page)) for page in READMES)
+    english, chinese = (re.findall(r"(?m)\| (?:red[\w-]+|Lua script): .*", read(page)) for page in READMES)
 
-    assert len(english) == 5
+    assert len(english) == 7
     assert english == chinese
 
 

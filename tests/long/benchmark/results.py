@@ -1,6 +1,6 @@
 """Stands in for a run of ``python -m bench.manual``.
 
-The overview is a short run, recorded on a busy machine. The other parts have made-up figures.
+The overview is a real run, recorded on a busy machine. The other parts have made-up figures.
 """
 
 import json
@@ -20,7 +20,7 @@ ROWS = {
         },
         "a granted call": {"a limiter": None},
     },
-    "workers": {title: {"update": None} for title in ("32 workers", "16 workers,", "32 gunicorn")},
+    "workers": {title: {"Stock.take": None} for title in ("32 workers", "16 workers,", "32 gunicorn")},
     "sales": {"100 contenders": {"a script": None, "update": "a script"}},
     "peers": {"one node": {"a lock": None}, "5 nodes": {"a RedLock": None}},
     "types": {"types of locks, one node": {"Redisson": None, "FairLock": "Redisson"}},

@@ -49,11 +49,13 @@ def test_a_run_gives_a_readme_its_figures(page, rewritten):
     [table] = front_page.SPEED_TABLE.findall(read(rewritten, page))
 
     assert [row.strip("| ").split(" | ")[2:] for row in table.splitlines()] == [
-        ["redlock-py: 12,266 µs", "1,906 µs", "6.4x"],
-        ["redis-py: 298 µs", "92 µs", "3.2x"],
-        ["redis-py: 2,310 µs", "1,392 µs", "1.7x"],
-        ["redis-py: 277 ms<br>`sleep=0.005`: 36 ms", "31 ms", "8.8x<br>1.2x"],
-        ["redis-py: 171", "`Lock`: 143<br>`Stock`: 2,686", "0.8x<br>16x"],
+        ["redlock-py: 9,043 µs", "1,856 µs", "4.9x"],
+        ["redis-py: 89 µs", "23 µs", "3.9x"],
+        ["redis-py: 1,625 µs", "1,395 µs", "1.2x"],
+        ["redis-py: 822 ms<br>`sleep=0.005`: 67 ms", "103 ms", "8.0x<br>0.7x"],
+        ["redis-py: 289", "289", "1.0x"],
+        ["redlock-py: 49", "118", "2.4x"],
+        ["Lua script: 2,877", "4,514", "1.6x"],
     ]
 
 
@@ -61,8 +63,12 @@ def test_a_run_leaves_no_old_figure_in_the_manual(rewritten):
     old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten))
 
     assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
-    assert "12,266 us" in manual.SCREEN.search(new)[0]
+    assert "9,043 us" in manual.SCREEN.search(new)[0]
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
+
+
+def test_workers_table_takes_every_cell_from_the_workers_run(folder):
+    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%)" * 3 + " |"]
 
 
 @pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
@@ -72,8 +78,10 @@ def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, 
     manual.write_pages(folder)
 
     said = " ".join(manual.ORIGIN.search(read(folder, manual.PERFORMANCE))[0].split())
-    assert said.startswith("All figures of this page and of the README are from one run, on 2026-12-31: AMD")
-    assert f"CPython 3.11.7, {build} optimised build; valkey 9.1.2" in said
+    assert said.startswith(
+        "All figures on this page and in the README are from one run, on 2026-12-31: Intel"
+    )
+    assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in said
 
 
 def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rewritten, monkeypatch):
@@ -88,7 +96,7 @@ def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rew
     page = read(rewritten, manual.PERFORMANCE)
     assert manual.TABLE.findall(page) == manual.TABLE.findall(whole)
     said = " ".join(manual.ORIGIN.search(page)[0].split())
-    assert "one run, on another day. All other figures are from an earlier run, on 2026-12-31: AMD" in said
+    assert "one run, on another day. All other figures are from an earlier run, on 2026-12-31: Intel" in said
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -112,9 +120,9 @@ def test_a_run_writes_the_pages_and_both_plots(folder):
     manual.main()
 
     plot = read(folder, "docs/overview.svg")
-    assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "12,266 µs", "other libraries"))
+    assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "9,043 µs", "alternatives"))
     assert read(folder, "docs/workers.svg") == "the new plot"
-    assert all("12,266" in read(folder, page) for page in PAGES)
+    assert all("9,043" in read(folder, page) for page in PAGES)
 
 
 @pytest.mark.parametrize("theirs", [1 / 3, 1, 3])
@@ -139,12 +147,15 @@ def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
 
 def test_the_plot_names_redbolt_at_its_bars_and_leaves_out_a_row_that_did_not_run():
     results = overview()
-    front_page.section(results, "Sales")["rows"][1]["value"] = None
+    front_page.section(results, front_page.LOCK_SALES)["rows"][1]["value"] = None
 
-    quorum, *_, sales = ([bar["label"] for bar in panel["rows"]] for panel in front_page.panels(results))
+    quorum, *_, sales, _, stock = (
+        [bar["label"] for bar in panel["rows"]] for panel in front_page.panels(results)
+    )
 
     assert quorum == ["redlock-py", "redbolt RedLock"]
-    assert sales == ["redis-py", "redbolt Lock", "redbolt transaction", "redbolt Stock.take"]
+    assert sales == ["redis-py", "redbolt Lock", "redbolt transaction"]
+    assert stock == ["Lua script", "redbolt Stock.take"]
 
 
 def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):

@@ -20,18 +20,37 @@ occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list(
 """
 
 
-def test_it_fits_on_one_screen():
+def test_overview_fits_in_60_lines_of_100_columns():
     lines = bench(SHORT).stdout.splitlines()
 
-    assert 25 < len(lines) <= 50
+    assert 25 < len(lines) <= 60
     assert max(map(len, lines)) <= 100
-    assert all(place in "".join(lines) for place in ("on loopback", "0.5 ms away"))
+    assert all(place in "".join(lines) for place in ("on loopback", "+0.5 ms RTT"))
     for title, names in {
-        "Workers that lock every 3 seconds, 0.5 ms away": ["redis-py", "after install()", "Lock"],
-        "A free RedLock on 5 servers, 0.5 ms away": ["redlock-py", "RedLock"],
+        "Workers that lock every 3 seconds, +0.5 ms RTT": ["redis-py", "after install()", "Lock"],
+        "Uncontended RedLock on 5 servers, +0.5 ms RTT": ["redlock-py", "RedLock"],
     }.items():
         [section] = (each for each in "\n".join(lines).split("\n\n") if each.startswith(title))
         assert [row[:32].strip() for row in section.splitlines() if " us" in row] == names
+
+
+def test_nested_blocks_report_22_round_trips_by_default_and_2_unconfirmed():
+    [section] = json.loads(bench(f"{SHORT} --rows nested --json -").stdout)["sections"]
+
+    trips = {row["name"]: row["text"].partition("; ")[2] for row in section["rows"]}
+    assert trips == {"default": "22 trips", "confirm_reentry=False": "2 trips"}
+    assert [bool(row["verdict"]) for row in section["rows"]] == [False, True]
+
+
+def test_progress_names_each_section_when_stderr_is_a_pipe():
+    assert bench(f"{SHORT} --rows loopback").stderr.splitlines() == [
+        "bench: measuring 1/2: uncontended lock on loopback",
+        "bench: measuring 2/2: uncontended RedLock on loopback",
+    ]
+
+
+def test_filter_that_matches_no_section_lists_the_sections():
+    assert "sales under a RedLock" in bench("overview --rows nothing", status=1).stderr
 
 
 def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
@@ -39,8 +58,8 @@ def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
 
     sections = json.loads(bench(f"{SHORT} --nodes {valkey.url} --json -").stdout)["sections"]
 
-    assert [bool(section["rows"]) for section in sections] == [True, True, False, True, True]
-    assert {len(row["per_pass"]) for each in sections[-2:] for row in each["rows"] if row["value"]} == {5}
+    assert [bool(section["rows"]) for section in sections] == [True, True, True, False, True, True, True]
+    assert {len(row["per_pass"]) for each in sections[-3:] for row in each["rows"] if row["value"]} == {5}
     assert raw(valkey, "KEYS", "*") == [b"theirs"]
 
 

@@ -137,7 +137,7 @@ def test_workers_add_up():
     assert [*tables] == [
         "2 workers",
         "4 workers",
-        "2 workers, 0.5 ms away",
+        "2 workers, +0.5 ms RTT",
         "4 gunicorn workers under HTTP load",
     ]
     for rows in tables.values():
