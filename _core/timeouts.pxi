@@ -63,6 +63,8 @@ cdef inline bint hurry(Request* r, int64_t* due_ns) noexcept nogil:
     cdef int64_t until_ns
     if not r.grace_ns or r.yes + r.no < r.quorum:
         return False
+    if r.awaits_all:  # they may be in another region
+        r.grace_ns = max(r.grace_ns, r.node_timeout_ns // 2)
     until_ns = rb_now_ns() + r.grace_ns
     if until_ns >= due_ns[0]:
         return False

@@ -126,6 +126,7 @@ class Commands:
 
     def do_set(self, key: bytes, value: bytes, *options: bytes) -> Reply:
         server, old = self.server, self.server.get(key)
+        options = tuple(word.upper() if word in (b"nx", b"px", b"keepttl") else word for word in options)
         if b"NX" in options and old is not None:
             return "OK" if server.grants_own and old == value else None
         if b"IFEQ" in options and not server.native:

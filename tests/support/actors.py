@@ -118,7 +118,7 @@ class Actors:
         urls = [urls] if isinstance(urls, str) else urls
         lock_type = lock_type or ("Lock" if len(urls) == 1 else "RedLock")
         options = {"engine": self.engine_kind, "node_timeout": LIMIT, **options}
-        where = urls if lock_type == "RedLock" else urls[0]
+        where = urls if lock_type.endswith("RedLock") else urls[0]
         return getattr(self.classes, lock_type)(where, name, timeout, **options)
 
     def _start_loop(self) -> LoopThread:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
+import random
 import threading
 import time
 from collections.abc import Iterator
@@ -396,3 +398,16 @@ def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str) -> Non
             assert "SET" not in names[1::2]
             for one, undo in zip(words[0::2], words[1::2], strict=False):
                 assert one.argv[2] in undo.argv  # the same token
+
+
+def test_forked_workers_with_the_same_seed_draw_different_jitter() -> None:
+    reader, writer = os.pipe()
+    for _ in range(3):
+        if (child := os.fork()) == 0:
+            random.seed(0)
+            os.write(writer, b"%r " % Retry(backoff=2).pause(1))
+            os._exit(0)
+        os.waitpid(child, 0)
+    os.close(writer)
+    with open(reader) as pauses:
+        assert len(set(pauses.read().split())) == 3

@@ -218,7 +218,7 @@ class _Acquire:
     def _end_without_waiting(self) -> Operation[_Start]:
         """End a non-blocking acquire whose attempt has failed. After a split vote, retry it first."""
         if self._first is not None and (
-            yield from settle_split(self._engine, self._spec, self._first, self._retry)
+            yield from settle_split(self._engine, self._spec, self._first, self._retry, self._options.token)
         ):
             return _Start.ACQUIRED
         if self._first is not None and self._first.verdict == REFUSED:
@@ -226,9 +226,6 @@ class _Acquire:
         raise unavailable_error(self._engine, self._first, self._spec, "cannot acquire")
 
     def _retry(self, spec: LockSpec) -> Operation[Votes | None]:
-        token = self._options.token
-        if token is not None and self._engine.pending(token):
-            return None
         self._spec = spec
         yield from self._attempt()
         return self._first
@@ -325,7 +322,7 @@ class _Acquire:
         deadline_ns = None if timeout is None else self._started_ns + int(timeout * 1e9)
         settings = lock._lock_profile.options
         granted = partial(hold_if_valid, lock, lease)
-        terms = WaitTerms(retry, granted, self._started_ns, deadline_ns, token, settings.waiting)
+        terms = WaitTerms(retry, granted, self._started_ns, deadline_ns, token, settings.waiting, lock)
         if lock._lock_layout.patience_ms:
             return (yield from wait_in_server_queue(lock, self._engine, terms, self._first))
 

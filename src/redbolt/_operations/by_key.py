@@ -16,7 +16,7 @@ from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, 
 from redbolt._operations.restore import restore
 from redbolt._redis.commands import ACQUIRE, EXTEND, IS_OWNER, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
-from redbolt._redis.timeouts import shortened_ns
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
 from redbolt._waiting.waiter import Waiter
@@ -88,7 +88,7 @@ class ByKey(NamedTuple):
         votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
         # Any process may release the token, and could overtake a restore in the background. So the slower
         # nodes are awaited too, unless the timeout for a silent one would use up the lease.
-        votes.awaits_all = spec.node_timeout_ns < length_ms * 1_000_000 // 3
+        votes.awaits_all = longest_ns(spec.node_timeout_ns) <= length_ms * 1_000_000 // 2
         arguments = token, b"%d" % length_ms
         yield Request(votes, EXTEND, spec.key, arguments, spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):

@@ -81,7 +81,9 @@ def restore(
         spent_ns = now_ns() - votes.started_ns + excess_ns
         if not is_only_slow and spent_ns < longest_ns(spec.node_timeout_ns):
             written = engine.votes()
-            settings = Settings(spec.lease_ms, 1, 0, shortened_ns(spec.node_timeout_ns, spent_ns), command)
+            # A fixed timeout, since the adaptive one follows the nearer servers.
+            timeout_ns = longest_ns(shortened_ns(spec.node_timeout_ns, spent_ns))
+            settings = Settings(spec.lease_ms, 1, 0, timeout_ns, command)
             if (yield Attempt(written, (spec.key, token, settings, ()), node)):
                 restored |= node
             elif written.no and vote != NO and may_write(node):  # it has the key, but missed the extension

@@ -112,6 +112,8 @@ class Request:
 
     def hurry(self, now: int) -> None:
         """A quorum has answered without deciding the request: the other nodes have only the short limit."""
+        if self.grace_ns and self.awaits_all:  # they may be in another region
+            self.grace_ns = max(self.grace_ns, self.node_timeout_ns // 2)
         if self.grace_ns and now + self.grace_ns < self.due_ns:
             self.due_ns = now + self.grace_ns
             self.is_hurried = True

@@ -33,13 +33,18 @@ def is_split(votes: Votes, quorum: int) -> bool:
 
 
 def settle_split(
-    engine: Sender, spec: LockSpec, votes: Votes, attempt: Callable[[LockSpec], Operation[Votes | None]]
+    engine: Sender,
+    spec: LockSpec,
+    votes: Votes,
+    attempt: Callable[[LockSpec], Operation[Votes | None]],
+    token: bytes | None,
 ) -> Operation[bool]:
     """Retry while the votes are split, within the node timeout of the attempt that had these ``votes``.
 
+    ``attempt`` makes a retry and returns its votes. ``token`` is the caller's own token, if it has one.
+
     Returns:
-        Whether a retry has acquired the lock. ``attempt`` makes one, and returns its votes, or None if the
-        caller's own token cannot be sent again yet.
+        Whether a retry has acquired the lock.
     """
     started_ns = votes.started_ns
     round_trip_ns = votes.ended_ns - started_ns
@@ -65,9 +70,13 @@ def settle_split(
                 )  # the attempt may have connected
                 backoff_from_ns = now_ns()
 
+        while token is not None and engine.pending(token) and time_to_spare_ns() > 0:
+            yield Sleep(now_ns() + _MS)  # the undo of the last attempt could delete the next one's key
+            backoff_from_ns = now_ns()
+
         # A caller that leads by over half a round trip reaches a distant server before its neighbour does.
         slot_ns = max(round_trip_ns * 3 // 5, _MS << retries)
-        if (spare_ns := time_to_spare_ns()) < 0:
+        if (spare_ns := time_to_spare_ns()) <= 0:
             break
         yield Sleep(min(backoff_from_ns + slot * slot_ns, now_ns() + spare_ns))
         if time_to_spare_ns() < -_MARGIN_NS:  # the process was paused

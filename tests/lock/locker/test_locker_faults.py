@@ -142,9 +142,8 @@ def test_extend_fails_after_a_majority_of_nodes_lost_the_key(
     for server in servers[:gone]:
         raw(server, "DEL", "key")
     assert locks.prolong("key", token, 60_000) is (gone == 2)
-    all_answer(servers[:gone], None, "GET", "key")  # an extend does not restore a key
     if gone == 2:
-        ttl_is(servers[gone:], 60_000)
+        ttl_is(servers, 60_000)
         assert locks.give_back("key", token) is True
     all_answer(servers, 0, "DBSIZE")
 

@@ -75,8 +75,7 @@ def test_the_majority_decides_whether_it_is_lost(five: Place, gone: int, lost: b
         five.key_is(None)  # the remaining tokens are deleted, too
     else:
         assert lock.extend(60)
-        Place(five.nodes[:gone], five.engine_kind).key_is(None)  # an extend does not restore a key
-        Place(five.nodes[gone:], five.engine_kind).ttl_is(65, 70.1)
+        five.ttl_is(65, 70.1)
         lock.release()
         five.key_is(None)
 
