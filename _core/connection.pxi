@@ -334,6 +334,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         node.unconfirmed = 1
     else:
         node_failed(node, cause, now)
+        if not conn.kind:
+            note_error(e, node, cause)
         if state < READY:
             node_pass_over(node, conn.place)
         if state != READY:

@@ -233,6 +233,7 @@ cdef struct Connection:
 cdef struct NodeState:
     int refs
     pthread_mutex_t mutex
+    char[CAUSE] error           # the latest one, for `redbolt._engine.setup_faults`
     int is_unix
     char host[256]
     char port[8]
@@ -341,6 +342,7 @@ cdef struct Engine_:
     pthread_mutex_t mutex
     int nodes
     NodeState** node
+    int has_errors              # some node has a new `error` (atomic)
     int64_t request_ns            # how long recent requests with an adaptive timeout took, 0: there was none (atomic)
     int[MAX_NODES] order       # the order in which nodes are written to
     ConnectionSet* idle

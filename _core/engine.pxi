@@ -198,9 +198,30 @@ cdef class Engine:
     cdef inline int new_attempt(self, Request* r, int64_t nodes) except -1:
         if self.generation != rb_generation:
             self.set_up()
+        if rb_load(&self.e.has_errors):
+            self.report_errors()
         memset(r, 0, sizeof(Request))
         r.engine = self.e
         r.asked = <uint64_t>nodes
+        return 0
+
+    cdef int report_errors(self) except -1:
+        """Pass the new errors of the nodes to `redbolt._engine.setup_faults`."""
+        cdef char[CAUSE] cause
+        cdef int i
+        errors = {}
+        rb_store(&self.e.has_errors, 0)
+        for i in range(self.e.nodes):
+            pthread_mutex_lock(&self.e.node[i].mutex)
+            memcpy(cause, self.e.node[i].error, CAUSE)
+            self.e.node[i].error[0] = 0
+            pthread_mutex_unlock(&self.e.node[i].mutex)
+            if cause[0]:
+                errors[i] = (<bytes>cause).decode("utf-8", "replace")
+
+        setup_faults.warn_of_setup_faults(self.nodes, errors)
+        if self.generation != rb_generation:  # a signal handler has forked
+            self.set_up()
         return 0
 
     def request(
@@ -337,6 +358,28 @@ cdef class Engine:
         if delegate is not None:
             return delegate(self.nodes).has_deleted(key, token, since_ns)
         return has_late_delete(rb_hash(key, len(key)), rb_hash(token, len(token)), since_ns)
+
+    def renewed_tokens(self, bytes key not None):
+        """The tokens of the leases on this key that the watchdog renews or monitors."""
+        cdef RenewedLease* k
+        cdef const char* wanted = key
+        cdef size_t length = len(key)
+        cdef int i
+        cdef list found = []
+        if delegate is not None:
+            return delegate(self.nodes).renewed_tokens(key)
+        if self.generation != rb_generation:
+            return found
+
+        pthread_mutex_lock(&renewal_mutex)
+        try:  # creating bytes starts no garbage collection, whose finalizers could need the mutex
+            for i in range(self.e.lease_count):
+                k = self.e.leases[i]
+                if <size_t>k.key_length == length and not is_over(k) and memcmp(k.bytes, wanted, length) == 0:
+                    found.append(PyBytes_FromStringAndSize(k.bytes + k.key_length, k.token_length))
+        finally:
+            pthread_mutex_unlock(&renewal_mutex)
+        return found
 
     def missed_undos(self):
         """Return and forget the latest undos that have not found their token."""

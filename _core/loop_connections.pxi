@@ -110,6 +110,8 @@ cdef class LoopConnections:
         cdef Settings parsed = read_settings(settings)
         cdef char[24] digits
         cdef LoopRequest* c
+        if self.cs != NULL and self.generation == rb_generation and rb_load(&self.e.has_errors):
+            self.engine.report_errors()
         self.begin()
         self.thread = PyThread_get_thread_ident()
         try:

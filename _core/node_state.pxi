@@ -481,6 +481,13 @@ cdef void node_failed(NodeState* node, const char* cause, int64_t now) noexcept 
     rb_swap64(node.next_connect_ns, 0, after_pause(now, FIRST_BACK_OFF_NS))
 
 
+cdef void note_error(Engine_* e, NodeState* node, const char* cause) noexcept nogil:
+    """Keep an error for `Engine.report_errors`. The node's mutex is held."""
+    if e.nodes > 1:
+        copy_cause(node.error, cause, strlen(cause))
+        rb_store(&e.has_errors, 1)
+
+
 cdef inline void note_lack(NodeState* node) noexcept nogil:
     """Record that the node was found to lack a feature."""
     if not node.lacks_ns:

@@ -1,6 +1,8 @@
 # Turns replies into votes. A reply counts only for the request that it belongs to; if it arrives after the request
 # has ended, it is read but not counted.
 
+from redbolt._engine import setup_faults
+
 cdef enum:
     FALL_BACK = 4       # in addition to OPEN, YES, NO, FAULT: the node does not know this variant
     MAX_MISSES = 1024
@@ -13,6 +15,8 @@ cdef bytes _too_young = quorum_rules.TOO_YOUNG.encode()
 cdef const char* TOO_YOUNG = _too_young
 cdef bytes _shortfall = quorum_rules.SHORTFALL.encode()
 cdef const char* SHORTFALL = _shortfall
+cdef bytes _essential = bytes([index in setup_faults.ESSENTIAL for index in range(len(commands.COMMANDS))])
+cdef const char* IS_ESSENTIAL = _essential
 
 
 cdef inline bint is_error(const rb_reply* reply) noexcept nogil:
@@ -391,6 +395,10 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         if reply_slot.loop_request != NULL:
             loop_request_free(reply_slot.loop_request)
         return
+    if vote == FAULT and IS_ESSENTIAL[reply_slot.command]:
+        pthread_mutex_lock(&node.mutex)
+        note_error(e, node, text)
+        pthread_mutex_unlock(&node.mutex)
     if vote == BROKEN:
         conn.first = (conn.first - 1) & (conn.room - 1)  # its effect is unknown: the undo must not be lost
         conn.slots += 1

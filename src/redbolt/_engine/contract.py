@@ -271,8 +271,8 @@ class Votes(Protocol):
     Attributes:
         ahead: empty, or a packed command that is sent once, before the first copy of an attempt on one node.
             It may block, and its reply is ignored. It is left out while the node is full; see rule 20.
-        awaits_all: whether a request that a quorum has granted still waits for the other nodes, for as long
-            as it would after a split vote.
+        awaits_all: whether a request that a quorum has granted still waits for the other nodes. They get
+            at least half of an adaptive timeout.
     """
 
     ahead: bytes
@@ -563,6 +563,9 @@ class Engine(Protocol):
         """Whether a delete has found this token since then, although no caller waited for it. The engines
         with a single node remember the latest thousand.
         """
+
+    def renewed_tokens(self, key: bytes) -> list[bytes]:
+        """The tokens of the leases on this key that the watchdog renews or monitors."""
 
     def missed_undos(self) -> list[tuple[int, int, int, int]]:
         """Return and forget the latest undos that a node has answered, at the first try, with "no such

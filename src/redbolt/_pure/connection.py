@@ -23,6 +23,7 @@ from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine import contract
 from redbolt._engine.contract import TRUSTED_NS
+from redbolt._engine.setup_faults import ESSENTIAL
 from redbolt._pure import handshake
 from redbolt._pure.late_deletes import note_late_delete
 from redbolt._pure.node_state import NodeState
@@ -805,6 +806,8 @@ class Connection(Opening):
             return False
         if prepared.deletes:
             self._after_failed_delete(request, error, current)
+        elif prepared.index in ESSENTIAL:
+            self.node.errors[self.node.index] = text_of(error)
         return True
 
     def _replace_stand_in(self, request: Request, current: Request | None) -> bool:

@@ -18,6 +18,7 @@ from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt._engine import contract
 from redbolt._engine.contract import MAX_KEY, TRACKING_LOST
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
+from redbolt._engine.setup_faults import warn_of_setup_faults
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -119,6 +120,8 @@ class Engine:
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)  # it was created by `votes`
         process.check_process()
+        if self._pool.errors:
+            warn_of_setup_faults(self.nodes, self._pool.errors)
         if AGENT.refusal:
             raise errors_for_any_client().SetupError(AGENT.refusal)
         lease_ms, node_timeout_ns = settings.lease_ms, settings.node_timeout_ns
@@ -302,6 +305,10 @@ class Engine:
     def has_deleted(self, key: bytes, token: bytes, since_ns: int) -> bool:
         """Whether a delete has found this token since then, although no caller waited for it."""
         return has_late_delete(key, token, since_ns)
+
+    def renewed_tokens(self, key: bytes) -> list[bytes]:
+        """The tokens of the leases on this key that the watchdog renews or monitors."""
+        return self._pool.renewals.tokens_of(key)
 
     def missed_undos(self) -> list[tuple[int, int, int, int]]:
         """Return and forget the latest undos that have not found their token."""

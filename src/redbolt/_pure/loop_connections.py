@@ -21,6 +21,7 @@ from redbolt._base.tokens import fresh_token
 from redbolt._engine import LoopAdapter
 from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE
 from redbolt._engine.settings import AttemptSettings
+from redbolt._engine.setup_faults import warn_of_setup_faults
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import HELD_UP_NS, ConnectionSet
 from redbolt._pure.request import (
@@ -100,6 +101,8 @@ class LoopConnections:
         """Try once to acquire a lock. If it is not granted, undo the writes that may have been executed."""
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)
+        if self._pool.errors:
+            warn_of_setup_faults(self._engine.nodes, self._pool.errors)
         conn_set = self._use()
         lease_ms, node_timeout_ns = settings.lease_ms, settings.node_timeout_ns
         fresh = token is None

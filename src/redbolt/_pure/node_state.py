@@ -48,6 +48,7 @@ class NodeState:
         self.index = index
         self.run_agent_by = run_by  # has the agent do its maintenance no later than a time
         self.config = node
+        self.errors: dict[int, str] = {}  # `Pool.errors`, if the engine has several nodes
         self.connect_ns = int((node.connect_timeout or 0) * 1e9)  # connect timeout; 0: the request's own
         self.resolver = Resolver(node, on_resolved, self._moved)
         self.dialing: Dialing | None = None  # opens the connections if the node has a dialer

@@ -60,6 +60,10 @@ class Pool:
         self.maintenance = Maintenance(self)
         run_by = partial(AGENT.due, self.maintenance)
         self.nodes = [NodeState(index, node, self._on_news, run_by) for index, node in enumerate(nodes)]
+        self.errors: dict[int, str] = {}  # see `redbolt._engine.setup_faults`
+        if len(nodes) > 1:
+            for state in self.nodes:
+                state.errors = self.errors
         self.renewals = RenewalScheduler(self)
         self._begin()
         _pools.add(self)
@@ -288,6 +292,8 @@ class Pool:
                 node.ended(conn.cause, now, other_form or (conn.degraded and not was_checked))
             elif not conn.is_blameless:
                 node.failed(conn.cause, now)
+                if conn_set.tracking is None:
+                    node.errors[node.index] = conn.cause
                 node.first_address = conn.place + 1
             if conn.wrong:
                 for other in list(self.connections):  # `open` adds to them without the lock

@@ -80,6 +80,11 @@ class RenewalScheduler:
         self._used_ns = 0
         self.begun_ns = 0  # when it last began to process due leases
 
+    def tokens_of(self, key: bytes) -> list[bytes]:
+        """The tokens of the current leases on a key."""
+        renewals = filter(None, [ref() for ref in {*list(self._changed), *self._kept.copy()}])
+        return [each.token for each in renewals if each.key == key and not (each.stopped or each.lost)]
+
     # ---- as a job of the agent ----
 
     @property

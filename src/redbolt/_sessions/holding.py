@@ -10,7 +10,8 @@ from typing import Any
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.long_waits import FIRST_CHECK_NS, LongWait
 from redbolt._holders import dropped
 from redbolt._holders.blocks import (
     Block,
@@ -104,9 +105,10 @@ class SessionLock(SessionBase):
                 if resume := self._way_back_in(caller, deadline_ns):
                     yield partial(self._call_blocking, partial(resume, label, pending))
                     self._discard_lost_grant(pending)
+                check_ns = began_ns + FIRST_CHECK_NS if deadline_ns is None else NEVER
                 while pending.granted is None:
                     pauses = self._take_lock(label, deadline_ns, pending)
-                    yield partial(self._wait_through, _counted(self, pauses), pending)
+                    yield partial(self._wait_through, _observed(self, pauses, check_ns), pending)
                     if not self._discard_lost_grant(pending):
                         break
                 if pending.granted is not None:
@@ -182,6 +184,8 @@ class SessionLock(SessionBase):
 
         if self._thread_local and self._held_as(caller, self._entry_kind) is None:
             _claims[self._lock_identity, caller.owner, self._entry_kind] = claim
+        else:  # only for `_holders_of`
+            _claims[self._lock_identity, id(claim), ""] = claim
         if self._on_lost is not None or self._max_hold is not None:
             claim.supervise(self._on_lost and caller.listener(self._on_lost))
         return claim
@@ -320,13 +324,27 @@ class SessionLock(SessionBase):
         return int(self.timeout * 1e9)
 
 
-def _counted(lock: SessionLock, pauses: Pauses) -> Pauses:
-    """An acquire whose caller counts as waiting from its first pause on."""
+def _holders_of(lock: SessionLock) -> list[tuple[int, int]]:
+    """An id for each valid claim of this process on a lock."""
+    identity = lock._lock_identity
+    refs: list[Any] = _claims.valuerefs()  # an atomic copy
+    claims = [ref() for ref in refs if ref.key[0] == identity]
+    return [(claim.owner, claim.acquired_ns) for claim in claims if claim is not None and claim.held]
+
+
+def _observed(lock: SessionLock, pauses: Pauses, check_ns: int) -> Pauses:
+    """An acquire whose caller counts as waiting from its first pause on. From ``check_ns`` on, it warns if it
+    is stuck behind a holder in this process.
+    """
+    long_wait = None
     waiting = None
     try:
         for seconds in pauses:
             if waiting is None and events.wait_observers:
                 waiting = events.CountedWait.for_lock(lock)
+            if (now := now_ns()) >= check_ns:
+                long_wait = long_wait or LongWait(quoted(lock.name), getattr(lock, "permits", 1))
+                check_ns = long_wait.check(_holders_of(lock), now)
             yield seconds
     finally:
         if waiting is not None:

@@ -9,11 +9,12 @@ processes (`redbolt._waiting.server_queue`) there is only the last try, just bef
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Hashable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.long_waits import FIRST_CHECK_NS, LongWait
 from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
 from redbolt._engine.drivers import SLICE_NS, Arguments, Attempt, LockSpec, Operation, Sender, Wait
@@ -32,6 +33,9 @@ from redbolt._waiting.watch import Watch, growing_pause_ns
 from redbolt.errors import SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
+
+if TYPE_CHECKING:
+    from redbolt._operations.lock_object import RedisLock
 
 __all__ = [
     "LAST_JOIN_NS",
@@ -114,6 +118,7 @@ class WaitTerms(NamedTuple):
         deadline_ns: when the waiting ends; None for never.
         token: the caller's own token, or None for a new one with each try.
         waiting: the only way of waiting, or None for the best that the servers have.
+        lock: the lock object, through which a long wait finds the holders in this process.
         has_other_tokens: whether the caller can begin again with another token; see `TokenInDoubtError`.
     """
 
@@ -123,6 +128,7 @@ class WaitTerms(NamedTuple):
     deadline_ns: int | None
     token: bytes | None = None
     waiting: str | None = None
+    lock: RedisLock | None = None
     has_other_tokens: bool = False
 
 
@@ -135,6 +141,9 @@ class WaitLoop:
         waiter: the caller's entry in the queue, with the lock that it wants.
         terms: how and for how long the caller waits.
     """
+
+    _long_wait: LongWait | None = None
+    _holder_check_ns = NEVER
 
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter, terms: WaitTerms) -> None:
         self._engine = engine
@@ -167,6 +176,8 @@ class WaitLoop:
 
         if terms.deadline_ns is None and terms.retry.count is None:
             waiter.endless_ns = started_ns
+            self._lock = terms.lock
+            self._holder_check_ns = started_ns + FIRST_CHECK_NS
         if (half_ns := (started_ns + self._deadline_ns) // 2) < queue.yields_until_ns:
             queue.shorten_yield(half_ns)  # it must not use up the time of any waiter
 
@@ -204,6 +215,10 @@ class WaitLoop:
                     return (yield from self._settle_split()) or self._end()
                 if isinstance(step, Wait):
                     until_ns = queue.loop_monitors.check(queue, waiter, self._engine, now)
+                    if queue.known_first is waiter:
+                        if now >= self._holder_check_ns:
+                            self._holder_check_ns = self._check_holders(now)
+                        until_ns = min(until_ns, self._holder_check_ns)
                     is_thread = self._engine is queue.engine
                     until_ns = min(until_ns, now + SLICE_NS if is_thread else NEVER)
                     yield step._replace(until_ns=until_ns) if until_ns < step.until_ns else step
@@ -255,6 +270,24 @@ class WaitLoop:
         listener = None if self._watch is None else self._watch.listener
         leave_queues(self._engine, self._queue, self._waiter, self._ticket, listener)
 
+    def _check_holders(self, now: int) -> int:
+        """Warn if the wait is stuck behind a holder in this process. Return the time of the next check."""
+        lock = self._lock
+        if lock is None:
+            return NEVER
+
+        key = self._spec.key
+        layout = lock._lock_layout
+        holders: Sequence[Hashable]
+        if layout.is_shared or layout.side:  # the table does not list readers and permits
+            holders = lock._lock_engine.renewed_tokens(key)
+        else:
+            leases = lock._lock_profile.table.leases_of(key)
+            holders = [(lease.value, lease.acquired_ns) for lease in leases if lease.held]
+
+        self._long_wait = self._long_wait or LongWait(quoted(key), getattr(lock, "permits", 1))
+        return self._long_wait.check(holders, now)
+
     def _settle_split(self) -> Operation[bool]:
         """Retry the last attempt if its vote was split. Return whether that has acquired the lock."""
 
@@ -265,7 +298,7 @@ class WaitLoop:
 
         if self._votes is None or not self._queue.is_first(self._waiter):
             return False
-        return (yield from settle_split(self._engine, self._spec, self._votes, retry))
+        return (yield from settle_split(self._engine, self._spec, self._votes, retry, self._token))
 
     def _end(self) -> bool:
         """End a wait that has not got the lock, and return False.

@@ -1,0 +1,54 @@
+"""Warns when an unlimited wait is stuck behind a holder in the same process, which may be waiting for it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Iterable
+from typing import Final
+
+__all__ = ["FIRST_CHECK_NS", "LongWait"]
+
+FIRST_CHECK_NS: Final = 1_000_000_000
+"""A shorter wait does not look for the holders."""
+
+_CHECK_NS: Final = 5_000_000_000
+_STUCK_NS: Final = 30_000_000_000
+_MAX_REPORTED: Final = 4096
+
+_log = logging.getLogger("redbolt")
+_reported: dict[Hashable, object] = {}  # by lock and holder, so that many waiters cause one warning
+
+
+class LongWait:
+    """Tracks how long one waiter has been behind each holder.
+
+    Args:
+        name: the lock's name, quoted for the log.
+        permits: how many holders it takes to block the waiter.
+    """
+
+    def __init__(self, name: str, permits: int) -> None:
+        self._name = name
+        self._permits = permits
+        self._since_ns: dict[Hashable, int] = {}
+
+    def check(self, holders: Iterable[Hashable], now: int) -> int:
+        """Take an id for each current hold in this process, and return the time of the next check."""
+        self._since_ns = {holder: self._since_ns.get(holder, now) for holder in holders}
+        stuck = [holder for holder, since_ns in self._since_ns.items() if now - since_ns >= _STUCK_NS]
+        if stuck and len(stuck) >= self._permits:
+            self._warn_once(stuck)
+        return now + _CHECK_NS
+
+    def _warn_once(self, holders: list[Hashable]) -> None:
+        if len(_reported) >= _MAX_REPORTED + len(holders):
+            _reported.clear()
+
+        mark = object()
+        if all(_reported.setdefault((self._name, holder), mark) is mark for holder in holders):
+            _log.warning(
+                "still waiting for lock %s: another thread or task of this process has held it for over 30 s."
+                " If that holder waits for this caller (gather, sync_to_async, a pool), they are deadlocked:"
+                " acquire the lock in only one of them, or set blocking_timeout",
+                self._name,
+            )

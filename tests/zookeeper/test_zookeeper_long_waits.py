@@ -1,0 +1,22 @@
+"""The warning for an unlimited wait behind a holder in the same process."""
+
+import pytest
+
+from tests.support.clients import eventually
+
+pytestmark = [pytest.mark.peers, pytest.mark.slow]
+
+
+def test_a_wait_behind_a_local_holder_warns(people, monkeypatch, caplog):
+    # Moving the clock would end the session.
+    monkeypatch.setattr("redbolt._base.long_waits._STUCK_NS", 0)
+    monkeypatch.setattr("redbolt._sessions.holding.FIRST_CHECK_NS", 0)
+    lock = people.module.Lock(people.url, "stuck")
+    parent, child = people.new(), people.new()
+    assert parent.do(lock.acquire)
+    waiting = child.start(lock.acquire)
+
+    eventually(lambda: "deadlocked" in caplog.text)
+    parent.do(lock.release)
+    assert waiting.result(10)
+    child.do(lock.release)
