@@ -10,14 +10,14 @@ cdef inline bint can_share_confirmation(const Request* r, const Connection* conn
 
 
 cdef Bytes confirmation_of(const Request* r) noexcept nogil:
-    """The last companion: a WAIT or WAITAOF, which has an asterisk only as its first byte."""
-    cdef size_t start = r.companions.length - 1
+    """The last pipelined command: a WAIT or WAITAOF, which has an asterisk only as its first byte."""
+    cdef size_t start = r.pipelined.length - 1
     cdef Bytes command
-    while start and r.companions.bytes[start] != c'*':
+    while start and r.pipelined.bytes[start] != c'*':
         start -= 1
 
-    command.bytes = r.companions.bytes + start
-    command.length = r.companions.length - start
+    command.bytes = r.pipelined.bytes + start
+    command.length = r.pipelined.length - start
     return command
 
 
@@ -74,7 +74,7 @@ cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* te
         conn.first = (conn.first + 1) & (conn.room - 1)
         conn.slots -= 1
 
-        on_companion(request_of(cs, &reply_slot), conn, &reply_slot, text)
+        on_pipelined(request_of(cs, &reply_slot), conn, &reply_slot, text)
         loop_request_free(reply_slot.loop_request)
         shares = reply_slot.shares
 

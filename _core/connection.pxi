@@ -7,7 +7,7 @@ cdef enum:
     MAX_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
     FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
     REQUEST_WEIGHT = 1024       # what each loop request adds to it, since the node needs time for short ones, too
-    REPLY_WEIGHT = 8192         # what the replies to its companions add: they may be long
+    REPLY_WEIGHT = 8192         # what the replies to its pipelined commands add: they may be long
     MAX_FED = 1_048_576        # bytes of one reply; redbolt._engine.contract.MAX_REPLY
     MOST_VALUE = 1_015_808      # redbolt._engine.contract.MAX_VALUE
     MAX_CHUNKS_READ = 8        # before other connections are read
@@ -19,7 +19,7 @@ cdef enum:
     HANDSHAKE_TRACKING = -5     # an error is remembered, and ends the connection
     SUBSCRIPTION = -6           # answered by a push, or by an error
     HANDSHAKE_UPTIME = -7       # the reply is a number of seconds; any other reply ends the connection
-    COMPANION = -8              # a companion of a request; any reply will do
+    PIPELINED = -8              # a pipelined command of a request; any reply will do
     TLS_ROOM = 4096             # for what TLS adds to a command, and for its handshake
 
 cdef int64_t HELD_NS = 50_000_000
@@ -867,12 +867,12 @@ cdef void conn_take_replies(
     redisReaderFeed(conn.reader, chunk, size)
     while conn.state >= HANDSHAKE:
         reply = NULL
-        conn.reply.most = MAX_FED if conn.slots and slot_at(conn, 0).command == COMPANION else RB_MAX_TEXT
+        conn.reply.most = MAX_FED if conn.slots and slot_at(conn, 0).command == PIPELINED else RB_MAX_TEXT
         if redisReaderGetReply(conn.reader, &reply) != REDIS_OK:
             conn_fail(e, cs, conn, rb_reader_error(conn.reader), False)
             return
         if reply == NULL:
-            if conn.slots and slot_at(conn, 0).command == COMPANION:
+            if conn.slots and slot_at(conn, 0).command == PIPELINED:
                 conn.skips = rb_reader_drop(conn.reader, MOST_VALUE)
             return
         if conn.reply.broken:

@@ -234,8 +234,8 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
             variant = safe_variant(conn, r.command)
             reply_slot.variant = <uint8_t>variant
             reply_slot.undo = r.undo
-            if request_pack(r, variant) and conn_put(  # without the companions, whose replies have no slots here
-                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length - r.companions.length,
+            if request_pack(r, variant) and conn_put(  # without the pipelined commands, whose replies have no slots here
+                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length - r.pipelined.length,
                 &reply_slot,
             ):  # fmt: skip
                 r.sent |= bit_of(i)

@@ -395,13 +395,13 @@ cdef struct Request:
     int command
     int args
     Bytes arg[MAX_ARGS]        # 0: the key, 1: the token or first argument
-    Bytes companions            # packed commands that are sent right behind it
-    int companion_count
-    int least                   # the last companion says how many replicas have the write; that many have to
-    Text replies                # to the companions; see `add_reply`
-    uint64_t held_back          # a bit per node that said yes, while replies to the companions are missing
-    uint32_t[MAX_NODES] missing  # replies to companions, by node
-    uint8_t[MAX_NODES] variant # that was sent last, by node; with companions only
+    Bytes pipelined            # packed commands that are sent right behind it
+    int pipelined_count
+    int least                   # the last pipelined command says how many replicas have the write; that many have to
+    Text replies                # to the pipelined commands; see `add_reply`
+    uint64_t held_back          # a bit per node that said yes, while replies to the pipelined commands are missing
+    uint32_t[MAX_NODES] missing  # replies to pipelined commands, by node
+    uint8_t[MAX_NODES] variant # that was sent last, by node; with pipelined commands only
     uint64_t tag
     Bytes ahead                 # see `redbolt._engine.Votes`; empty once it is sent
     int awaits_all              # see `redbolt._engine.Votes`

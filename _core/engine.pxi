@@ -179,8 +179,8 @@ cdef class Engine:
         if count:
             if len(commands) > MOST_PACKED:
                 raise ValueError(f"the commands of a request have at most {MOST_PACKED} bytes, not {len(commands)}")
-            votes.companions = commands
-            votes.companion_count = count
+            votes.pipelined = commands
+            votes.pipelined_count = count
             votes.least = least
         return votes
 

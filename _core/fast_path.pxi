@@ -13,7 +13,7 @@ cdef bint can_use_fast_path(const Request* r) noexcept nogil:
     """
     cdef NodeState* node = r.engine.node[0]
     cdef Connection* conn = &r.conn_set.conn[0]
-    if r.engine.nodes > 1 or not r.waits or r.asking or r.companion_count or r.node_timeout_ns < SLICE_NS:
+    if r.engine.nodes > 1 or not r.waits or r.asking or r.pipelined_count or r.node_timeout_ns < SLICE_NS:
         return False
     if r.behind or r.ahead.length or r.undo != NULL or not r.asked & r.maybe_written & 1:
         return False

@@ -70,7 +70,7 @@ cdef int own_arguments(LoopRequest* c) except -1:
     cdef int i
     for i in range(r.args):
         length += r.arg[i].length
-    length += r.companions.length
+    length += r.pipelined.length
     if not text_reserve(&c.arguments, length):
         raise MemoryError()
     at = c.arguments.bytes
@@ -78,9 +78,9 @@ cdef int own_arguments(LoopRequest* c) except -1:
         memcpy(at, r.arg[i].bytes, r.arg[i].length)
         r.arg[i].bytes = at
         at += r.arg[i].length
-    if r.companions.length:
-        memcpy(at, r.companions.bytes, r.companions.length)
-        r.companions.bytes = at
+    if r.pipelined.length:
+        memcpy(at, r.pipelined.bytes, r.pipelined.length)
+        r.pipelined.bytes = at
     return 0
 
 

@@ -184,8 +184,8 @@ cdef void fail_short(Request* r, int i, long long confirmed, const char* text) n
     set_fault(r, i, text if text[0] else cause)
 
 
-cdef void on_companion(Request* r, Connection* conn, const PendingReply* reply_slot, const char* text) noexcept nogil:
-    """Keep the reply to a companion of a request. With the last one, the vote of the node counts."""
+cdef void on_pipelined(Request* r, Connection* conn, const PendingReply* reply_slot, const char* text) noexcept nogil:
+    """Keep the reply to a pipelined command of a request. With the last one, the vote of the node counts."""
     cdef int i = conn.node
     if r == NULL or r.vote[i] != OPEN or r.variant[i] != reply_slot.variant or not r.missing[i]:
         return  # it has ended, or the command was sent again as another variant
@@ -315,8 +315,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         learn_from_trial(node, conn, &reply_slot)
         return
     r = request_of(cs, &reply_slot)
-    if reply_slot.command == COMPANION:
-        on_companion(r, conn, &reply_slot, text)
+    if reply_slot.command == PIPELINED:
+        on_pipelined(r, conn, &reply_slot, text)
         if reply_slot.shares:
             share_confirmation(cs, conn, text)
         drop_long_text(reply)

@@ -55,14 +55,14 @@ cdef void request_begin(Request* r, ConnectionSet* cs) noexcept nogil:
 
 
 cdef bint request_pack(Request* r, int variant) noexcept nogil:
-    """Pack this variant of the command, and its companions, into the connection set."""
+    """Pack this variant of the command, and its pipelined commands, into the connection set."""
     cdef ConnectionSet* cs = r.conn_set
     if cs.packed_for[variant] != r.number:
         cs.packed_for[variant] = 0
         cs.packed[variant].length = 0
         if not pack(&cs.packed[variant], r.command, variant, r.arg):
             return False
-        if r.companion_count and not text_add(&cs.packed[variant], r.companions.bytes, r.companions.length):
+        if r.pipelined_count and not text_add(&cs.packed[variant], r.pipelined.bytes, r.pipelined.length):
             return False
         cs.packed_for[variant] = r.number
     return True
@@ -105,8 +105,8 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     r.ahead.length = 0
     if r.asking:
         conn_ask(conn, reply_slot.due_ns)
-    if done and r.companion_count:
-        done = put_with_companions(r, conn, variant, &reply_slot)
+    if done and r.pipelined_count:
+        done = put_with_pipelined(r, conn, variant, &reply_slot)
     elif done and r.held:
         done = conn_hold(conn, cs.packed[variant].bytes, cs.packed[variant].length, &reply_slot)
     elif done:
@@ -128,50 +128,50 @@ cdef void conn_queue_ignored(Connection* conn, const char* data, size_t length, 
     """Queue a command whose reply does not matter. It is sent with the next one. The mutex is held."""
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
-    reply_slot.command = COMPANION
+    reply_slot.command = PIPELINED
     reply_slot.due_ns = due_ns
     reply_slot.sent_ns = rb_now_ns()
     if conn_add(conn, length, &reply_slot):
         conn_queue(conn, data, length)
 
 
-cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* reply_slot, bint defers) noexcept nogil:
-    """Record the pending replies to the companions, which are in the packet of the command. With ``defers``, the
+cdef bint expect_pipelined(Request* r, Connection* conn, const PendingReply* reply_slot, bint defers) noexcept nogil:
+    """Record the pending replies to the pipelined commands, which are in the packet of the command. With ``defers``, the
     last one is a WAIT that follows at the next flush. The mutex is held.
     """
-    cdef int count = r.companion_count - defers
-    cdef PendingReply companion
+    cdef int count = r.pipelined_count - defers
+    cdef PendingReply pipelined_command
     cdef int i
-    memset(&companion, 0, sizeof(companion))
-    companion.request = reply_slot.request
-    companion.loop_request = reply_slot.loop_request
-    companion.due_ns = reply_slot.due_ns
-    companion.sent_ns = reply_slot.sent_ns
-    companion.command = COMPANION
-    companion.variant = reply_slot.variant
-    if defers and not defer_confirmation(conn, &companion):
+    memset(&pipelined_command, 0, sizeof(pipelined_command))
+    pipelined_command.request = reply_slot.request
+    pipelined_command.loop_request = reply_slot.loop_request
+    pipelined_command.due_ns = reply_slot.due_ns
+    pipelined_command.sent_ns = reply_slot.sent_ns
+    pipelined_command.command = PIPELINED
+    pipelined_command.variant = reply_slot.variant
+    if defers and not defer_confirmation(conn, &pipelined_command):
         return False
     for i in range(count):
-        if companion.loop_request != NULL and i == count - 1:
-            companion.size = REPLY_WEIGHT
-        if not conn_push(conn, &companion):
+        if pipelined_command.loop_request != NULL and i == count - 1:
+            pipelined_command.size = REPLY_WEIGHT
+        if not conn_push(conn, &pipelined_command):
             return False
-        if companion.loop_request != NULL:
-            companion.loop_request.refs += 1
+        if pipelined_command.loop_request != NULL:
+            pipelined_command.loop_request.refs += 1
     r.variant[conn.node] = reply_slot.variant
-    r.missing[conn.node] = r.companion_count
+    r.missing[conn.node] = r.pipelined_count
     r.held_back &= ~bit_of(conn.node)
     return True
 
 
-cdef bint put_with_companions(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
-    """Queue the command and its companions, in one packet. The mutex is held."""
+cdef bint put_with_pipelined(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
+    """Queue the command and its pipelined commands, in one packet. The mutex is held."""
     cdef Text* packed = &r.conn_set.packed[variant]
     cdef bint defers = can_share_confirmation(r, conn)
     cdef size_t length = packed.length - (confirmation_of(r).length if defers else 0)
     if not conn_add(conn, length, reply_slot):
         return False
-    if expect_companions(r, conn, reply_slot, defers):
+    if expect_pipelined(r, conn, reply_slot, defers):
         conn_write(conn, packed.bytes, length)
     else:
         conn_fail(r.engine, r.conn_set, conn, b"out of memory", False)

@@ -266,7 +266,7 @@ cdef class Steps:
         listed = self.queues.get(lease._queue_key) if self.queues else None
         return None if listed is None else listed()
 
-    cdef object first_token(self, lock, LeaseFields lease, sender, companions):
+    cdef object first_token(self, lock, LeaseFields lease, sender, pipelined):
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), lease.key
@@ -283,38 +283,38 @@ cdef class Steps:
             return False
         if layout is not None and not layout.is_ready:
             return False
-        if companions is not None and key not in self.leases:
+        if pipelined is not None and key not in self.leases:
             lease.generation = process_generation()
             lease._is_busy = True
             self.leases[key] = PyWeakref_NewRef(lease, None)
-        elif companions is not None and python.is_busy(lease):
+        elif pipelined is not None and python.is_busy(lease):
             return False
         if self.has_options or (layout is not None and layout.reads):
-            lease._votes = python.votes_for(lock, sender, companions)
-        elif companions is not None or delegate is not None:
-            lease._votes = sender.votes() if companions is None else sender.votes(companions.commands, companions.count)
+            lease._votes = python.votes_for(lock, sender, pipelined)
+        elif pipelined is not None or delegate is not None:
+            lease._votes = sender.votes() if pipelined is None else sender.votes(pipelined.commands, pipelined.count)
         else:
             lease._votes = Votes.__new__(Votes)
         if lease._label:
             return fresh_token(lease._label)
         return layout.new_token() if layout.makes_tokens else None
 
-    def first_attempt(self, lock, LeaseFields lease, sender, companions=None):
-        token = self.first_token(lock, lease, sender, companions)
+    def first_attempt(self, lock, LeaseFields lease, sender, pipelined=None):
+        token = self.first_token(lock, lease, sender, pipelined)
         if token is False:
             return None
         extra = () if self.is_plain else self.layout_of(lock).extra
         return lease._votes, lease.key, token, self.settings, extra
 
-    cpdef acquire_lease(self, lock, LeaseFields lease, options=None, companions=None):
+    cpdef acquire_lease(self, lock, LeaseFields lease, options=None, pipelined=None):
         if has_observers() or (options is not None and options.token is not None):
-            return steps.acquire_lease(lock, lease, options, companions)
-        return self.try_first(lock, lease, companions) or steps.continue_acquire(lock, lease, options, companions)
+            return steps.acquire_lease(lock, lease, options, pipelined)
+        return self.try_first(lock, lease, pipelined) or steps.continue_acquire(lock, lease, options, pipelined)
 
-    cpdef bint try_first(self, lock, LeaseFields lease, companions=None) except -1:
+    cpdef bint try_first(self, lock, LeaseFields lease, pipelined=None) except -1:
         cdef Request r
         engine = lease._engine
-        token = self.first_token(lock, lease, engine, companions)
+        token = self.first_token(lock, lease, engine, pipelined)
         if token is False:
             return False
         votes, key, extra = lease._votes, lease.key, () if self.is_plain else self.layout_of(lock).extra
@@ -324,18 +324,18 @@ cdef class Steps:
             run_try(&r, <Votes?>votes, key, token, self.limits, extra)
         else:
             engine.attempt(votes, key, token, self.settings, extra)
-        return self.after_attempt(lock, lease, companions)
+        return self.after_attempt(lock, lease, pipelined)
 
-    cpdef bint after_attempt(self, lock, LeaseFields lease, companions=None) except -1:
+    cpdef bint after_attempt(self, lock, LeaseFields lease, pipelined=None) except -1:
         votes = lease._votes
-        if type(votes) is not Votes or (companions is not None and (<Votes>votes).verdict != GRANTED):
-            return python.after_attempt(lock, lease, companions)
+        if type(votes) is not Votes or (pipelined is not None and (<Votes>votes).verdict != GRANTED):
+            return python.after_attempt(lock, lease, pipelined)
         if (<Votes>votes).verdict != GRANTED or rb_now_ns() >= (<Votes>votes).valid_until_ns:
             return False  # see `redbolt._operations.late_grants`
         self.hold(lock, lease, votes)
-        if companions is not None:
+        if pipelined is not None:
             lease._is_busy = False
-            companions.token, companions.votes = (<Votes>votes).token, votes
+            pipelined.token, pipelined.votes = (<Votes>votes).token, votes
         return lease.fence_agreed
 
     cpdef hold(self, lock, LeaseFields lease, grant):

@@ -17,8 +17,8 @@ cdef class Votes:
     cdef public bint asking             # see `redbolt._engine.Votes`
     cdef public bint awaits_all         # likewise
     cdef public bytes ahead             # likewise
-    cdef bytes companions               # packed, for the next request, or None
-    cdef int companion_count, least
+    cdef bytes pipelined               # packed, for the next request, or None
+    cdef int pipelined_count, least
     cdef Text reply_texts               # the replies to them; see `add_reply`
     cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
 
@@ -44,7 +44,7 @@ cdef class Votes:
         return events
 
     def replies(self):
-        """For each node, the replies to the companions."""
+        """For each node, the replies to the pipelined commands."""
         cdef const char* at = self.reply_texts.bytes
         cdef const char* end = at + self.reply_texts.length
         cdef uint32_t length
@@ -66,16 +66,16 @@ cdef class Votes:
         return found
 
     cdef void accompany(self, Request* r) noexcept:
-        """Send the companions with this request."""
+        """Send the pipelined commands with this request."""
         r.asking = self.asking
         r.awaits_all = self.awaits_all
         if self.ahead:
             r.ahead.bytes = self.ahead
             r.ahead.length = PyBytes_GET_SIZE(self.ahead)
-        if self.companions is not None:
-            r.companions.bytes = self.companions
-            r.companions.length = PyBytes_GET_SIZE(self.companions)
-            r.companion_count = self.companion_count
+        if self.pipelined is not None:
+            r.pipelined.bytes = self.pipelined
+            r.pipelined.length = PyBytes_GET_SIZE(self.pipelined)
+            r.pipelined_count = self.pipelined_count
             r.least = self.least
 
     cdef void let_go(self) noexcept:

@@ -1,4 +1,4 @@
-"""The companions of a request, and commands with any number of arguments."""
+"""The pipelined commands of a request, and commands with any number of arguments."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind:
     asyncio.run(main())
 
 
-def test_an_attempt_is_undone_if_its_companions_get_no_reply(engine_kind: str, valkey: Any) -> None:
+def test_attempt_is_undone_if_its_pipelined_commands_get_no_reply(engine_kind: str, valkey: Any) -> None:
     """The connection ends right behind the first reply."""
     client = client_of(valkey)
     with FaultProxy(valkey) as proxy:

@@ -1,4 +1,4 @@
-"""A request with companions may be queued on the connection of another thread."""
+"""A request with pipelined commands may be queued on the connection of another thread."""
 
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.packing import pack_command

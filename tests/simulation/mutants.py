@@ -231,9 +231,9 @@ def _late_grant() -> _Patches:
     """A task takes the grant of its first attempt, however old that is."""
     after_attempt = steps.after_attempt
 
-    def ignore_age(lock: Any, lease: Any, companions: Any = None) -> bool:
+    def ignore_age(lock: Any, lease: Any, pipelined: Any = None) -> bool:
         with mock.patch.object(leases, "now_ns", return_value=lease._votes.started_ns):
-            return after_attempt(lock, lease, companions)
+            return after_attempt(lock, lease, pipelined)
 
     yield mock.patch.object(steps, "after_attempt", ignore_age)
 

@@ -17,7 +17,7 @@ class Refuser(Middlebox):
 
     Attributes:
         confirming: how many replicas confirm a write.
-        refused: the command that was refused, and its companions.
+        refused: the command that was refused, and its pipelined commands.
         later: the commands that have arrived since.
     """
 
@@ -31,7 +31,7 @@ class Refuser(Middlebox):
         super().__init__(target)
 
     def refuse(self, error, confirming_later=1):
-        """Answer the next write with an error, without executing it. Its companions are executed."""
+        """Answer the next write with an error, without executing it. Its pipelined commands are executed."""
         self._confirming_later = confirming_later
         self._error = error
 

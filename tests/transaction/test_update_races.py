@@ -19,7 +19,7 @@ def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(
 
     def stall(self, waiter):
         taken = take_out(self, waiter)
-        if waiter.companions.update.function is second:
+        if waiter.pipelined.update.function is second:
             queue.data.ask("DEL", NAME)
             waiter.dismiss()  # as it does itself after some seconds
             assert runs_alone.wait(30)

@@ -64,7 +64,7 @@ Processes and limits
 10. A forked child uses no connection, no agent and no buffered token of its parent.
     `test_a_forked_child_makes_connections_of_its_own`, `test_tokens_are_different_after_a_fork`
 11. The client holds no more than `MAX_REPLY` bytes of a reply, whatever a node sends. A longer reply ends
-    the connection, except that a companion gets the error `TOO_LONG` for a string of more than
+    the connection, except that a pipelined command gets the error `TOO_LONG` for a string of more than
     `MAX_VALUE` bytes, which is skipped within the time of its request.
     `test_a_reply_without_end_is_cut_off`, `test_a_value_that_is_too_long_is_skipped`
 
@@ -86,7 +86,7 @@ Event loops
     turn; so is a single command, if the last turn had only one, too. Only the loop's thread reads the
     connections. The loop stops listening to a descriptor before that is closed. While a connection has 2 MB
     of unanswered commands, further requests wait in their order; all time limits begin again whenever replies
-    arrive. Each request counts 1 KB more, and 8 KB for the replies to companions. Rules 1 to 11 hold
+    arrive. Each request counts 1 KB more, and 8 KB for the replies to pipelined commands. Rules 1 to 11 hold
     as for threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`,
     `test_a_burst_waits_for_room`, `test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop`
 
@@ -106,11 +106,11 @@ Errors and idle connections
     cannot be started, `Engine.renew` raises RuntimeError, and the calling thread sends the undos itself.
     `test_it_ends_a_second_after_the_last_lease`
 
-Companions
+Pipelined commands
 
-18. The companions of `Engine.votes` are sent right behind the request's own command, in the same
+18. The pipelined commands of `Engine.votes` are sent right behind the request's own command, in the same
     packet. A yes counts when all their replies have arrived; an attempt is undone if some are missing.
-    `test_an_attempt_is_undone_if_its_companions_get_no_reply`
+    `test_attempt_is_undone_if_its_pipelined_commands_get_no_reply`
 
 Variants
 
@@ -195,9 +195,9 @@ __all__ = [
 MAX_REPLY = 1_048_576
 """Most bytes of one reply; the connection to a server that sends more is closed."""
 MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its end
-"""Most bytes of a string that answers a companion; a longer one is skipped."""
+"""Most bytes of a string that answers a pipelined command; a longer one is skipped."""
 TOO_LONG: Final = "the value is too long"
-"""The error that a companion gets in place of such a string."""
+"""The error that a pipelined command gets in place of such a string."""
 CLIENT_LIMIT: Final = "max number of clients"
 """Part of the error with which a server turns a connection away. With TLS, it only hangs up."""
 ALL_IN_USE: Final = "no connection became free in time, and the server accepts no more: "
@@ -320,7 +320,7 @@ class Votes(Protocol):
         """For each node: OPEN, YES, NO or FAULT, and the cause of a fault or the text of a reply."""
 
     def replies(self) -> list[list[bytes | int | str | None]]:
-        """For each node, the replies to the companions of `Engine.votes`, complete if the node has said
+        """For each node, the replies to the pipelined commands of `Engine.votes`, complete if the node has said
         yes: bytes, an int, None for nil or a list, or a str: the text of an error.
         """
 
@@ -448,7 +448,7 @@ class Engine(Protocol):
         """An empty result for one call of `attempt` or `request`.
 
         Args:
-            commands: companions, which the call sends to each node right behind its own, in the same
+            commands: pipelined commands, which the call sends to each node right behind its own, in the same
                 packet. Each is packed by `redbolt._redis.packing.pack_command`. They are sent whatever the
                 reply to the first one is. A yes counts when all their replies have arrived.
             count: how many there are.

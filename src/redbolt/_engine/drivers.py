@@ -96,7 +96,7 @@ class LockSpec(NamedTuple):
     ways of waiting, best first; empty for the default ones. ``confirmation`` is the packed command that waits
     for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
-    ``reads`` is a packed companion of each attempt, or empty.
+    ``reads`` is a packed pipelined command of each attempt, or empty.
     """
 
     key: bytes
@@ -120,7 +120,7 @@ class LockSpec(NamedTuple):
     reads: bytes = b""
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
-        """An empty result for an attempt, with its companions; see `Engine.votes`."""
+        """An empty result for an attempt, with its pipelined commands; see `Engine.votes`."""
         if self.reads:
             commands, count = self.reads + commands, 1 + count
         if self.counting is not None:

@@ -1,4 +1,4 @@
-"""Companions of a request that a cluster has redirected.
+"""Pipelined commands of a request that a cluster has redirected.
 
 ``ASKING`` does not help them: on the new server, data that has not moved yet reads as missing. They are
 repeated under the lock until one server has all of their keys, at the latest when the slot has moved.
@@ -24,7 +24,7 @@ _PAUSE_NS: Final = 20_000_000
 
 
 def redirection(votes: Votes) -> str:
-    """The first redirection among the replies to the companions; empty if there is none."""
+    """The first redirection among the replies to the pipelined commands; empty if there is none."""
     for reply in votes.replies()[0]:
         if isinstance(reply, str) and re.match(REDIRECTION, reply):
             return reply
@@ -34,7 +34,7 @@ def redirection(votes: Votes) -> str:
 def ask_until_served(
     engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
 ) -> Operation[Votes]:
-    """Send a command that only reads, with the companions of ``new_votes``, until none is redirected.
+    """Send a command that only reads, with the pipelined commands of ``new_votes``, until none is redirected.
 
     Raises:
         NodesUnavailable: the slot is still moving after `MOVE_NS`.

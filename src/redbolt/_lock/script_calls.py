@@ -45,7 +45,7 @@ class ScriptCall(NamedTuple):
         changes: whether its outcome matters also if the answer is lost.
         reader: packs the command that reads an answer that is too long for a vote. The script says LONG then.
         heading: how the reply to that begins, if it belongs to this call.
-        is_long: whether the reader is a companion from the start.
+        is_long: whether the reader is a pipelined command from the start.
     """
 
     command: Command
@@ -86,8 +86,8 @@ def ask(
     is_long = is_long and first is None
     while True:
         if votes is None:
-            companions = (reader(), 1) if reader is not None and is_long else ()
-            votes = spec.confirmed(engine, *companions) if waits else engine.votes(*companions)
+            pipelined = (reader(), 1) if reader is not None and is_long else ()
+            votes = spec.confirmed(engine, *pipelined) if waits else engine.votes(*pipelined)
             yield Request(votes, command, key, arguments, 1, spec.node_timeout_ns)
 
         answer = _answer_in(votes, heading, is_long)

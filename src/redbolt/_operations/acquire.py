@@ -36,7 +36,7 @@ from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.split_vote import settle_split
 from redbolt._waiting.wait_loop import QueuePlace, WaitLoop, WaitTerms
-from redbolt._waiting.waiter import Companions, Waiter
+from redbolt._waiting.waiter import PipelinedCommands, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -88,7 +88,6 @@ class _Acquire:
     """The state of one `acquire`. `run` goes through its phases: `_start`, `_wait` and `_agree_on_fence`."""
 
     __slots__ = (
-        "_companions",
         "_engine",
         "_first",
         "_given_spec",
@@ -97,6 +96,7 @@ class _Acquire:
         "_may_join",
         "_new_token",
         "_options",
+        "_pipelined",
         "_queue",
         "_spec",
         "_started_ns",
@@ -115,7 +115,7 @@ class _Acquire:
         self._engine = acquisition.engine
         self._lease = acquisition.lease
         self._options = options
-        self._companions = acquisition.companions
+        self._pipelined = acquisition.pipelined
         self._started_ns = acquisition.started_ns
         self._given_spec = acquisition.spec
 
@@ -286,8 +286,8 @@ class _Acquire:
     def _attempt(self) -> Operation[bool]:
         """Make one attempt."""
         lease = self._lease
-        companions = self._companions or Companions(b"", 0)
-        votes = self._spec.votes(self._engine, companions.commands, companions.count)
+        pipelined = self._pipelined or PipelinedCommands(b"", 0)
+        votes = self._spec.votes(self._engine, pipelined.commands, pipelined.count)
         self._first = votes
         lease._begin_attempt(votes)
         token = self._options.token
@@ -299,7 +299,7 @@ class _Acquire:
             return False
 
         hold_if_valid(self._lock, lease, votes)
-        companions.receive(votes.token, votes)
+        pipelined.receive(votes.token, votes)
         if self._queue is not None:
             self._queue.clear_contention()
         return True
@@ -349,7 +349,7 @@ class _Acquire:
         # Neither a fence nor the confirmation of replicas comes with a hand-off.
         needs_more = settings.fence or settings.replicas or self._lock._lock_layout.reads
         accepts_handoff = self._options.token is None and not needs_more
-        return Waiter(self._spec, self._engine, accepts_handoff, self._companions, self._new_token)
+        return Waiter(self._spec, self._engine, accepts_handoff, self._pipelined, self._new_token)
 
     # ---- after a grant ----
 
@@ -371,7 +371,7 @@ class _Acquire:
 
     def _was_run_by_holder(self) -> bool:
         """Whether a holder has run the caller's transaction, so that the caller may not need the lock."""
-        return self._companions is not None and self._companions.run is not None
+        return self._pipelined is not None and self._pipelined.run is not None
 
 
 def raise_timeout(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:

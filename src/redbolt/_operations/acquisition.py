@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.lease import Lease
 
 __all__ = ["Acquisition"]
@@ -22,7 +22,7 @@ class Acquisition:
         engine: the engine that sends the commands, for a thread or for an event loop.
         lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
         options: the options of this acquire. None for the lock's defaults.
-        companions: what a transaction reads in the request that gives it the lock.
+        pipelined: what a transaction reads in the request that gives it the lock.
         started_ns: when the caller began to wait. 0 for the time of the first attempt.
         spec: the arguments of the attempts. None for the lock's defaults.
     """
@@ -31,6 +31,6 @@ class Acquisition:
     engine: Sender
     lease: Lease
     options: AcquireOptions | None = None
-    companions: Companions | None = None
+    pipelined: PipelinedCommands | None = None
     started_ns: int = 0
     spec: LockSpec | None = None

@@ -36,7 +36,7 @@ __all__ = ["agree", "count_again", "counting", "number_of"]
 
 _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock is not set
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
-# EVAL, since a companion of an attempt cannot be repeated after NOSCRIPT.
+# EVAL, since a pipelined command of an attempt cannot be repeated after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
 _KEY: Final = b"<key>"
 _TIME: Final = b"<time>"

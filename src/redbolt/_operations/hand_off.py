@@ -78,8 +78,8 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
         yield from wait_for_renewal(lease, now_ns() + _RENEWAL_WAIT_NS)
 
         spec = waiter.spec
-        companions = waiter.companions
-        votes = engine.votes() if companions is None else engine.votes(companions.commands, companions.count)
+        pipelined = waiter.pipelined
+        votes = engine.votes() if pipelined is None else engine.votes(pipelined.commands, pipelined.count)
         assert spec.hand_off is not None  # or the waiter would not accept a hand-off
         quorum = max(spec.quorum, holder_spec.quorum)
         exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, holder_spec.node_timeout_ns, spec.hand_off)
@@ -91,8 +91,8 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
             return HandOffResult(HandOff.REFUSED if is_refused else HandOff.UNDONE, votes.yes)
 
         successor = _successor(votes, waiter, lease)
-        if companions is not None:
-            companions.receive(votes.token, votes)
+        if pipelined is not None:
+            pipelined.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
             yield from _restore(engine, queue, spec, holder_spec, votes, _Leases(lease, successor))
         queue.deliver(waiter, successor)

@@ -143,7 +143,7 @@ def _wait_in_queues(
     new_token = cache.new_token
     if new_token.args[0] != label:
         new_token = cache.new_token = partial(lock._lock_steps.new_token, label)
-    waiter = Waiter(template.spec, engine, True, acquisition.companions, new_token if label else None)
+    waiter = Waiter(template.spec, engine, True, acquisition.pipelined, new_token if label else None)
     lock._keep_queue(queue)
     if waiter.engine_ref not in queue.loop_monitors.senders:
         queue.loop_monitors.note_sender(engine)
@@ -203,8 +203,8 @@ def _join_and_try(
         return join.votes
 
     # The exchange is prepared before the wait: once the lock is reserved, all processes wait for such work.
-    companions = waiter.companions
-    votes = engine.votes() if companions is None else engine.votes(companions.commands, companions.count)
+    pipelined = waiter.pipelined
+    votes = engine.votes() if pipelined is None else engine.votes(pipelined.commands, pipelined.count)
     label_expires = int(time()) + 1.0  # a token's label tells in which second the lock was acquired
     attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
 
@@ -249,8 +249,8 @@ def _try(
     queue.tries += 1
     try:
         if (yield attempt):
-            if waiter.companions is not None:
-                waiter.companions.receive(votes.token, votes)
+            if waiter.pipelined is not None:
+                waiter.pipelined.receive(votes.token, votes)
             hold_if_valid(acquisition.lock, acquisition.lease, votes)
             ticket.hold(engine, queue)
             if doors is not None:

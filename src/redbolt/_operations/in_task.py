@@ -14,7 +14,7 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -22,10 +22,10 @@ __all__ = ["acquire_lease", "release_lease", "try_first"]
 
 
 async def try_first(
-    lock: RedisLock, engine: LoopEngine, lease: Lease, companions: Companions | None = None
+    lock: RedisLock, engine: LoopEngine, lease: Lease, pipelined: PipelinedCommands | None = None
 ) -> bool:
     """Make the first attempt. Return False if `redbolt._operations.acquire` has to continue."""
-    arguments = lock._lock_steps.first_attempt(lock, lease, engine, companions)
+    arguments = lock._lock_steps.first_attempt(lock, lease, engine, pipelined)
     if arguments is None:
         return False
     try:
@@ -33,7 +33,7 @@ async def try_first(
     except BaseException:
         engine.cancel(arguments[0])
         raise
-    return lock._lock_steps.after_attempt(lock, lease, companions)
+    return lock._lock_steps.after_attempt(lock, lease, pipelined)
 
 
 async def acquire_lease(
@@ -41,7 +41,7 @@ async def acquire_lease(
     engine: LoopEngine,
     lease: Lease,
     options: AcquireOptions | None = None,
-    companions: Companions | None = None,
+    pipelined: PipelinedCommands | None = None,
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
@@ -50,15 +50,15 @@ async def acquire_lease(
         steps = lock._lock_steps
         needs_token = options is None or options.token is None
         # This is `try_first` without a coroutine of its own, for the row "Lock, task" of the meter.
-        if needs_token and (attempt := steps.first_attempt(lock, lease, engine, companions)):
+        if needs_token and (attempt := steps.first_attempt(lock, lease, engine, pipelined)):
             try:
                 await engine.attempt(*attempt)
             except BaseException:
                 engine.cancel(attempt[0])
                 raise
-            acquired = steps.after_attempt(lock, lease, companions)
+            acquired = steps.after_attempt(lock, lease, pipelined)
         if not acquired:
-            acquired = await run_async(acquire(Acquisition(lock, engine, lease, options, companions)), engine)
+            acquired = await run_async(acquire(Acquisition(lock, engine, lease, options, pipelined)), engine)
     except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)

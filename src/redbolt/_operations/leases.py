@@ -36,7 +36,7 @@ from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.lease import Hold, Lease, RenewalGuard, Terms
 
 __all__ = [
@@ -104,7 +104,7 @@ def queue_of(lease: Lease) -> Queue | None:
 
 # Native twin: `first_attempt` in _core/steps.pxi.
 def first_attempt(
-    lock: RedisLock, lease: Lease, sender: Sender, companions: Companions | None = None
+    lock: RedisLock, lease: Lease, sender: Sender, pipelined: PipelinedCommands | None = None
 ) -> AttemptArguments | None:
     """Return the arguments of the first attempt, with the reads of a transaction. Return None if the caller
     may hold the lock already, or if other waiters of this process go first.
@@ -120,14 +120,14 @@ def first_attempt(
     queue = queue_of(lease) if profile.table.queues else None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
         return None
-    if companions is not None and key not in profile.table.leases:
+    if pipelined is not None and key not in profile.table.leases:
         lease._begin_reading()
         profile.table.leases[key] = weakref.ref(lease)
-    elif companions is not None and is_busy(lease):
+    elif pipelined is not None and is_busy(lease):
         return None
 
-    has_more = companions is not None or profile.has_options
-    votes = votes_for(lock, sender, companions) if has_more else sender.votes()
+    has_more = pipelined is not None or profile.has_options
+    votes = votes_for(lock, sender, pipelined) if has_more else sender.votes()
     lease._begin_attempt(votes)
     token = None
     if lease._label:
@@ -144,12 +144,12 @@ def label_of(lock: RedisLock, caller: Caller, depth: int = 2) -> bytes:
     return lock._token_label or place_label(caller.name, depth)
 
 
-def votes_for(lock: RedisLock, sender: Sender, companions: Companions | None) -> Votes:
-    """Create the votes for an attempt that carries companions, such as reads or a fence counter."""
+def votes_for(lock: RedisLock, sender: Sender, pipelined: PipelinedCommands | None) -> Votes:
+    """Create the votes for an attempt that carries pipelined commands, such as reads or a fence counter."""
     profile = lock._lock_profile
     layout = lock._lock_layout
-    commands = b"" if companions is None else companions.commands
-    count = 0 if companions is None else companions.count
+    commands = b"" if pipelined is None else pipelined.commands
+    count = 0 if pipelined is None else pipelined.count
     if layout.reads:
         return lock._lock_spec.votes(sender, commands, count)
 
@@ -169,7 +169,7 @@ def is_busy(lease: Lease) -> bool:
 
 
 # Native twin: `after_attempt` in _core/steps.pxi.
-def after_attempt(lock: RedisLock, lease: Lease, companions: Companions | None = None) -> bool:
+def after_attempt(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
     """Process the result of `first_attempt`. Return False if `redbolt._operations.acquire` has to
     continue.
     """
@@ -183,9 +183,9 @@ def after_attempt(lock: RedisLock, lease: Lease, companions: Companions | None =
         return False
 
     hold(lock, lease, votes)
-    if companions is not None:
+    if pipelined is not None:
         lease._note_reply()
-        companions.receive(votes.token, votes)
+        pipelined.receive(votes.token, votes)
     return lease.fence_agreed
 
 

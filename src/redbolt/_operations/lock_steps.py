@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from redbolt._operations.lock_object import BlockingLock, RedisLock
     from redbolt._profile.options import AcquireOptions
     from redbolt._waiting.queue import Queue
-    from redbolt._waiting.waiter import Companions
+    from redbolt._waiting.waiter import PipelinedCommands
     from redbolt.lease import Lease
 
 __all__ = ["AttemptArguments", "LockSteps"]
@@ -49,15 +49,17 @@ class LockSteps(Protocol):
         lock: RedisLock,
         lease: Lease,
         options: AcquireOptions | None = None,
-        companions: Companions | None = None,
+        pipelined: PipelinedCommands | None = None,
         /,
     ) -> bool: ...
-    def try_first(self, lock: RedisLock, lease: Lease, companions: Companions | None = None, /) -> bool: ...
+    def try_first(
+        self, lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None, /
+    ) -> bool: ...
     def first_attempt(
-        self, lock: RedisLock, lease: Lease, sender: Sender, companions: Companions | None = None, /
+        self, lock: RedisLock, lease: Lease, sender: Sender, pipelined: PipelinedCommands | None = None, /
     ) -> AttemptArguments | None: ...
     def after_attempt(
-        self, lock: RedisLock, lease: Lease, companions: Companions | None = None, /
+        self, lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None, /
     ) -> bool: ...
     def hold(self, lock: RedisLock, lease: Lease, grant: Votes | Lease, /) -> None: ...
 

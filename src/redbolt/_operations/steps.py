@@ -44,7 +44,7 @@ from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.packing import pack_arguments
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -129,15 +129,18 @@ def leave(lock: BlockingLock, original: object) -> bool:
 
 # Native twin: `acquire_lease` in _core/steps.pxi.
 def acquire_lease(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, companions: Companions | None = None
+    lock: RedisLock,
+    lease: Lease,
+    options: AcquireOptions | None = None,
+    pipelined: PipelinedCommands | None = None,
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
         has_own_token = options is not None and options.token is not None
-        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, companions)
+        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, pipelined)
         if not acquired:
-            acquired = continue_acquire(lock, lease, options, companions)
+            acquired = continue_acquire(lock, lease, options, pipelined)
     except BaseException as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -148,22 +151,22 @@ def acquire_lease(
 
 
 # Native twin: `try_first` in _core/steps.pxi.
-def try_first(lock: RedisLock, lease: Lease, companions: Companions | None = None) -> bool:
+def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
     """Make the first attempt. Return False if `acquire` has to continue."""
-    arguments = first_attempt(lock, lease, lock._lock_engine, companions)
+    arguments = first_attempt(lock, lease, lock._lock_engine, pipelined)
     if arguments is None:
         return False
     votes, key, token, settings, extra = arguments  # a call with a star takes longer
     lock._lock_engine.attempt(votes, key, token, settings, extra)
-    return after_attempt(lock, lease, companions)
+    return after_attempt(lock, lease, pipelined)
 
 
 def continue_acquire(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None, companions: Companions | None
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None, pipelined: PipelinedCommands | None
 ) -> bool:
     """Run the general `acquire`, after a first attempt that has failed or was not made."""
     engine = lock._lock_engine
-    return run(acquire(Acquisition(lock, engine, lease, options, companions)), engine)
+    return run(acquire(Acquisition(lock, engine, lease, options, pipelined)), engine)
 
 
 # Native twin: `release_lease` in _core/steps.pxi.

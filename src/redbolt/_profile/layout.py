@@ -58,7 +58,7 @@ class Layout:
         is_locked: what asks whether an attempt to acquire the lock would fail.
         holder_query: the command whose reply is the holder's token, with None for the key; None if the
             servers do not know the holder.
-        reads: a packed companion of each attempt, for `note_grant`; empty for none.
+        reads: a packed pipelined command of each attempt, for `note_grant`; empty for none.
         note_grant: is told of a new lease and the votes of its attempt; None if nothing is.
         after_release: what is posted for the key after a release; None for nothing.
         is_ready: whether an attempt can be sent without asking the servers something first.

@@ -41,11 +41,11 @@ from redbolt._pure.opening import (
 )
 from redbolt._pure.request import (
     LATE_UNDO,
-    Companion,
-    Companions,
     Confirmation,
     Ignored,
     PendingUndo,
+    PipelinedCommand,
+    PipelinedCommands,
     Request,
     Subscription,
     Trial,
@@ -435,8 +435,8 @@ class Connection(Opening):
         if proof and not proof & self.proven and request.command.writes:
             self.has_unproven = True
         self.unanswered.append((request, variant, size))
-        if request.companions is not None:
-            data += self.expect_companions(request, request.companions)
+        if request.pipelined is not None:
+            data += self.expect_pipelined(request, request.pipelined)
             size = len(data)
         self.backlog += size
         if self.out:
@@ -470,11 +470,11 @@ class Connection(Opening):
         self.unanswered.append((ignored, 0, 0))
         self.out += data
 
-    def expect_companions(self, request: Request, companions: Companions) -> bytes:
-        """Queue the pending replies to the companions of a request, and return what to send."""
-        companion = Companion(request, companions, self.node.index)
-        self.unanswered.extend([(companion, 0, 0)] * companions.count)
-        return companions.data
+    def expect_pipelined(self, request: Request, pipelined: PipelinedCommands) -> bytes:
+        """Queue the pending replies to the pipelined commands of a request, and return what to send."""
+        pipelined_command = PipelinedCommand(request, pipelined, self.node.index)
+        self.unanswered.extend([(pipelined_command, 0, 0)] * pipelined.count)
+        return pipelined.data
 
     def _send_held(self) -> None:
         """Send queued data, and restart the time limits of the held commands in it: this process may have
@@ -630,7 +630,7 @@ class Connection(Opening):
                 self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - TRUSTED_NS)
         if self.reader.fault is not None:
             self.end(self.reader.fault, BROKEN)
-        elif unanswered and isinstance(unanswered[0][0], Companion):
+        elif unanswered and isinstance(unanswered[0][0], PipelinedCommand):
             self.reader.skip_long_value()
 
     def _take_replies(self, data: bytes, current: Request | None) -> bool:
@@ -740,7 +740,7 @@ class Connection(Opening):
         if isinstance(request, Trial):
             self._learn_from(request, reply)
             return None
-        if isinstance(request, (Companion, Confirmation)):
+        if isinstance(request, (PipelinedCommand, Confirmation)):
             request.take(self.node.index, reply, current)
             return None
         if handshake.take_reply(self, request, reply):

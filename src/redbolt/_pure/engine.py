@@ -104,7 +104,7 @@ class Engine:
         votes = Votes()
         votes.nodes = self._size
         if count:
-            votes.companions = (commands, count, least)
+            votes.pipelined = (commands, count, least)
         return votes
 
     def attempt(

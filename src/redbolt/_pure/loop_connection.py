@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base.system import select
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
-from redbolt._pure.request import Companion, Companions, Confirmation, Request
+from redbolt._pure.request import Confirmation, PipelinedCommand, PipelinedCommands, Request
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -16,7 +16,7 @@ __all__ = ["LoopConnection"]
 
 _MAX_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
 _REQUEST_WEIGHT = 1024  # what each request adds to that, since the node needs time for short ones, too
-_REPLY_WEIGHT = 8192  # what the replies to its companions add: they may be long
+_REPLY_WEIGHT = 8192  # what the replies to its pipelined commands add: they may be long
 
 
 class LoopConnection(Connection):
@@ -32,7 +32,7 @@ class LoopConnection(Connection):
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
         self.stuck = False  # the socket takes no more data for now
-        self._unconfirmed: dict[bytes, list[Companion]] = {}
+        self._unconfirmed: dict[bytes, list[PipelinedCommand]] = {}
         """The WAITs that have to follow the writes in ``out``, each with those that expect its reply."""
 
     def interest(self) -> int:
@@ -52,31 +52,31 @@ class LoopConnection(Connection):
             self.has_unproven = True
         self.unanswered.append((request, variant, size))
         self.out += data
-        if request.companions is not None:
-            size += self._put_companions(request, request.companions)
+        if request.pipelined is not None:
+            size += self._put_pipelined(request, request.pipelined)
         self.backlog += size
         if self.state > READY:  # the agent reads it until it ends
             self.flush()
         elif not self.conn_set.flush_is_due:
             self.conn_set.flush_later()
 
-    def _put_companions(self, request: Request, companions: Companions) -> int:
-        """Queue the companions of a request, except for a WAIT, which follows at the next flush. Return what
+    def _put_pipelined(self, request: Request, pipelined: PipelinedCommands) -> int:
+        """Queue the pipelined commands of a request, except for a WAIT, which follows at the next flush. Return what
         they add to the backlog.
         """
-        companion = Companion(request, companions, self.node.index)
-        data = companions.data
-        count = companions.count
-        if companions.least:
+        pipelined_command = PipelinedCommand(request, pipelined, self.node.index)
+        data = pipelined.data
+        count = pipelined.count
+        if pipelined.least:
             start = data.rindex(b"*")  # a WAIT has an asterisk only as its first byte
-            self._unconfirmed.setdefault(data[start:], []).append(companion)
+            self._unconfirmed.setdefault(data[start:], []).append(pipelined_command)
             data = data[:start]
             count -= 1
         if not count:
             return 0
 
         weight = len(data) + _REPLY_WEIGHT
-        self.unanswered.extend([(companion, 0, 0)] * (count - 1) + [(companion, 0, weight)])
+        self.unanswered.extend([(pipelined_command, 0, 0)] * (count - 1) + [(pipelined_command, 0, weight)])
         self.out += data
         return weight
 
@@ -84,8 +84,8 @@ class LoopConnection(Connection):
         """Queue the WAITs for the writes that are about to be sent."""
         unconfirmed = self._unconfirmed
         self._unconfirmed = {}
-        for command, companions in unconfirmed.items():
-            self.unanswered.append((Confirmation(companions), 0, 0))
+        for command, pipelined in unconfirmed.items():
+            self.unanswered.append((Confirmation(pipelined), 0, 0))
             self.out += command
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:

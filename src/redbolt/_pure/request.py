@@ -22,12 +22,12 @@ __all__ = [
     "HOLD_NS",
     "LATE_UNDO",
     "POST_LIMIT_NS",
-    "Companion",
-    "Companions",
     "Confirmation",
     "Ignored",
     "LoopRequest",
     "PendingUndo",
+    "PipelinedCommand",
+    "PipelinedCommands",
     "Placeholder",
     "Request",
     "Subscription",
@@ -89,7 +89,7 @@ class Request:
         self.yes = self.no = self.deleted = 0
         self.doubted = 0  # a bit for each node that may have executed it in spite of an error
         self.open = self.asked = nodes
-        self.companions: Companions | None = None  # are sent behind the command
+        self.pipelined: PipelinedCommands | None = None  # are sent behind the command
         self.asking = False  # it follows an ASKING: the node gets its slot, but does not have it yet
         self.answers: list[Answer | None] = [None] * nodes
         self.written: list[Connection | None] = [None] * nodes  # where the command may have been sent
@@ -121,7 +121,7 @@ class Request:
     def count_vote(self, index: int, answer: Answer) -> None:
         """Count the vote of one node, if it has none yet."""
         if self.answers[index] is None:
-            if self.companions is not None and self.companions.holds_back(index, answer):
+            if self.pipelined is not None and self.pipelined.holds_back(index, answer):
                 return
             self.answers[index] = answer
             self.open -= 1
@@ -134,8 +134,8 @@ class Request:
                 self.maybe_written &= ~(1 << index)
 
     def is_held_back(self, index: int) -> bool:
-        """Whether the node has said yes, and only replies to the companions are missing."""
-        return self.companions is not None and self.companions.answers[index] is not None
+        """Whether the node has said yes, and only replies to the pipelined commands are missing."""
+        return self.pipelined is not None and self.pipelined.answers[index] is not None
 
     def repeat(self, conn: Connection, variant: int) -> None:
         """Send it again as ``variant``: the node does not support the last one. The lock is held."""
@@ -192,20 +192,20 @@ class LoopRequest(Request):
             self.answered.append(self)
 
 
-class Companions:
+class PipelinedCommands:
     """The commands that are sent behind a request's own, and their replies; see `redbolt._engine.Votes`."""
 
     def __init__(self, data: bytes, count: int, least: int, nodes: int) -> None:
         self.data = data
         self.count = count
         self.least = least  # the last one says how many replicas have the write; that many have to
-        self.latest: list[Companion | None] = [None] * nodes  # those that were sent last to each node
+        self.latest: list[PipelinedCommand | None] = [None] * nodes  # those that were sent last to each node
         self.replies: list[list[bytes | int | str | None]] = [[] for _ in range(nodes)]
         self.missing = [0] * nodes  # how many of their replies have not arrived
         self.answers: list[Answer | None] = [None] * nodes  # a yes, until all replies are there
 
     def holds_back(self, index: int, answer: Answer) -> bool:
-        """Whether a yes does not count yet, because replies to the companions are missing."""
+        """Whether a yes does not count yet, because replies to the pipelined commands are missing."""
         if answer[0] != YES or not self.missing[index]:
             return False
         if self.answers[index] is None:  # a delete that was sent twice finds the token only the first time
@@ -213,58 +213,58 @@ class Companions:
         return True
 
 
-class Companion(Request):
-    """The pending replies to the companions of a request, as they were sent once to one node."""
+class PipelinedCommand(Request):
+    """The pending replies to the pipelined commands of a request, as they were sent once to one node."""
 
-    def __init__(self, request: Request, companions: Companions, index: int) -> None:
+    def __init__(self, request: Request, pipelined: PipelinedCommands, index: int) -> None:
         super().__init__(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
         self.begun_ns, self.due_ns = request.begun_ns, request.due_ns
-        self.companions_of = request
-        companions.latest[index] = self
-        companions.missing[index] = companions.count
-        companions.replies[index].clear()
+        self.pipelined_of = request
+        pipelined.latest[index] = self
+        pipelined.missing[index] = pipelined.count
+        pipelined.replies[index].clear()
 
     def take(self, index: int, reply: Reply, current: Request | None) -> None:
         """Keep one reply. With the last one, the vote of the node counts."""
-        request = self.companions_of
-        companions = request.companions
-        if companions is None or companions.latest[index] is not self:
+        request = self.pipelined_of
+        pipelined = request.pipelined
+        if pipelined is None or pipelined.latest[index] is not self:
             return  # the command was sent again as another variant
         if request is not current and not request.kept:
             return
         kind, value = reply
-        replies, answer = companions.replies[index], companions.answers[index]
+        replies, answer = pipelined.replies[index], pipelined.answers[index]
         if kind == ERROR and isinstance(value, bytes):
             replies.append(text_of(value))
         else:
             replies.append(value if kind in (BULK, INTEGER, STATUS) else None)
-        companions.missing[index] -= 1
-        if companions.missing[index]:
+        pipelined.missing[index] -= 1
+        if pipelined.missing[index]:
             return
-        if companions.least:
+        if pipelined.least:
             text = replies.pop()
             confirmed = value if isinstance(value, int) else 0
-            if confirmed < companions.least:
-                short = SHORTFALL % (confirmed, companions.least)
+            if confirmed < pipelined.least:
+                short = SHORTFALL % (confirmed, pipelined.least)
                 answer = FAULT, 0, text if isinstance(text, str) else short
-        if companions.answers[index] is not None and answer is not None:
+        if pipelined.answers[index] is not None and answer is not None:
             request.count_vote(index, answer)
 
 
 class Confirmation(Request):
-    """The pending reply to a WAIT or WAITAOF that is the last companion of several requests."""
+    """The pending reply to a WAIT or WAITAOF that is the last pipelined command of several requests."""
 
-    def __init__(self, companions: list[Companion]) -> None:
-        oldest = companions[0].companions_of
+    def __init__(self, pipelined: list[PipelinedCommand]) -> None:
+        oldest = pipelined[0].pipelined_of
         super().__init__(PREPARED[TTL.index], (oldest.key,), oldest.node_timeout_ns, 0, 0)
         self.begun_ns = oldest.begun_ns
         self.due_ns = oldest.due_ns
-        self._sharers = companions
+        self._sharers = pipelined
 
     def take(self, index: int, reply: Reply, current: Request | None) -> None:
         """Give the reply to each of the requests."""
-        for companion in self._sharers:
-            companion.take(index, reply, current)
+        for pipelined_command in self._sharers:
+            pipelined_command.take(index, reply, current)
 
 
 class Ignored(Request):

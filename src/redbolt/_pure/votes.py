@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbolt._pure.request import Companions, Request
+from redbolt._pure.request import PipelinedCommands, Request
 from redbolt._redis.quorum import OPEN, UNDECIDED
 
 __all__ = ["Votes"]
@@ -13,7 +13,7 @@ class Votes:
 
     # `Engine.votes` sets the first two. A constructor would slow down the row "Lock".
     nodes = 0
-    companions: tuple[bytes, int, int] | None = None  # their bytes, their number, and the least replicas
+    pipelined: tuple[bytes, int, int] | None = None  # their bytes, their number, and the least replicas
     verdict = UNDECIDED
     token = b""
     asking = awaits_all = False
@@ -29,13 +29,13 @@ class Votes:
             request.awaits_all = True
         if self.ahead:
             request.ahead = self.ahead
-        if self.companions is not None:
-            request.companions = Companions(*self.companions, self.nodes)
+        if self.pipelined is not None:
+            request.pipelined = PipelinedCommands(*self.pipelined, self.nodes)
 
     def replies(self) -> list[list[bytes | int | str | None]]:
-        """Per node: the replies to the companions."""
-        companions = None if self._request is None else self._request.companions
-        return [[] for _ in range(self.nodes)] if companions is None else companions.replies
+        """Per node: the replies to the pipelined commands."""
+        pipelined = None if self._request is None else self._request.pipelined
+        return [[] for _ in range(self.nodes)] if pipelined is None else pipelined.replies
 
     @property
     def yes(self) -> int:

@@ -119,7 +119,7 @@ def script_of_any(name: str, *keys: Part) -> Variants:
 
 
 def source_of(name: str) -> bytes:
-    """The text of a script, for ``EVAL`` as a companion."""
+    """The text of a script, for ``EVAL`` as a pipelined command."""
     return _code(f"{name}.lua")
 
 

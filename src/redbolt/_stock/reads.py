@@ -169,7 +169,7 @@ def _packed(request: StockRequest) -> bytes:
 
 
 def _read(engine: Sender, profile: StockProfile, what: str, request: StockRequest) -> Operation[str]:
-    """Run ``read_{what}.lua``, whose answer is too long for a vote, as a companion."""
+    """Run ``read_{what}.lua``, whose answer is too long for a vote, as a pipelined command."""
     first_words = (
         b"EVAL",
         _source_of(f"stock/read_{what}"),

@@ -63,15 +63,15 @@ class AsyncTransaction(BlockTransaction[Text_co]):
         caller, engine = awaiting(self._call.locks[0])
         call = self._call
         locks = self._prepare(caller)
-        companions = QueueEntry(self._call)
+        pipelined = QueueEntry(self._call)
         try:
             if call.acquire_all is not None:
                 await call.acquire_all()
                 locks.take_over()
-            elif not await acquire_lease(locks.lock, engine, locks.lease, call.options, companions):
+            elif not await acquire_lease(locks.lock, engine, locks.lease, call.options, pipelined):
                 await run_async(raise_timeout(locks.lock, engine), engine)
-            if not self._begin_at_once(companions):
-                await run_async(self._begin(engine, companions), engine)
+            if not self._begin_at_once(pipelined):
+                await run_async(self._begin(engine, pipelined), engine)
             self._watch = watch(bound, None, caller, self._abort, locks.lock._lock_engine)
             return self
         except BaseException:

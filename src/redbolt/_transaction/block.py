@@ -16,7 +16,7 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Text_co, Transaction
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -46,11 +46,11 @@ class BlockTransaction(Transaction[Text_co], WarnsIfUnentered):
         self._blocks = []
         return self._locks
 
-    def _begin(self, engine: Sender, companions: Companions) -> Operation[None]:
+    def _begin(self, engine: Sender, pipelined: PipelinedCommands) -> Operation[None]:
         """Take the data. From now on the block owns the leases, in whatever thread or task it goes on."""
         locks = self._locks
         try:
-            self._data = yield from locks.read(engine, self._named, companions)
+            self._data = yield from locks.read(engine, self._named, pipelined)
         except (LockError, ValueError) as error:
             ending = self._release_report() if events.observers else None
             yield from locks.release(engine, error)
@@ -60,11 +60,11 @@ class BlockTransaction(Transaction[Text_co], WarnsIfUnentered):
 
         self._begin_blocks()
 
-    def _begin_at_once(self, companions: Companions) -> bool:
+    def _begin_at_once(self, pipelined: PipelinedCommands) -> bool:
         """As `_begin`, if the data has come with the lock (the row "transaction" of the meter). Else False,
         and `_begin` has to follow.
         """
-        self._data = self._locks.data_at_hand(self._named, companions)
+        self._data = self._locks.data_at_hand(self._named, pipelined)
         if self._data is None:
             return False
 

@@ -16,7 +16,7 @@ from redbolt._redis.keys import check_braces
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import GET, Item
 from redbolt._transaction.keys import DataKeys
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 
 if TYPE_CHECKING:
     from redbolt._transaction.update import Update
@@ -149,7 +149,7 @@ class TransactionCall:
         return reads
 
 
-class QueueEntry(Companions):
+class QueueEntry(PipelinedCommands):
     """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
 
     def __init__(self, call: TransactionCall, update: Update | None = None) -> None:

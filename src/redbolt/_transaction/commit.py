@@ -23,7 +23,7 @@ from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
 from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import (
     LockError,
     ReleaseUnconfirmed,
@@ -100,7 +100,7 @@ class Commit:
         state: whether the server has written the data.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
         copies: the votes of each time that it was sent.
-        companions: those that were sent with the first copy, if there was room.
+        pipelined: those that were sent with the first copy, if there was room.
     """
 
     __slots__ = (
@@ -109,9 +109,9 @@ class Commit:
         "_sent_ns",
         "_spec",
         "_thread",
-        "companions",
         "copies",
         "error",
+        "pipelined",
         "script",
         "state",
     )  # fmt: skip
@@ -120,7 +120,7 @@ class Commit:
         self.state: CommitState = IN_DOUBT
         self.error: LockError | None = None
         self.script: Script | None = None
-        self.companions: Companions | None = None
+        self.pipelined: PipelinedCommands | None = None
         self._receipt: bytes | int | str | None = None
         self.copies: list[Votes] = []
         self._lease = lease
@@ -134,7 +134,7 @@ class Commit:
             self.state = NOT_WRITTEN
 
     def resolve(
-        self, engine: Sender, successor: Companions | None = None, ask_until_ns: int = 0
+        self, engine: Sender, successor: PipelinedCommands | None = None, ask_until_ns: int = 0
     ) -> Operation[Votes | None]:
         """Send the commit until its outcome is known, or the server has been silent for too long.
 
@@ -168,7 +168,7 @@ class Commit:
             ):
                 commands += successor.commands
                 count += successor.count
-                self.companions = successor
+                self.pipelined = successor
 
             successor = None
             waits = spec.confirmation and not shortfall

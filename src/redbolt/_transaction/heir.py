@@ -11,7 +11,7 @@ from redbolt._engine.drivers import Sender
 from redbolt._redis.quorum import validity_end_ns
 from redbolt._transaction.commands import Words
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Companions, Waiter
+from redbolt._waiting.waiter import PipelinedCommands, Waiter
 from redbolt.lease import Lease
 
 __all__ = ["Heir"]
@@ -52,12 +52,12 @@ class Heir:
         waiter.note_holder(engine)
         return self.token, b"%d" % waiter.spec.lease_ms
 
-    def confirm(self, votes: Votes | None, companions: Companions | None) -> bool:
+    def confirm(self, votes: Votes | None, pipelined: PipelinedCommands | None) -> bool:
         """The server has written the commit. False if the token has to be undone.
 
         Args:
             votes: of the request that has written it; None if only the receipt confirms that.
-            companions: those whose data is among the replies, if any.
+            pipelined: those whose data is among the replies, if any.
         """
         waiter = self.waiter
         if waiter is None:
@@ -66,8 +66,8 @@ class Heir:
         if votes is not None:
             until_ns = validity_end_ns(votes.started_ns, waiter.spec.lease_ms, waiter.spec.drift_ns)
             if now_ns() < until_ns:
-                if companions is not None and companions is waiter.companions:
-                    companions.receive(self.token, votes)
+                if pipelined is not None and pipelined is waiter.pipelined:
+                    pipelined.receive(self.token, votes)
                 grant = _HandOffGrant(self.token, votes.started_ns, until_ns)
                 self.lease = Lease(waiter.spec.key, waiter.spec.lease_ms, grant)
         return self.lease is not None and waiter.generation == process.generation

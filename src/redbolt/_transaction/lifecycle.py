@@ -39,7 +39,7 @@ from redbolt._transaction.commit import NOT_WRITTEN, WRITTEN, Commit
 from redbolt._transaction.heir import Heir
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
@@ -96,29 +96,29 @@ class HeldLocks:
         for _, lease in self.held:
             lease._join_transaction()
 
-    def data_at_hand(self, items: Collection[Item], companions: Companions | None) -> Data | None:
+    def data_at_hand(self, items: Collection[Item], pipelined: PipelinedCommands | None) -> Data | None:
         """The usual beginning of `read`: the data has come with the lock. None if `read` has to follow,
         which also raises the errors.
         """
         lease = self.lease
         if not items:
             return {}
-        if companions is None or companions.votes is None or companions.token != lease.value:
+        if pipelined is None or pipelined.votes is None or pipelined.token != lease.value:
             return None
-        if self.lock._lock_engine.slot is not None and redirection(companions.votes):
+        if self.lock._lock_engine.slot is not None and redirection(pipelined.votes):
             return None
-        if companions.votes is not lease._votes and not self.lock._lock_steps.is_held(lease):
+        if pipelined.votes is not lease._votes and not self.lock._lock_steps.is_held(lease):
             return None
 
         try:
-            return _data_of(lease.key, items, companions.votes, self.lock._lock_errors)
+            return _data_of(lease.key, items, pipelined.votes, self.lock._lock_errors)
         except (LockError, ValueError):
             return None
 
     def read(
-        self, engine: Sender, items: Collection[Item], companions: Companions | None = None
+        self, engine: Sender, items: Collection[Item], pipelined: PipelinedCommands | None = None
     ) -> Operation[Data]:
-        """Read items under the lock, unless they came to ``companions`` together with it.
+        """Read items under the lock, unless they came to ``pipelined`` together with it.
 
         Raises:
             TransactionError, ValueError: a key has another type, or the data is too large.
@@ -129,7 +129,7 @@ class HeldLocks:
         lock = self.lock
         lease = self.lease
         key = self.lease.key
-        votes = companions.votes if companions is not None and companions.token == lease.value else None
+        votes = pipelined.votes if pipelined is not None and pipelined.token == lease.value else None
         if votes is None or (lock._lock_engine.slot is not None and redirection(votes)):
             reads = partial(engine.votes, reading(items), len(items))
             spec = lock._lock_spec
@@ -160,12 +160,12 @@ class HeldLocks:
                     lease.key,
                 )
 
-    def prepare_commit(self, engine: Sender, commit: Commit, changes: Changes) -> Companions | None:
+    def prepare_commit(self, engine: Sender, commit: Commit, changes: Changes) -> PipelinedCommands | None:
         """Choose the next holders, and give the commit its script. `Commit.resolve` and `finish_commit`
         follow. The leases are renewed until the commit is written, since the server may refuse or delay that.
 
         Returns:
-            The companions of the request: they read the data of the next holder, or serve the next process
+            The pipelined commands of the request: they read the data of the next holder, or serve the next process
             on the server.
 
         Raises:
@@ -211,7 +211,7 @@ class HeldLocks:
 
         heir = self.heirs.get(self.lease)
         if heir is not None and heir.waiter is not None:
-            return heir.waiter.companions
+            return heir.waiter.pipelined
         return queue.ticket if queue and len(keys) == 1 else None
 
     def finish_commit(
@@ -234,15 +234,15 @@ class HeldLocks:
 
         if commit.state is WRITTEN:
             heir = self.heirs.get(self.lease)
-            if commit.companions is not None and (heir is None or heir.waiter is None):  # it is the ticket
-                commit.companions.votes = votes
+            if commit.pipelined is not None and (heir is None or heir.waiter is None):  # it is the ticket
+                commit.pipelined.votes = votes
             _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:
                 on_written()
 
             for lock, lease in self.held:
                 heir = self.heirs.get(lease)
-                if heir is None or heir.confirm(votes, commit.companions):
+                if heir is None or heir.confirm(votes, commit.pipelined):
                     self._finish(engine, lock, lease)
                 else:
                     self._abort(engine, lock, lease)

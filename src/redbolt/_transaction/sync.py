@@ -57,16 +57,16 @@ class SyncTransaction(BlockTransaction[Text_co]):
         bound = exit_of_statement(self)
         call = self._call
         locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
-        companions = QueueEntry(call)
+        pipelined = QueueEntry(call)
         engine = locks.lock._lock_engine
         try:
             if call.acquire_all is not None:
                 call.acquire_all()
                 locks.take_over()
-            elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, companions):
+            elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, pipelined):
                 run(raise_timeout(locks.lock, engine), engine)
-            if not self._begin_at_once(companions):
-                run(self._begin(engine, companions), engine)
+            if not self._begin_at_once(pipelined):
+                run(self._begin(engine, pipelined), engine)
             if bound is not None:
                 self._watch = watch(bound, get_frame().f_back, locks.lease._caller, self._abort, engine)
             return self

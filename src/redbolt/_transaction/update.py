@@ -219,16 +219,16 @@ class Update:
         """Run and commit a batch that begins with the own function. False if the functions of others have
         used up the lease: the caller has to acquire the lock again.
         """
-        entry = companions = self.entry
+        entry = pipelined = self.entry
         assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
             commit = self._commit = Commit(locks.lease, locks.lock._lock_profile.spec)
-            data = locks.data_at_hand(self.call.items, companions)  # for the row "update" of the meter
+            data = locks.data_at_hand(self.call.items, pipelined)  # for the row "update" of the meter
             if data is None:
-                data = yield from locks.read(engine, self.call.items, companions)
+                data = yield from locks.read(engine, self.call.items, pipelined)
             run = entry.run = Run(self, commit)
             run._begin_batch(data)
-            companions = None
+            pipelined = None
             changes = run._changes
             queue = locks.lock._lock_steps.queue_of(locks.lease)
             if queue is not None and not run._asked and not self.is_alone and locks.lease.held:
@@ -324,7 +324,7 @@ class Update:
         latest = None
         readers = 2 * queue.last_batch + 2  # with keys of their own: little is read in vain if it ends early
         for waiter in queue.front(0 if options.fence else MAX_BATCH - 1):  # each holder has its own fence
-            entry = waiter.companions
+            entry = waiter.pipelined
             if not isinstance(entry, QueueEntry) or entry.update is None or entry.update.is_alone:
                 break
             theirs = entry.call.locks[0]._lock_profile.options
@@ -343,9 +343,9 @@ class Update:
         """Nothing of the batch was written: each of its functions runs again, alone."""
         self.is_alone = True
         for waiter in self._served:
-            assert isinstance(waiter.companions, QueueEntry)
-            assert waiter.companions.update is not None
-            waiter.companions.update.is_alone = True
+            assert isinstance(waiter.pipelined, QueueEntry)
+            assert waiter.pipelined.update is not None
+            waiter.pipelined.update.is_alone = True
         self._dismiss()
 
     def _dismiss(self) -> None:

@@ -28,7 +28,7 @@ from redbolt._redis.keys import has_stray_braces, related_key
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Companions
+from redbolt._waiting.waiter import PipelinedCommands
 
 __all__ = [
     "BEHIND",
@@ -160,9 +160,9 @@ class TicketTemplate:
         self.leaving = leaving.removesuffix(b"$0\r\n\r\n")
 
 
-class Ticket(Companions):
+class Ticket(PipelinedCommands):
     """The entry of a process in the server's queue, from its first waiter's join to its release. As a
-    `Companions`, it also holds the command that leaves the queue, and the votes of the release that has sent
+    `PipelinedCommands`, it also holds the command that leaves the queue, and the votes of the release that has sent
     that command.
 
     Attributes:

@@ -551,19 +551,19 @@ class WaitLoop:
             ticket.rejoin()  # in case the reservation has expired
 
         # Other tries are often refused, and would read in vain.
-        companions = self._waiter.companions if state in (TicketState.RESERVED, TicketState.FIRST) else None
-        if companions is None:
+        pipelined = self._waiter.pipelined if state in (TicketState.RESERVED, TicketState.FIRST) else None
+        if pipelined is None:
             votes = spec.votes(engine)
         else:
-            votes = spec.votes(engine, companions.commands, companions.count)
+            votes = spec.votes(engine, pipelined.commands, pipelined.count)
 
         counts = now >= self._pause_end_ns or self._retry.count is None
         self._tries += counts
         queue.tries += 1
         try:
             if (yield Attempt(votes, arguments)):
-                if companions is not None:
-                    companions.receive(token, votes)
+                if pipelined is not None:
+                    pipelined.receive(token, votes)
                 self._accept(votes, ticket)
                 self._votes = votes
                 return True

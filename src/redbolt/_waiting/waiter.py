@@ -16,13 +16,13 @@ from redbolt.lease import Lease
 if TYPE_CHECKING:
     from redbolt._transaction.batch import Run
 
-__all__ = ["Companions", "Waiter"]
+__all__ = ["PipelinedCommands", "Waiter"]
 
 _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
 
 
-class Companions:
-    """The companions that a caller adds to a request, such as the reads of a waiting transaction.
+class PipelinedCommands:
+    """The pipelined commands that a caller adds to a request, such as the reads of a waiting transaction.
 
     Attributes:
         commands, count: the packed commands, and how many they are.
@@ -53,7 +53,7 @@ class Waiter:
         generation: the process generation in which the waiter waits.
         wake_event: the event on which it sleeps.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
-        companions: the reads of its transaction, if it has one.
+        pipelined: the reads of its transaction, if it has one.
         new_token: returns a token for one attempt or hand-off.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
@@ -72,7 +72,7 @@ class Waiter:
         spec: LockSpec,
         engine: Sender,
         accepts_handoff: bool = True,
-        companions: Companions | None = None,
+        pipelined: PipelinedCommands | None = None,
         new_token: Callable[[], bytes] | None = None,
     ) -> None:
         self.spec = spec
@@ -80,7 +80,7 @@ class Waiter:
         self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
-        self.companions = companions
+        self.pipelined = pipelined
         self.new_token = new_token or spec.new_token or fresh_token
         self.dismissed = False
         self.handed: list[Lease] = []

@@ -341,7 +341,7 @@ class ThreadSender(LockSender):
         return votes
 
     def _send_once(self, question: Question, commands: bytes = b"") -> Votes:
-        """Send a question, with a packed companion if there is one."""
+        """Send a question, with a packed pipelined command if there is one."""
         key = self._server_key()
         engine = self._lock_engine
         votes: Votes = engine.votes(commands, 1) if commands else engine.votes()
