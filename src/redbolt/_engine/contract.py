@@ -320,7 +320,7 @@ class Votes(Protocol):
         """For each node: OPEN, YES, NO or FAULT, and the cause of a fault or the text of a reply."""
 
     def replies(self) -> list[list[bytes | int | str | None]]:
-        """For each node, the replies to the pipelined commands of `Engine.votes`, complete if the node has said
+        """For each node, the replies to the pipelined commands, complete if the node has said
         yes: bytes, an int, None for nil or a list, or a str: the text of an error.
         """
 

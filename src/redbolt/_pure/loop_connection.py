@@ -61,8 +61,8 @@ class LoopConnection(Connection):
             self.conn_set.flush_later()
 
     def _put_pipelined(self, request: Request, pipelined: PipelinedCommands) -> int:
-        """Queue the pipelined commands of a request, except for a WAIT, which follows at the next flush. Return what
-        they add to the backlog.
+        """Queue the pipelined commands of a request, except for a WAIT, which follows at the next flush.
+        Return what they add to the backlog.
         """
         pipelined_command = PipelinedCommand(request, pipelined, self.node.index)
         data = pipelined.data

@@ -165,8 +165,8 @@ class HeldLocks:
         follow. The leases are renewed until the commit is written, since the server may refuse or delay that.
 
         Returns:
-            The pipelined commands of the request: they read the data of the next holder, or serve the next process
-            on the server.
+            The pipelined commands of the request: they read the data of the next holder, or serve the next
+            process on the server.
 
         Raises:
             ValueError: the request is too long; the locks stay held.

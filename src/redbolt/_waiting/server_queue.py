@@ -162,8 +162,8 @@ class TicketTemplate:
 
 class Ticket(PipelinedCommands):
     """The entry of a process in the server's queue, from its first waiter's join to its release. As a
-    `PipelinedCommands`, it also holds the command that leaves the queue, and the votes of the release that has sent
-    that command.
+    `PipelinedCommands`, it also holds the command that leaves the queue, and the votes of the release
+    that has sent that command.
 
     Attributes:
         value: the ticket's name in the queue, and the value of the key during its reservation.
