@@ -54,10 +54,11 @@ Undo
     is done, its node has no vote on any write of that token on that key. If a reply makes the engine send a
     delete, the writes of its token that are unanswered on that connection are faults: the delete follows
     them. A delete that was resent is not sent again when the connection ends: its token may be in use again.
-    `test_a_replaced_connection_is_read_to_its_end`, `test_a_retired_connection_that_never_ends_is_reset`,
-    `test_a_write_that_is_answered_on_a_retired_connection_is_undone`,
-    `test_a_node_cannot_extend_a_token_until_its_undo_is_done`,
-    `test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it`
+    `test_a_replaced_connection_is_read_to_its_end`,
+    `test_retired_connection_is_reset_if_server_never_closes_it`,
+    `test_write_acknowledged_on_retired_connection_is_undone`,
+    `test_node_with_pending_undo_does_not_count_toward_extend_quorum`,
+    `test_extend_vote_is_discarded_if_late_error_reply_triggers_delete`
 
 Processes and limits
 

@@ -37,7 +37,7 @@ def agreeable(argv: Argv) -> bytes | None:
 
 
 @each_way_and_loop
-def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(any_place: Place) -> None:
+def test_acquire_sets_random_token_with_ttl_and_release_deletes_it(any_place: Place) -> None:
     lock = any_place.lock(timeout=50)
     assert lock.acquire() is True
     token = any_place.token(lock)
@@ -51,13 +51,13 @@ def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(a
     assert (lock.held, lock.left()) == (False, 0.0)
 
 
-def test_the_first_tokens_of_two_threads_differ(engine_kind: str, valkey: LocalNode) -> None:
+def test_two_threads_generate_different_first_tokens(engine_kind: str, valkey: LocalNode) -> None:
     with program("tokens", "first", engine_kind=engine_kind, url=valkey.url) as process:
         one, two = json.loads(finish(process))
     assert one != two
 
 
-def test_every_acquire_has_another_token(place: Place) -> None:
+def test_each_acquire_generates_new_token(place: Place) -> None:
     lock = place.lock()
     seen = set()
     for _ in range(10):
@@ -66,14 +66,14 @@ def test_every_acquire_has_another_token(place: Place) -> None:
     assert len(seen) == 10
 
 
-def test_the_key_is_the_prefix_and_the_name(place: Place) -> None:
+def test_key_is_prefix_plus_name(place: Place) -> None:
     with place.lock("orders", prefix="locks:"):
         place.all(1, "EXISTS", "locks:orders")
         place.all(1, "DBSIZE")
     place.all(0, "DBSIZE")
 
 
-def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(place: Place) -> None:
+def test_lease_defaults_to_30_seconds_without_timeout(place: Place) -> None:
     with place.lock(timeout=None) as lock:
         place.ttl_is(29.5, 30)
         assert 29.2 < lock.left() <= 30 * 0.99 - 0.002
@@ -92,7 +92,7 @@ def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, second
     assert [argv[-1] for argv in sent] == [b"%d" % ms] * 2
 
 
-def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> None:
+def test_key_always_has_ttl_during_acquire_and_extend(engine_kind: str, node: LocalNode) -> None:
     stop = threading.Event()
     seen = set()
 
@@ -119,7 +119,7 @@ def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> Non
 
 
 @each_way
-def test_a_second_lock_object_cannot_acquire_a_held_lock(place: Place) -> None:
+def test_second_lock_object_cannot_acquire_held_lock(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
         other = place.lock()
@@ -131,7 +131,7 @@ def test_a_second_lock_object_cannot_acquire_a_held_lock(place: Place) -> None:
         place.key_is(token)
 
 
-def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
+def test_expired_holder_cannot_acquire_until_key_is_gone(
     place: Place, clock: Callable[[float], None]
 ) -> None:
     lock = place.lock(timeout=5)
@@ -162,7 +162,7 @@ def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
         ({"blocking": False, "blocking_timeout": 5}, {}),
     ],
 )
-def test_an_acquire_that_does_not_wait(
+def test_non_blocking_acquire_of_held_lock_returns_false_immediately(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
     place = Place([valkey], engine_kind)
@@ -184,7 +184,7 @@ def test_an_acquire_that_does_not_wait(
         ({"blocking": False, "blocking_timeout": 0.1}, {"blocking": True}),
     ],
 )
-def test_an_acquire_that_waits_for_a_while(
+def test_acquire_of_held_lock_returns_false_after_blocking_timeout(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
     place = Place([valkey], engine_kind)
@@ -198,7 +198,7 @@ def test_an_acquire_that_waits_for_a_while(
 
 
 @each_way
-def test_a_token_of_the_callers_own(any_place: Place) -> None:
+def test_custom_token_is_stored_and_works_for_extend_and_release(any_place: Place) -> None:
     lock = any_place.lock()
     for token in (
         "mine",
@@ -214,7 +214,7 @@ def test_a_token_of_the_callers_own(any_place: Place) -> None:
         any_place.key_is(None)
 
 
-def test_a_key_with_the_callers_own_token_counts_as_locked(engine_kind: str, valkey: LocalNode) -> None:
+def test_acquire_fails_if_key_already_holds_same_custom_token(engine_kind: str, valkey: LocalNode) -> None:
     place = Place([valkey], engine_kind)
     raw(valkey, "SET", "name", "mine", "PX", 60_000)
     assert place.lock().acquire(blocking=False, token="mine") is False
@@ -222,7 +222,7 @@ def test_a_key_with_the_callers_own_token_counts_as_locked(engine_kind: str, val
     place.ttl_is(50, 60)
 
 
-def test_redis_pys_lock_and_this_one_exclude_each_other(engine_kind: str, node: LocalNode) -> None:
+def test_redis_py_lock_and_redbolt_lock_exclude_each_other(engine_kind: str, node: LocalNode) -> None:
     ours = redbolt.Lock(node.url, "name", 10, engine=engine_kind)
     with redis.Redis.from_url(node.url) as client:
         theirs = redis.lock.Lock(client, "name", timeout=10)

@@ -24,7 +24,7 @@ from tests.support.time_checks import check_of_time
 
 
 @each_way
-def test_before_the_first_acquire_nothing_is_held(engine_kind: str, actors: Actors) -> None:
+def test_new_lock_is_not_held_and_opens_no_connection(engine_kind: str, actors: Actors) -> None:
     with ScriptedNode() as node:
         lock = actors.classes.Lock(node.url, "name", engine=engine_kind)
         assert not lock.held
@@ -40,7 +40,7 @@ def test_before_the_first_acquire_nothing_is_held(engine_kind: str, actors: Acto
         assert node.peers == []  # not even a connection
 
 
-def test_a_lease_exposes_its_key_token_and_length(place: Place) -> None:
+def test_lease_exposes_key_token_and_length(place: Place) -> None:
     with place.lock("orders", timeout=10, prefix="p:") as lock:
         lease = lock.lease
         assert isinstance(lease, redbolt.Lease)
@@ -65,7 +65,7 @@ def test_locked_reports_whether_any_client_holds_the_lock(any_place: Place) -> N
 
 
 @each_way
-def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Place) -> None:
+def test_owned_is_true_only_while_servers_store_callers_token(any_place: Place) -> None:
     lock = any_place.lock()
     assert lock.owned() is False
     lock.acquire()
@@ -82,7 +82,7 @@ def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Place) -
 
 
 @each_way
-def test_owned_is_false_after_the_end_of_validity(place: Place, clock: Callable[[float], None]) -> None:
+def test_owned_is_false_after_lease_expires(place: Place, clock: Callable[[float], None]) -> None:
     lock = place.lock()
     lock.acquire()
     clock(10)
@@ -90,7 +90,7 @@ def test_owned_is_false_after_the_end_of_validity(place: Place, clock: Callable[
 
 
 @each_way
-def test_a_repr_names_the_lock_and_its_nodes(place: Place) -> None:
+def test_repr_shows_lock_name_and_nodes(place: Place) -> None:
     text = repr(place.lock("a name"))
     assert text.startswith(f"<{'Lock' if len(place.nodes) == 1 else 'RedLock'} b'a name' on ")
     for node in place.nodes:
@@ -114,7 +114,7 @@ def test_releasing_a_deleted_key_raises_lock_lost(any_place: Place) -> None:
     assert type(caught.value) is LockNotOwned  # not LockLost: the loss was already reported
 
 
-def test_a_release_does_not_delete_the_token_of_another_client(any_place: Place) -> None:
+def test_release_does_not_delete_another_clients_token(any_place: Place) -> None:
     lock = any_place.lock()
     lock.acquire()
     any_place.token(lock)
@@ -126,7 +126,7 @@ def test_a_release_does_not_delete_the_token_of_another_client(any_place: Place)
 
 
 @pytest.mark.timing
-def test_an_acquire_after_an_unconfirmed_release(place: Place) -> None:
+def test_acquire_succeeds_after_unconfirmed_release(place: Place) -> None:
     lock = place.lock(node_timeout=BRIEF)
     lock.acquire()
     with paused(*place.nodes):
@@ -143,7 +143,7 @@ def test_an_acquire_after_an_unconfirmed_release(place: Place) -> None:
 
 
 @each_way
-def test_extend_adds_to_what_is_left(any_place: Place, clock: Callable[[float], None]) -> None:
+def test_extend_adds_to_remaining_ttl(any_place: Place, clock: Callable[[float], None]) -> None:
     lock = any_place.lock(timeout=100)
     lock.acquire()
     token = any_place.token(lock)
@@ -158,7 +158,7 @@ def test_extend_adds_to_what_is_left(any_place: Place, clock: Callable[[float], 
 
 
 @each_way
-def test_reacquire_gives_the_full_lease_again(any_place: Place, clock: Callable[[float], None]) -> None:
+def test_reacquire_resets_ttl_to_full_lease(any_place: Place, clock: Callable[[float], None]) -> None:
     with any_place.lock(timeout=100) as lock:
         token = any_place.token(lock)
         any_place.ask("PEXPIRE", "name", 40_000)
@@ -171,7 +171,7 @@ def test_reacquire_gives_the_full_lease_again(any_place: Place, clock: Callable[
 
 
 @each_way
-def test_nothing_revives_a_lease_that_ran_out(place: Place, clock: Callable[[float], None]) -> None:
+def test_extending_expired_lease_raises_lock_lost(place: Place, clock: Callable[[float], None]) -> None:
     lock = place.lock(timeout=2)
     lock.acquire()
     place.token(lock)
@@ -185,7 +185,7 @@ def test_nothing_revives_a_lease_that_ran_out(place: Place, clock: Callable[[flo
 
 
 @pytest.mark.parametrize(("seconds", "least", "most"), [(2, 1.5, 2), (60, 9, 10)])
-def test_while_an_extend_runs_the_shorter_validity_counts(
+def test_shorter_of_old_and_new_validity_applies_while_extend_is_in_flight(
     engine_kind: str,
     valkey: LocalNode,
     background: ThreadPoolExecutor,
@@ -225,7 +225,7 @@ def lose(place: Place, lock: redbolt.Lock, how: str, clock: Callable[[float], No
 
 
 @each_way_and_loop
-def test_with_holds_the_lock_for_its_block(place: Place) -> None:
+def test_with_block_acquires_on_entry_and_releases_on_exit(place: Place) -> None:
     lock = place.lock()
     with lock as entered:
         assert entered is lock
@@ -236,7 +236,7 @@ def test_with_holds_the_lock_for_its_block(place: Place) -> None:
 
 
 @each_way
-def test_the_block_does_not_run_unless_held(place: Place) -> None:
+def test_with_block_raises_lock_timeout_if_key_is_taken(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
         for other in (place.lock(blocking_timeout=0.05), place.lock(blocking=False)):
@@ -249,7 +249,7 @@ def test_the_block_does_not_run_unless_held(place: Place) -> None:
         pytest.fail("this block must not run")
 
 
-def test_the_block_does_not_run_without_a_quorum(place: Place) -> None:
+def test_with_block_raises_nodes_unavailable_without_quorum(place: Place) -> None:
     for node in place.nodes:
         node.kill()
     with pytest.raises(NodesUnavailable):
@@ -260,7 +260,7 @@ def test_the_block_does_not_run_without_a_quorum(place: Place) -> None:
 @each_way
 @pytest.mark.parametrize("raise_on_release_error", [True, False])
 @pytest.mark.parametrize("how", LOSSES)
-def test_the_exception_of_the_block_wins_over_that_of_the_release(
+def test_exception_in_with_block_takes_precedence_over_release_error(
     place: Place, clock, how: str, raise_on_release_error: bool
 ) -> None:
     with pytest.raises(KeyError, match="own") as caught:
@@ -273,7 +273,7 @@ def test_the_exception_of_the_block_wins_over_that_of_the_release(
 
 
 @each_way
-def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
+def test_with_block_raises_lock_lost_if_lease_expired_or_key_was_deleted(
     place: Place, clock: Callable[[float], None]
 ) -> None:
     lock = place.lock(timeout=5)
@@ -290,7 +290,7 @@ def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
 
 @each_way
 @pytest.mark.parametrize("how", LOSSES)
-def test_a_release_error_can_be_logged_instead(
+def test_release_error_is_logged_if_raise_on_release_error_is_false(
     place: Place, clock, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "redbolt"):
@@ -307,7 +307,7 @@ def test_a_release_error_can_be_logged_instead(
 
 
 @each_way
-def test_a_second_with_by_the_holder_does_not_release_the_first(place: Place) -> None:
+def test_nested_with_block_raises_and_keeps_lock_held(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
         with pytest.raises(LockError, match="held by this caller already"):

@@ -22,7 +22,7 @@ def five(engine_kind: str, valkeys: LocalNodes) -> Place:
     return Place(list(valkeys), engine_kind)
 
 
-def test_a_quorum_of_the_configured_nodes_is_enough(five: Place) -> None:
+def test_lock_works_with_two_of_five_nodes_down(five: Place) -> None:
     for node in five.nodes[:2]:
         node.kill()
     lock = five.lock()
@@ -36,7 +36,7 @@ def test_a_quorum_of_the_configured_nodes_is_enough(five: Place) -> None:
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
-def test_a_quorum_above_the_majority(five: Place, dead: int, granted: bool) -> None:
+def test_quorum_of_four_tolerates_only_one_of_five_nodes_down(five: Place, dead: int, granted: bool) -> None:
     lock = five.lock(quorum=4)
     for node in five.nodes[:dead]:
         node.kill()
@@ -48,7 +48,7 @@ def test_a_quorum_above_the_majority(five: Place, dead: int, granted: bool) -> N
 
 
 @pytest.mark.parametrize(("taken", "granted"), [(2, True), (3, False)])
-def test_a_lock_is_acquired_only_with_a_majority_of_nodes(five: Place, taken: int, granted: bool) -> None:
+def test_acquire_succeeds_only_if_majority_of_nodes_is_free(five: Place, taken: int, granted: bool) -> None:
     for node in five.nodes[:taken]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
     lock = five.lock()
@@ -61,7 +61,7 @@ def test_a_lock_is_acquired_only_with_a_majority_of_nodes(five: Place, taken: in
 
 
 @pytest.mark.parametrize(("gone", "lost"), [(2, False), (3, True)])
-def test_the_majority_decides_whether_it_is_lost(five: Place, gone: int, lost: bool) -> None:
+def test_lock_is_lost_only_if_majority_of_nodes_lost_key(five: Place, gone: int, lost: bool) -> None:
     lock = five.lock()
     lock.acquire()
     five.token(lock)
@@ -80,7 +80,7 @@ def test_the_majority_decides_whether_it_is_lost(five: Place, gone: int, lost: b
         five.key_is(None)
 
 
-def test_the_clock_drift_is_subtracted_from_the_validity(five: Place) -> None:
+def test_clock_drift_is_subtracted_from_validity(five: Place) -> None:
     lock = five.lock(timeout=10, clock_drift_factor=0.5)
     lock.acquire()
     assert 4.5 < lock.left() <= 5 - 0.002
@@ -90,9 +90,7 @@ def test_the_clock_drift_is_subtracted_from_the_validity(five: Place) -> None:
 
 
 @pytest.mark.timing
-def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
-    engine_kind: str, valkey: LocalNode
-) -> None:
+def test_node_timeout_defaults_to_client_socket_timeout(engine_kind: str, valkey: LocalNode) -> None:
     lock = redbolt.Lock(f"{valkey.url}?socket_timeout=0.1", "name", engine=engine_kind)
     with paused(valkey):
         started = time.monotonic()
@@ -105,7 +103,7 @@ def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
 
 
 @pytest.mark.timing
-def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(place: Place) -> None:
+def test_blocking_acquire_without_quorum_raises_after_one_lease_length(place: Place) -> None:
     for node in place.nodes:
         node.kill()
     started = time.monotonic()

@@ -22,7 +22,7 @@ from tests.support.waiters import writes
 
 
 @each_way_and_loop
-def test_a_lease_belongs_to_its_thread(place: Place) -> None:
+def test_other_thread_cannot_see_extend_or_release_lease(place: Place) -> None:
     lock = place.lock()
     lock.acquire()
     place.token(lock)
@@ -51,7 +51,7 @@ def test_a_lease_belongs_to_its_thread(place: Place) -> None:
 
 
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
+def test_thread_reusing_dead_holders_id_does_not_inherit_lock(
     engine_kind: str, valkey: LocalNode, thread_local: bool
 ) -> None:
     lock = Place([valkey], engine_kind).lock(thread_local=thread_local)
@@ -68,7 +68,7 @@ def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
 
 
 @each_way_and_loop
-def test_without_thread_local_any_thread_may_go_on(place: Place) -> None:
+def test_any_thread_can_extend_and_release_if_thread_local_is_false(place: Place) -> None:
     lock = place.lock(thread_local=False)
     lock.acquire()
     assert elsewhere(lambda: lock.held) is True
@@ -90,7 +90,7 @@ def test_without_thread_local_any_thread_may_go_on(place: Place) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("verb", ["acquire", "with"])
-def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread(
+def test_failed_acquire_keeps_other_threads_lease_if_thread_local_is_false(
     engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str
 ) -> None:
     place = Place([valkey], engine_kind)

@@ -42,7 +42,7 @@ def new(actors, proxies, valkeys):
 
 
 @pytest.mark.parametrize("kind", ["RedLock", "ReentrantRedLock"])
-def test_a_delay_of_all_servers_fails_no_call(new, proxies, kind):
+def test_acquire_and_release_survive_latency_spike_on_all_servers(new, proxies, kind):
     lock = new(kind)
     with lock:
         for proxy in proxies:
@@ -54,21 +54,21 @@ def test_a_delay_of_all_servers_fails_no_call(new, proxies, kind):
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("timeout", [None, 0.8])
-def test_it_waits_as_long_as_a_lock_while_no_quorum_has_answered(new, proxies, timeout):
+def test_redlock_waits_one_second_for_unresponsive_majority(new, proxies, timeout):
     for proxy in proxies[1:]:
         proxy.hold()
     assert limit_ms(new(timeout=timeout)) == 1000
 
 
 @pytest.mark.timing
-def test_a_split_vote_waits_only_briefly_for_a_silent_server(new, proxies, valkeys):
+def test_split_vote_waits_only_briefly_for_unresponsive_server(new, proxies, valkeys):
     raw(valkeys[0], "SET", "name", "somebody else's")
     proxies[2].hold()
     assert limit_ms(new()) < 500
 
 
 @pytest.mark.timing
-def test_a_waiter_gives_up_soon_on_a_silent_server_that_has_the_queue(new, proxies, valkeys, engine_of):
+def test_waiter_quickly_marks_unresponsive_queue_server_unavailable(new, proxies, valkeys, engine_of):
     for node in valkeys:
         raw(node, "SET", "name", "somebody else's", "PX", 900)
     min(proxies, key=lambda proxy: redbolt.Node.from_url(proxy.url).address).hold()

@@ -49,7 +49,7 @@ def service(valkeys: LocalNodes) -> Iterator[Service]:
     raw(old, "REPLICAOF", "NO", "ONE")
 
 
-def test_the_first_try_after_a_failover_succeeds(make, service: Service) -> None:
+def test_first_acquire_after_failover_succeeds(make, service: Service) -> None:
     lock = make(service.url)
     assert lock.acquire(blocking=False)
     lock.release()
@@ -62,7 +62,7 @@ def test_the_first_try_after_a_failover_succeeds(make, service: Service) -> None
 
 
 @pytest.mark.parametrize("verb", ["release", "extend", "owned"])
-def test_a_lock_that_is_held_goes_on(make, service: Service, verb: str) -> None:
+def test_held_lock_can_be_extended_and_released_after_failover(make, service: Service, verb: str) -> None:
     lock = make(service.url)
     assert lock.acquire(blocking=False)
     service.fail_over(NAME)
@@ -75,7 +75,7 @@ def test_a_lock_that_is_held_goes_on(make, service: Service, verb: str) -> None:
     assert raw(service.new, "EXISTS", NAME) == 0
 
 
-def test_every_connection_of_the_process_is_of_the_same_doubt(make, service: Service) -> None:
+def test_first_acquire_after_failover_succeeds_on_every_connection(make, service: Service) -> None:
     """Four threads have a connection each, and after the failover none of their attempts fails."""
     locks = [make(service.url, f"{number}") for number in range(4)]
     barrier = threading.Barrier(len(locks))
@@ -95,7 +95,7 @@ def test_every_connection_of_the_process_is_of_the_same_doubt(make, service: Ser
 
 
 @pytest.mark.slow
-def test_a_renewed_lock_survives(make, service: Service) -> None:
+def test_renewed_lock_survives_failover(make, service: Service) -> None:
     lock = make(service.url, timeout=1.2 * SLACK, renew=True)
     assert lock.acquire(blocking=False)
     lease = lock.lease
@@ -112,7 +112,7 @@ def test_a_renewed_lock_survives(make, service: Service) -> None:
 
 
 @pytest.mark.slow
-def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make, service: Service) -> None:
+def test_tracking_waiter_acquires_lock_on_new_primary(make, service: Service) -> None:
     for server in (service.old, service.new):
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
     lock = make(service.url, blocking_timeout=20 * SLACK)
@@ -136,7 +136,7 @@ def trying(make, url: str, seconds: float) -> Iterator[set[str]]:
     yield told
 
 
-def test_a_server_that_stays_a_replica_is_not_connected_to_for_each_try(make, service: Service) -> None:
+def test_reconnects_are_rate_limited_while_server_stays_replica(make, service: Service) -> None:
     raw(service.old, "REPLICAOF", service.new.host, service.new.port)
     seconds = 0.8
     with trying(make, service.url, seconds) as told:
@@ -154,7 +154,9 @@ TEXTS = [
 
 
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: text.split()[0])
-def test_each_error_that_speaks_of_the_server(engine_of: Callable[..., Any], text: str) -> None:
+def test_server_state_error_is_retried_once_on_new_connection(
+    engine_of: Callable[..., Any], text: str
+) -> None:
     """The command is sent again on a new connection. If the reply is the same there, it is reported."""
     answers = [OK, error(text), OK, error(text), error(text)]
     for wanted in anew([[YES, YES], [YES, FAULT]]):

@@ -45,7 +45,7 @@ def retire_the_silent_connection(engine: Engine, proxies: list[FaultProxy], last
 
 
 @pytest.mark.parametrize("how", ["renewal", "extend"])
-def test_a_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clock, how) -> None:
+def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clock, how) -> None:
     first, _, last = servers = list(valkeys)[:3]
     options = {"timeout": 30, "engine": engine_kind, "node_timeout": LIMIT * SLACK}
     lock = redbolt.RedLock([proxy.url for proxy in proxies], KEY, renew=how == "renewal", **options)
@@ -92,7 +92,7 @@ def extend_on_a_loop(engine: Engine, key: bytes) -> int:
 
 
 @pytest.mark.parametrize("extend", [extend_in_a_thread, extend_on_a_loop])
-def test_a_node_cannot_extend_a_token_until_its_undo_is_done(
+def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
     engine_of, valkeys, proxies, clock, extend
 ) -> None:
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
@@ -110,7 +110,9 @@ def test_a_node_cannot_extend_a_token_until_its_undo_is_done(
     eventually(lambda: extend(engine, KEY) == GRANTED)
 
 
-def test_an_unanswered_delete_is_a_late_undo_too(engine_of, valkeys, proxies, clock) -> None:
+def test_node_with_unanswered_delete_does_not_count_toward_extend_quorum(
+    engine_of, valkeys, proxies, clock
+) -> None:
     """It may follow a write of a granted lock that the node has reported as an unknown command."""
     proxies[2].heal()
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
@@ -125,7 +127,7 @@ def test_an_unanswered_delete_is_a_late_undo_too(engine_of, valkeys, proxies, cl
     assert extend_in_a_thread(engine, KEY) == UNDECIDED
 
 
-def test_an_undo_takes_the_connection_of_the_renewals_and_goes_first(
+def test_undo_precedes_renewal_when_only_renewal_connection_is_left(
     engine_of, valkeys, proxies, clock
 ) -> None:
     """Only that connection is left, and the node accepts no new one."""
@@ -149,7 +151,7 @@ def test_an_undo_takes_the_connection_of_the_renewals_and_goes_first(
     kept.renewal.stop()
 
 
-def test_a_write_that_is_answered_on_a_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
+def test_write_acknowledged_on_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
     """The node may have executed it after all deletes on other connections."""
     late = threading.Event()
     first = [expect("SET"), expect_end(), wait(late), send(OK), hang_up()]
@@ -189,7 +191,7 @@ class SlowNode:
 @pytest.mark.every_case
 @pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
 @pytest.mark.parametrize("late", ["NOSCRIPT to a hand-off", "BUSY to an undo"])
-def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
+def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
     engine_of, valkeys, late, on_loop
 ) -> None:
     """The node confirms the extension, and then gets the delete. The lease would have no quorum."""
@@ -240,7 +242,7 @@ def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
 
 
 @pytest.mark.timing
-def test_a_retired_connection_that_never_ends_is_reset(engine_of, clock) -> None:
+def test_retired_connection_is_reset_if_server_never_closes_it(engine_of, clock) -> None:
     """After a plain close, the system would still retransmit its deletes."""
     retired, expired = threading.Event(), threading.Event()
 

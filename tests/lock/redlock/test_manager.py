@@ -77,7 +77,9 @@ def named(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock
 
 
 @each_way_and_loop
-def test_what_lock_returns(manager: RedLock, servers: list[LocalNode]) -> None:
+def test_lock_returns_mapping_with_validity_token_and_server_count(
+    manager: RedLock, servers: list[LocalNode]
+) -> None:
     found = manager.lock("order:1", 30_000)
     assert set(found) == {"validity", "token", "validity_ms", "servers"}
     assert found["validity"] is True
@@ -91,7 +93,9 @@ def test_what_lock_returns(manager: RedLock, servers: list[LocalNode]) -> None:
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_each_mapping_is_its_own(manager: RedLock, servers: list[LocalNode]) -> None:
+def test_mutating_lock_result_does_not_affect_later_results(
+    manager: RedLock, servers: list[LocalNode]
+) -> None:
     for _ in range(2):
         found = manager.lock("order:1", 30_000)
         assert found["validity"]
@@ -104,7 +108,7 @@ def test_each_mapping_is_its_own(manager: RedLock, servers: list[LocalNode]) -> 
 
 @pytest.mark.parametrize(("factor", "drift_ms"), [(0.01, 102), (0.5, 5_002), (0, 2)])
 @pytest.mark.parametrize("elapsed", [0, 3])
-def test_validity_is_what_the_try_and_the_drift_leave_of_the_lease(
+def test_validity_is_ttl_minus_elapsed_time_and_drift(
     engine_kind: str, clock: Callable[[float], None], factor: float, drift_ms: int, elapsed: int
 ) -> None:
     def late(argv: Argv) -> bytes:
@@ -119,7 +123,7 @@ def test_validity_is_what_the_try_and_the_drift_leave_of_the_lease(
         assert found["servers"] == 1
 
 
-def test_validity_counts_from_the_try_that_was_granted(
+def test_validity_is_measured_from_start_of_successful_attempt(
     engine_kind: str, clock: Callable[[float], None]
 ) -> None:
     replies = iter([b"$-1\r\n", OK])
@@ -134,7 +138,9 @@ def test_validity_counts_from_the_try_that_was_granted(
         assert 10_000 - 8_000 - 102 - 500 * SLACK < found["validity_ms"] <= 10_000 - 8_000 - 102
 
 
-def test_a_grant_without_validity_is_none(engine_kind: str, clock: Callable[[float], None]) -> None:
+def test_lock_granted_after_validity_expired_raises_and_is_undone(
+    engine_kind: str, clock: Callable[[float], None]
+) -> None:
     """The grant arrives after the end of the lease less the drift, so it is undone."""
 
     def late(argv: Argv) -> bytes:
@@ -152,7 +158,9 @@ def test_a_grant_without_validity_is_none(engine_kind: str, clock: Callable[[flo
 
 
 @pytest.mark.parametrize(("count", "dead"), [(1, 0), (3, 1), (5, 2)])
-def test_servers_counts_the_grants(engine_kind: str, valkeys: LocalNodes, count: int, dead: int) -> None:
+def test_server_count_excludes_dead_servers(
+    engine_kind: str, valkeys: LocalNodes, count: int, dead: int
+) -> None:
     servers = list(valkeys)[:count]
     manager = RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind)
     for server in servers[:dead]:
@@ -160,7 +168,7 @@ def test_servers_counts_the_grants(engine_kind: str, valkeys: LocalNodes, count:
     assert manager.lock("order:1", 30_000)["servers"] == count - dead
 
 
-def test_servers_counts_not_those_that_refuse(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_server_count_excludes_refusing_servers(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)
     for server in servers[:2]:
         raw(server, "SET", "order:1", FOREIGN, "PX", 60_000)
@@ -172,7 +180,7 @@ def test_servers_counts_not_those_that_refuse(engine_kind: str, valkeys: LocalNo
 # ---- what each argument does ----
 
 
-def test_the_documented_defaults() -> None:
+def test_signatures_and_defaults_match_documentation() -> None:
     found = inspect.signature(RedLock.__init__).parameters
     defaults = {name: found[name].default for name in ("name", "retry_count", "retry_delay", "node_timeout")}
     assert defaults == {"name": None, "retry_count": 3, "retry_delay": 0.2, "node_timeout": 0.05}
@@ -181,7 +189,9 @@ def test_the_documented_defaults() -> None:
     assert list(inspect.signature(RedLock.unlock).parameters) == ["self", "resource", "token"]
 
 
-def test_retry_count_and_retry_delay_are_those_of_lock_alone(engine_kind: str, pauses: list[float]) -> None:
+def test_retry_count_and_retry_delay_apply_to_lock_method_but_not_acquire(
+    engine_kind: str, pauses: list[float]
+) -> None:
     with ScriptedNode(answer=holding) as node:
         manager = RedLock(
             [node.url], "name", retry=Retry(2, 5.0), retry_count=4, retry_delay=7.0, engine=engine_kind,
@@ -196,7 +206,7 @@ def test_retry_count_and_retry_delay_are_those_of_lock_alone(engine_kind: str, p
         assert [round(pause + 0.4) for pause in pauses] == [5]
 
 
-def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
+def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
     with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
         manager = RedLock([node.url], engine=engine_kind, node_timeout=LIMIT)
         for ttl_ms in (3, 700, 12_345, 86_400_000):
@@ -211,9 +221,7 @@ def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
 
 
 @each_way
-def test_prefix_stands_before_each_resource(
-    engine_kind: str, actors: Actors, servers: list[LocalNode]
-) -> None:
+def test_prefix_is_prepended_to_resource(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> None:
     manager = actors.classes.RedLock(
         urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=LIMIT
     )
@@ -227,7 +235,7 @@ def test_prefix_stands_before_each_resource(
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
-def test_quorum_counts_for_every_verb(
+def test_custom_quorum_applies_to_lock_extend_and_unlock(
     engine_kind: str, valkeys: LocalNodes, dead: int, granted: bool
 ) -> None:
     servers = list(valkeys)
@@ -253,7 +261,9 @@ def test_quorum_counts_for_every_verb(
 
 @pytest.mark.timing
 @pytest.mark.parametrize("verb", ["lock", "extend", "unlock"])
-def test_node_timeout_bounds_every_verb(engine_kind: str, servers: list[LocalNode], verb: str) -> None:
+def test_node_timeout_applies_to_lock_extend_and_unlock(
+    engine_kind: str, servers: list[LocalNode], verb: str
+) -> None:
     manager = RedLock(urls_of(servers), node_timeout=0.123, retry_count=1, engine=engine_kind)
     args: Any = {
         "lock": ("order:1", 30_000),
@@ -277,7 +287,7 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
 
 
 @each_way
-def test_without_a_name_there_is_nothing_to_acquire(
+def test_unnamed_redlock_rejects_acquire_and_is_never_held(
     engine_kind: str, actors: Actors, silent: ScriptedNode
 ) -> None:
     for lock in (
@@ -314,7 +324,7 @@ def test_without_a_name_there_is_nothing_to_acquire(
         assert repr(lock).startswith("<RedLock ")
 
 
-def test_an_empty_name_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+def test_empty_name_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     for name in ("", b""):
         assert "name" in refused(ValueError, RedLock, [silent.url], name, engine=engine_kind)
 
@@ -322,7 +332,9 @@ def test_an_empty_name_is_none(engine_kind: str, silent: ScriptedNode) -> None:
 # ---- with a name: both styles side by side ----
 
 
-def test_both_styles_exclude_each_other(named: RedLock, servers: list[LocalNode]) -> None:
+def test_acquire_and_manager_lock_on_same_name_exclude_each_other(
+    named: RedLock, servers: list[LocalNode]
+) -> None:
     with named:
         assert named.lock("name", 30_000) == REFUSED
         assert named.owned()
@@ -341,9 +353,7 @@ def test_both_styles_exclude_each_other(named: RedLock, servers: list[LocalNode]
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_a_held_lock_can_be_extended_and_released_by_its_token(
-    named: RedLock, servers: list[LocalNode]
-) -> None:
+def test_held_lock_can_be_extended_and_released_by_token(named: RedLock, servers: list[LocalNode]) -> None:
     named.acquire()
     assert named.lease is not None
     token = named.lease.token
@@ -357,7 +367,9 @@ def test_a_held_lock_can_be_extended_and_released_by_its_token(
 
 
 @each_way
-def test_extend_in_both_styles(named: RedLock, servers: list[LocalNode]) -> None:
+def test_extend_accepts_both_named_lock_and_manager_signatures(
+    named: RedLock, servers: list[LocalNode]
+) -> None:
     named.acquire()
     found = named.lock("order:1", 10_000)
     token = found["token"]
@@ -422,7 +434,7 @@ MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("args", "options", "told"), MIXED_UP)
-def test_arguments_of_extend_that_are_mixed_up(
+def test_extend_with_mismatched_arguments_raises_type_error(
     engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
 ) -> None:
     """Each is a TypeError that names the argument, before anything is sent."""
@@ -439,7 +451,7 @@ def test_arguments_of_extend_that_are_mixed_up(
 
 
 @each_way
-def test_a_length_of_time_that_is_none(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
+def test_invalid_ttl_ms_is_rejected(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
     manager = actors.classes.RedLock([silent.url], engine=engine_kind)
     for value, error in NO_TTLS:
         assert "ttl_ms" in refused(error, manager.lock, "order:1", value)
@@ -448,7 +460,7 @@ def test_a_length_of_time_that_is_none(engine_kind: str, actors: Actors, silent:
         assert "ttl_ms" in refused(error, manager.extend, resource="order:1", token="token", ttl_ms=value)
 
 
-def test_a_ttl_that_the_clock_drift_uses_up_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
+def test_ttl_not_longer_than_clock_drift_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     manager = RedLock([silent.url], clock_drift_factor=0.9, engine=engine_kind)
     for verb in (
         lambda ttl_ms: manager.lock("order:1", ttl_ms),
@@ -457,7 +469,7 @@ def test_a_ttl_that_the_clock_drift_uses_up_is_rejected(engine_kind: str, silent
         assert "no validity" in refused(ValueError, verb, 20)
 
 
-def test_a_name_or_resource_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+def test_invalid_name_or_resource_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     manager = RedLock([silent.url], engine=engine_kind)
     for name, error in NO_NAMES:
         assert "name" in refused(error, manager.lock, name, 30_000)
@@ -467,7 +479,7 @@ def test_a_name_or_resource_that_is_none(engine_kind: str, silent: ScriptedNode)
             assert "name" in refused(error, RedLock, [silent.url], name, engine=engine_kind)
 
 
-def test_arguments_of_the_manager_that_are_none(silent: ScriptedNode) -> None:
+def test_invalid_constructor_arguments_are_rejected(silent: ScriptedNode) -> None:
     nodes = [silent.url]
     value: Any
     error: type[Exception]
@@ -495,7 +507,7 @@ def test_arguments_of_the_manager_that_are_none(silent: ScriptedNode) -> None:
     refused(ValueError, RedLock, nodes, engine="fast")
 
 
-def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) -> None:
+def test_missing_or_extra_arguments_raise_type_error(engine_kind: str, silent: ScriptedNode) -> None:
     manager: Any = RedLock([silent.url], engine=engine_kind)
     refused(TypeError, manager.lock, "order:1")
     refused(TypeError, manager.lock, "order:1", 30_000, 3)
@@ -504,7 +516,7 @@ def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) 
     refused(TypeError, manager.unlock, {"resource": "order:1", "token": "token"})
 
 
-def test_errors_are_of_the_one_tree_and_name_the_resource(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_errors_derive_from_lock_error_and_name_resource(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
     manager = RedLock(urls_of(servers), prefix="p:", retry_count=1, engine=engine_kind, node_timeout=LIMIT)
     for server in servers:

@@ -43,7 +43,7 @@ def granted(lock: Any) -> bool:
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("grace", [None, LEASE], ids=["trusted", "grace"])
-def test_a_quorum_that_has_forgotten_grants_twice_or_not(
+def test_restart_with_data_loss_allows_two_holders_only_without_restart_grace(
     engine_kind: str, api: str, valkeys: LocalNodes, grace: float | None
 ) -> None:
     """Three of five nodes have the token. One of them restarts, and forms a quorum with the other two."""
@@ -74,7 +74,7 @@ def test_a_quorum_that_has_forgotten_grants_twice_or_not(
             second.release()
 
 
-def test_what_a_young_server_refuses_counts(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_server_within_restart_grace_can_refuse_but_not_grant(engine_kind: str, valkeys: LocalNodes) -> None:
     options: dict[str, Any] = {"engine": engine_kind, "blocking": False, "node_timeout": 1.0 * SLACK}
     lock = RedLock([server.url for server in valkeys], NAME, 10, restart_grace=3600, **options)
     with pytest.raises(NodesUnavailable) as caught:
@@ -88,7 +88,7 @@ def test_what_a_young_server_refuses_counts(engine_kind: str, valkeys: LocalNode
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "Locker"])
-def test_a_single_server_grants_again_when_its_grace_is_over(
+def test_single_server_grants_locks_again_after_restart_grace(
     engine_kind: str, valkeys: LocalNodes, lock_type: str
 ) -> None:
     """A waiter acquires the lock then, and the other operations work."""
@@ -125,7 +125,7 @@ def got(locker: Locker) -> str | None:
         return None
 
 
-def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_hand_off_succeeds_within_restart_grace(engine_kind: str, valkeys: LocalNodes) -> None:
     """A hand-off replaces a token that the server still has, so the server has not lost the lock."""
     server = valkeys[0]
     old = redbolt.Lock(server.url, NAME, 10, engine=engine_kind)  # without ``restart_grace``
@@ -139,9 +139,7 @@ def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalN
     assert raw(server, "GET", NAME) == b"next"
 
 
-def test_a_server_that_does_not_report_its_uptime_grants_no_lock(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
+def test_acquire_raises_if_server_does_not_report_uptime(engine_kind: str, valkeys: LocalNodes) -> None:
     server = valkeys[0]
     raw(server, "ACL", "SETUSER", "shy", "on", ">secret", "~*", "+@all", "-info")
     try:
@@ -159,9 +157,7 @@ def test_a_server_that_does_not_report_its_uptime_grants_no_lock(
 
 
 @pytest.mark.parametrize("uptime", [b":-5\r\n", b":0\r\n", b":10\r\n", b":9223372036854775807\r\n"])
-def test_the_restart_grace_counts_the_reported_uptime_less_one_second(
-    engine_kind: str, clock, uptime: bytes
-) -> None:
+def test_restart_grace_uses_reported_uptime_minus_one_second(engine_kind: str, clock, uptime: bytes) -> None:
     """The server reports whole seconds."""
     with ScriptedNode(answer=lambda argv: age_or(argv, uptime), background=handshake) as scripted:
         lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
@@ -185,7 +181,7 @@ def age_or(argv: Argv, uptime: bytes) -> bytes:
     return b"+OK\r\n" if argv[0] == b"SET" else b":1\r\n"
 
 
-def test_connections_by_a_clients_own_class_are_asked_too(valkeys: LocalNodes) -> None:
+def test_restart_grace_applies_to_custom_connection_class(valkeys: LocalNodes) -> None:
     class Own(redis.Connection):
         pass
 
@@ -207,13 +203,13 @@ def test_connections_by_a_clients_own_class_are_asked_too(valkeys: LocalNodes) -
         (True, TypeError, "restart_grace"),
     ],
 )
-def test_what_cannot_be_a_grace(grace: Any, raised: type[Exception], text: str) -> None:
+def test_invalid_restart_grace_is_rejected(grace: Any, raised: type[Exception], text: str) -> None:
     for lock_type in (redbolt.Lock, ReentrantLock, redbolt.asyncio.Lock):
         with pytest.raises(raised, match=text):
             lock_type("redis://localhost:1", NAME, 10, restart_grace=grace)
 
 
-def test_without_it_nothing_is_asked(engine_kind: str) -> None:
+def test_uptime_is_not_queried_without_restart_grace(engine_kind: str) -> None:
     with ScriptedNode(answer=lambda argv: age_or(argv, error("ERR no")), background=handshake) as scripted:
         with redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind):
             pass

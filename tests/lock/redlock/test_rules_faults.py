@@ -39,7 +39,7 @@ def check_causes(field: Field, error: NodesUnavailable) -> None:
 
 
 @pytest.mark.timing
-def test_acquire(field: Field) -> None:
+def test_acquire_under_fault_succeeds_with_quorum_or_raises_and_leaves_no_key(field: Field) -> None:
     """Succeeds if a quorum answers. Otherwise it fails in time, names the causes, and leaves no token."""
     lock = field.lock(NAME)
     field.strike()
@@ -67,7 +67,7 @@ def test_acquire(field: Field) -> None:
 
 
 @pytest.mark.timing
-def test_extend(field: Field) -> None:
+def test_extend_under_fault_lengthens_lease_only_with_quorum(field: Field) -> None:
     """A quorum sets the new TTL. Otherwise the old one stays, or the lock is known to be lost."""
     lock = field.lock(NAME, timeout=10)
     assert lock.acquire()
@@ -95,7 +95,7 @@ def test_extend(field: Field) -> None:
 
 
 @pytest.mark.timing
-def test_release(field: Field) -> None:
+def test_release_under_fault_needs_quorum_and_can_be_retried_if_unconfirmed(field: Field) -> None:
     """A quorum confirms the release. Otherwise it can be repeated until it is confirmed, without an error."""
     lock = field.lock(NAME, timeout=10)
     assert lock.acquire()
@@ -141,7 +141,7 @@ WAITING = ("lock", "two of five", "all five")
 @pytest.mark.parametrize(
     "fault", ["paused", "killed", "cut", "partitioned", "refused", "garbage"], indirect=True
 )
-def test_a_waiting_acquire_uses_its_time_and_no_more(field: Field) -> None:
+def test_blocking_acquire_under_fault_retries_until_blocking_timeout(field: Field) -> None:
     """It keeps trying, so a reset connection costs it one attempt."""
     lock = field.lock(NAME, blocking=True, blocking_timeout=WAIT, sleep=0.01)
     field.strike()
@@ -166,7 +166,7 @@ def test_a_waiting_acquire_uses_its_time_and_no_more(field: Field) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost"], indirect=True)
-def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:
+def test_blocking_acquire_succeeds_after_lost_reply(field: Field) -> None:
     """A connection without replies is replaced after a second."""
     lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01)
     field.strike()
@@ -179,7 +179,7 @@ def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:
 @pytest.mark.timing
 @pytest.mark.parametrize("field", ["lock", "all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["paused", "refused", "partitioned", "killed"], indirect=True)
-def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(field: Field) -> None:
+def test_blocking_acquire_succeeds_when_nodes_recover(field: Field) -> None:
     lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01, node_timeout=BRIEF)
     field.strike()
 

@@ -71,7 +71,7 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT, indirect=True)
-def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field) -> None:
+def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(field: Field) -> None:
     """Two of five nodes refuse and two do not answer, so it is unknown whether the lock is taken."""
     foreign = Foreign(field.good[:2])
     free = field.good[2:]
@@ -92,7 +92,7 @@ def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", HARMLESS, indirect=True)
-def test_a_lock_is_acquired_although_a_minority_holds_another_token(field: Field) -> None:
+def test_acquire_succeeds_if_only_a_minority_holds_another_token(field: Field) -> None:
     foreign = Foreign(field.good[:2])
     lock = field.lock(NAME)
     field.strike()
@@ -133,7 +133,9 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
 
 
 @pytest.mark.timing
-def test_nodes_that_never_had_the_token_count_for_the_release(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_nodes_that_never_had_token_count_toward_release_quorum(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     """The token is absent on a quorum: two nodes were unreachable when it was set, and two deleted it."""
     with Field(valkeys, 5, 2, "refused", engine_kind) as field:
         lock = field.lock(NAME)
@@ -148,7 +150,9 @@ def test_nodes_that_never_had_the_token_count_for_the_release(engine_kind: str, 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(("of", "dead"), [(4, 2), (5, 3), (3, 2), (2, 1)])
-def test_half_of_the_nodes_is_no_quorum(engine_kind: str, valkeys: LocalNodes, of: int, dead: int) -> None:
+def test_acquire_raises_if_at_least_half_of_nodes_are_down(
+    engine_kind: str, valkeys: LocalNodes, of: int, dead: int
+) -> None:
     with Field(valkeys, of, dead, "refused", engine_kind) as field:
         lock = field.lock(NAME)
         field.warm_up()
@@ -159,9 +163,7 @@ def test_half_of_the_nodes_is_no_quorum(engine_kind: str, valkeys: LocalNodes, o
         eventually(absent(field.good, NAME), T + E)
 
 
-def test_two_clients_never_hold_at_once_while_nodes_come_and_go(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
+def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nodes are paused and resumed one after another. Each holder checks that there is no other one."""
     with Field(valkeys, 5, 0, "paused", engine_kind) as field:
         inside: list[int] = []

@@ -38,7 +38,7 @@ def field(
 
 
 @pytest.mark.timing
-def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move) -> None:
+def test_lease_expires_by_local_clock_regardless_of_node_faults(field: Field, clock: Move) -> None:
     lock = field.lock(NAME, timeout=10)
     assert lock.acquire()
     assert lock.lease is not None
@@ -77,7 +77,7 @@ def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move
 
 
 @pytest.mark.timing
-def test_an_extension_that_is_not_confirmed_may_shorten_but_not_lengthen(field: Field, clock: Move) -> None:
+def test_unconfirmed_extend_can_shorten_but_not_lengthen_validity(field: Field, clock: Move) -> None:
     """It is unknown whether the nodes applied it, so the earlier end counts."""
     lock = field.lock(NAME, timeout=10, node_timeout=BRIEF)
     assert lock.acquire()
@@ -100,7 +100,9 @@ def test_an_extension_that_is_not_confirmed_may_shorten_but_not_lengthen(field: 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["paused", "partitioned", "lost"], indirect=True)
-def test_a_release_whose_outcome_is_unknown(field: Field, clock: Move) -> None:
+def test_retry_of_unconfirmed_release_raises_lock_lost_only_after_lease_expires(
+    field: Field, clock: Move
+) -> None:
     """While the lease is valid, a missing token means that it was released; later, that the lock was lost."""
     for later, error in ((0.0, None), (60.0, LockLost)):
         name = f"name {later}"
@@ -148,7 +150,7 @@ def slow(
 
 
 @pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_the_duration_of_the_attempt_is_subtracted_from_the_validity(slow: Field) -> None:
+def test_request_duration_is_subtracted_from_validity(slow: Field) -> None:
     lock = slow.lock(NAME, timeout=10, node_timeout=1.0 * SLACK)
     started = time.monotonic()
     assert lock.acquire()
@@ -162,7 +164,7 @@ def test_the_duration_of_the_attempt_is_subtracted_from_the_validity(slow: Field
 
 
 @pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_a_lease_that_has_ended_when_it_is_granted_is_none(slow: Field) -> None:
+def test_acquire_raises_if_lease_expires_before_reply_arrives(slow: Field) -> None:
     lock = slow.lock(NAME, timeout=0.05, node_timeout=1.0 * SLACK)
     with pytest.raises(NodesUnavailable, match="no validity was left"):
         lock.acquire()
@@ -171,7 +173,7 @@ def test_a_lease_that_has_ended_when_it_is_granted_is_none(slow: Field) -> None:
 
 
 @pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_an_extension_that_comes_too_late_does_not_revive(slow: Field, clock: Move) -> None:
+def test_extend_confirmed_after_expiry_does_not_revive_lease(slow: Field, clock: Move) -> None:
     lock = slow.lock(NAME, timeout=10, node_timeout=2.0 * SLACK)
     assert lock.acquire()
     clock(lock.left() - 0.03)
@@ -186,7 +188,7 @@ def test_an_extension_that_comes_too_late_does_not_revive(slow: Field, clock: Mo
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("of", [1, 5])
-def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(
+def test_timed_out_acquire_is_undone_when_paused_node_resumes(
     engine_kind: str, valkeys: LocalNodes, of: int
 ) -> None:
     """The attempt timed out. The node runs it when it resumes, and then the undo that follows it."""
@@ -220,7 +222,7 @@ def calls(server: LocalNode) -> int:
     return raw(server, "INFO", "commandstats").get("cmdstat_set", {}).get("calls", 0)
 
 
-def test_a_node_that_sleeps_for_long_has_nothing_left_when_it_wakes(
+def test_timed_out_acquires_are_undone_after_long_pause_with_reconnects(
     engine_kind: str, valkey: LocalNode, clock: Move
 ) -> None:
     """Meanwhile its connection is replaced by another one, which gets no reply, either."""
@@ -239,7 +241,7 @@ def test_a_node_that_sleeps_for_long_has_nothing_left_when_it_wakes(
             eventually(absent([valkey], name), 1)
 
 
-def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
+def test_expired_holder_cannot_extend_or_release_next_holders_lock(
     engine_kind: str, valkeys: LocalNodes, clock: Move
 ) -> None:
     with Field(valkeys, 5, 0, "paused", engine_kind) as field:
@@ -264,7 +266,7 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [Lock, ReentrantLock])
-def test_a_late_short_extension_is_reckoned_with(
+def test_delayed_short_extend_caps_validity_of_later_extends(
     engine_kind: str, valkey: LocalNode, lock_class: type[Lock] | type[ReentrantLock]
 ) -> None:
     """It is delayed in the network while a longer one is confirmed on another connection."""

@@ -14,7 +14,7 @@ from tests.support.event_loops import Asker, run
 
 @pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
 @pytest.mark.parametrize("hands_off", [False, True], ids=["acquire", "hand-off"])
-def test_a_late_noscript_costs_the_node_only_one_write(engine_of, valkeys, hands_off, on_loop) -> None:
+def test_slow_node_misses_only_one_write_after_script_flush(engine_of, valkeys, hands_off, on_loop) -> None:
     servers = list(valkeys)[:3]
     slow = servers[-1]
     engine = engine_of(*(server.url for server in servers))

@@ -37,7 +37,7 @@ def use_manager(manager: Any) -> None:
 
 
 @each_way
-def test_the_manager_style_warns_once_of_each_option_that_it_ignores(
+def test_manager_style_warns_once_per_ignored_option(
     actors: Actors, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     for option, value in NAMED_ONLY.items():
@@ -48,7 +48,7 @@ def test_the_manager_style_warns_once_of_each_option_that_it_ignores(
         assert warned(caplog) == [option]
 
 
-def test_the_manager_style_warns_of_an_assigned_option(
+def test_manager_style_warns_about_ignored_option_set_as_attribute(
     valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager = redbolt.RedLock([valkey.url])
@@ -59,7 +59,7 @@ def test_the_manager_style_warns_of_an_assigned_option(
 
 @pytest.mark.parametrize("lock_type", ["RedLock", "ReentrantRedLock"])
 @pytest.mark.parametrize(("option", "value"), [("retry_count", 3), ("retry_count", 9), ("retry_delay", 0.2)])
-def test_a_lock_with_a_name_warns_of_the_attempts_of_the_manager_style(
+def test_named_lock_warns_that_retry_count_and_retry_delay_are_ignored(
     module: Any,
     engine_kind: str,
     valkey: LocalNode,
@@ -74,7 +74,7 @@ def test_a_lock_with_a_name_warns_of_the_attempts_of_the_manager_style(
     assert warned(caplog) == [option]
 
 
-def test_options_that_are_followed_cause_no_warning(
+def test_supported_options_cause_no_warning(
     engine_kind: Any, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     urls = [valkey.url]
@@ -88,7 +88,7 @@ def test_options_that_are_followed_cause_no_warning(
 
 
 @each_way
-def test_replicas_confirm_the_locks_of_the_manager_style(actors: Actors) -> None:
+def test_manager_style_with_replicas_requires_replica_acknowledgement(actors: Actors) -> None:
     with LocalNodes(2) as (primary, replica):
         raw(primary, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
         options = {"replicas": 1, "replica_timeout": 0.3, "retry_count": 1, "engine": actors.engine_kind}
@@ -111,7 +111,7 @@ def test_replicas_confirm_the_locks_of_the_manager_style(actors: Actors) -> None
 
 
 @each_way
-def test_extend_takes_a_duration_as_text(actors: Actors, valkey: LocalNode) -> None:
+def test_extend_accepts_duration_string(actors: Actors, valkey: LocalNode) -> None:
     lock = actors.lock_on([valkey.url], lock_type="RedLock", timeout=10)
     with lock:
         assert lock.extend("15m")

@@ -75,7 +75,7 @@ def test_extension_restores_the_key_on_a_server_slower_than_the_quorum(actors, s
 
 @each_way
 @pytest.mark.parametrize("was_lost", [False, True])
-def test_restore_does_not_outlive_an_unlock_on_other_connections(actors, servers, proxies, was_lost):
+def test_extend_then_unlock_by_another_client_leaves_no_restored_key(actors, servers, proxies, was_lost):
     extend, _ = hold(actors, urls_of(proxies), "manager")
     token = eventually(lambda: raw(servers[2], "GET", "name"))
     if was_lost:
@@ -90,7 +90,7 @@ def test_restore_does_not_outlive_an_unlock_on_other_connections(actors, servers
 
 @each_way
 @pytest.mark.timing
-def test_manager_with_default_timeout_restores_a_server_in_another_region(actors, servers, proxies):
+def test_manager_with_default_timeout_restores_key_on_high_latency_server(actors, servers, proxies):
     manager = actors.classes.RedLock(urls_of(proxies), engine=actors.engine_kind)
     for _ in range(20):
         manager.unlock("name", "connect")
@@ -115,7 +115,7 @@ def test_restore_that_follows_a_concurrent_unlock_is_undone(actors, servers, mon
 
 
 @each_way
-def test_resume_restores_the_key(actors, servers):
+def test_resume_restores_key_on_server_that_lacks_it(actors, servers):
     for server in servers[:2]:
         raw(server, "SET", "name", "passed on")
     with actors.lock_on(urls_of(servers), "connect", quorum=3):
@@ -158,7 +158,7 @@ def test_skipped_job_warns_only_if_no_host_has_a_quorum(forced_engine, servers, 
 @each_way
 @pytest.mark.slow
 @pytest.mark.timing
-def test_one_of_three_zones_gets_a_free_lock(actors, servers, background):
+def test_simultaneous_acquires_from_three_zones_have_one_winner(actors, servers, background):
     together = threading.Barrier(3)
 
     def work(near):

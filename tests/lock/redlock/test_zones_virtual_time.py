@@ -56,7 +56,7 @@ TRIES = {
 
 @pytest.mark.gate
 @pytest.mark.parametrize("call", TRIES)
-def test_one_of_simultaneous_callers_gets_a_free_lock(simulate, call):
+def test_simultaneous_acquires_have_one_winner(simulate, call):
     winners = []
 
     async def scenario(zones):
@@ -72,7 +72,7 @@ def test_one_of_simultaneous_callers_gets_a_free_lock(simulate, call):
 
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("kind", [api.RedLock, api.ReentrantRedLock])
-def test_held_lock_is_refused_in_one_round_trip_or_two_if_it_lacks_a_server(simulate, kind, round_trip_ms):
+def test_contended_acquire_fails_in_one_round_trip_or_two_if_a_server_lost_key(simulate, kind, round_trip_ms):
     async def scenario(zones):
         async def round_trips():
             began_ns = zones.world.now
@@ -166,7 +166,7 @@ def runs_locked(urls):
     "holder",
     [idle, extends, extends_fixed_lease, reenters, manager, locker, resumes, leads, runs_job, runs_locked],
 )
-def test_lease_survives_a_rolling_restart_without_data(simulate, holder):
+def test_lease_survives_rolling_restart_with_data_loss(simulate, holder):
     async def scenario(zones):
         async with asynccontextmanager(holder)(zones.clients[0]) as keep_alive:
             await asyncio.sleep(2)

@@ -29,7 +29,7 @@ def scripts_run(node):
 @pytest.mark.parametrize(
     "kind", ["reentrant_lock", "reentrant_red_lock", "fenced_lock", "fair_lock", "read", "write"]
 )
-def test_nested_holds_send_nothing(actors, engine_kind, valkey, kind):
+def test_nested_acquire_and_release_send_no_commands(actors, engine_kind, valkey, kind):
     api = redbolt if actors.api == "threads" else redbolt.asyncio
     factory = api.connect(valkey.url, engine=engine_kind, node_timeout=10, confirm_reentry=False)
     is_side = kind in ("read", "write")
@@ -50,7 +50,7 @@ def test_nested_holds_send_nothing(actors, engine_kind, valkey, kind):
 
 
 @each_way
-def test_lease_is_not_restarted(local, clock):
+def test_nested_acquire_does_not_reset_lease(local, clock):
     with local() as lock:
         clock(LEASE / 2)
         with local(timeout=LEASE - 1):
@@ -68,7 +68,7 @@ def test_lease_is_not_restarted(local, clock):
     ],
     ids=["longer lease", "renewal", "longer max_hold"],
 )
-def test_nested_lock_that_needs_more_contacts_server(spot, local, outer, inner):
+def test_nested_acquire_contacts_server_if_it_needs_longer_lease_or_renewal(spot, local, outer, inner):
     with local(**outer) as lock:
         with local(**inner):
             assert spot.counts() == [2]
@@ -77,7 +77,7 @@ def test_nested_lock_that_needs_more_contacts_server(spot, local, outer, inner):
         assert lock.lease.renewed == bool(outer)
 
 
-def test_same_max_hold_stays_local(spot, local):
+def test_nested_acquire_with_same_max_hold_is_counted_locally(spot, local):
     lock = local(renew=True, max_hold=2 * LEASE)
     with lock, lock:
         assert spot.counts() == [1]
@@ -91,7 +91,7 @@ def test_shortened_lease_is_restored_by_nested_lock(local):
 
 
 @each_way
-def test_server_counts_only_default_locks_in_mixed_nesting(spot, local):
+def test_server_hold_count_excludes_local_reentries_in_mixed_nesting(spot, local):
     default = spot.lock(timeout=LEASE)
     with default, local():
         with default, local():
@@ -101,7 +101,7 @@ def test_server_counts_only_default_locks_in_mixed_nesting(spot, local):
 
 
 @each_way
-def test_extension_outlasts_nested_block(spot, local):
+def test_extend_in_nested_block_persists_after_block_exits(spot, local):
     with local() as lock:
         with lock:
             lock.extend(LEASE)
@@ -110,7 +110,7 @@ def test_extension_outlasts_nested_block(spot, local):
         spot.lives(LEASE + 1, 2 * LEASE)
 
 
-def test_releases_out_of_order_keep_lock_and_end_renewal(spot, local):
+def test_out_of_order_releases_keep_lock_and_stop_renewal_with_last_renewing_hold(spot, local):
     outer, renewed, fixed = local(renew=True), local(timeout=300, renew=True), local(timeout=100)
     for lock in outer, renewed, fixed:
         assert lock.acquire()
@@ -187,7 +187,7 @@ def test_transaction_commits_only_if_nested_holds_are_released(spot, local):
     assert spot.counts() == []
 
 
-def test_default_of_connect_reaches_reentrant_decorator_and_causes_no_warning(spot, caplog):
+def test_confirm_reentry_from_connect_applies_to_decorator_without_warning(spot, caplog):
     warn_once.cache_clear()
     factory = redbolt.connect(spot.node.url, confirm_reentry=False)
     reentrant = factory.locked("name", lock_class=redbolt.ReentrantLock)
@@ -202,14 +202,14 @@ def test_default_of_connect_reaches_reentrant_decorator_and_causes_no_warning(sp
 
 
 @pytest.mark.parametrize("kind", ["lock", "red_lock", "multi_lock"])
-def test_lock_that_is_not_reentrant_warns(valkey, caplog, kind):
+def test_non_reentrant_lock_warns_about_confirm_reentry(valkey, caplog, kind):
     redbolt.close()
     warn_once.cache_clear()
     getattr(redbolt.connect(valkey.url), kind)("name", confirm_reentry=False)
     assert "confirm_reentry has no effect" in caplog.text
 
 
-def test_pickle_contains_option_only_if_it_is_set(spot, local):
+def test_pickle_contains_confirm_reentry_only_if_set(spot, local):
     assert b"confirm_reentry" not in pickle.dumps(spot.lock())
     copy = pickle.loads(pickle.dumps(local()))
     with copy, copy:

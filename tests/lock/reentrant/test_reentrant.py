@@ -28,7 +28,7 @@ def ear(valkey: LocalNode, listen: Callable[[HasAddress, str], Ear]) -> Ear:
 
 
 @each_way_and_loop
-def test_the_holder_can_acquire_again_with_another_lock_object(spot: Spot) -> None:
+def test_holder_can_reenter_through_another_lock_object(spot: Spot) -> None:
     first, second = spot.lock(), spot.lock()
     first.acquire()
     assert second.held  # the thread holds the lock, not the object
@@ -45,7 +45,7 @@ def test_the_holder_can_acquire_again_with_another_lock_object(spot: Spot) -> No
 
 
 @each_way_and_loop
-def test_blocks_may_be_nested(spot: Spot, ear: Ear) -> None:
+def test_nested_with_blocks_release_lock_only_at_outermost_exit(spot: Spot, ear: Ear) -> None:
     outer, inner = spot.lock(), spot.lock()
     with outer as entered:
         assert entered is outer
@@ -61,7 +61,7 @@ def test_blocks_may_be_nested(spot: Spot, ear: Ear) -> None:
 
 
 @each_way
-def test_an_exception_in_a_nested_with_block_releases_one_hold(spot: Spot) -> None:
+def test_exception_in_nested_with_block_releases_one_hold(spot: Spot) -> None:
     lock = spot.lock()
     with lock:
         with pytest.raises(KeyError, match="own") as caught:
@@ -75,7 +75,7 @@ def test_an_exception_in_a_nested_with_block_releases_one_hold(spot: Spot) -> No
 
 @each_way
 @pytest.mark.parametrize(("first", "second"), [(10, 60), (60, 10)])
-def test_each_change_of_the_count_begins_the_lease_anew(
+def test_reentry_and_partial_release_reset_ttl_to_longest_active_timeout(
     spot: Spot, first: float, second: float, clock: Callable[[float], None]
 ) -> None:
     """The lease is as long as the longest one that the open holds asked for."""
@@ -105,7 +105,7 @@ def test_each_change_of_the_count_begins_the_lease_anew(
 
 
 @each_way_and_loop
-def test_other_threads_are_excluded(spot: Spot) -> None:
+def test_other_threads_cannot_acquire_held_lock(spot: Spot) -> None:
     lock = spot.lock()
     with lock:
         for other in (lock, spot.lock()):
@@ -126,7 +126,7 @@ def test_other_threads_are_excluded(spot: Spot) -> None:
     assert spot.locks() == []
 
 
-def test_another_holder_in_the_same_thread_is_excluded(spot: Spot) -> None:
+def test_other_client_in_same_thread_cannot_acquire_or_release(spot: Spot) -> None:
     lock, stranger = spot.lock(), spot.stranger()
     for holder, other in ((lock, stranger), (stranger, lock)):
         with holder:
@@ -138,7 +138,7 @@ def test_another_holder_in_the_same_thread_is_excluded(spot: Spot) -> None:
             assert spot.holders() == {owner_of(holder): b"1"}
 
 
-def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
+def test_two_engines_exclude_each_other(valkey: LocalNode) -> None:
     native, pure = (
         ReentrantLock(valkey.url, "name", 10, engine=engine_kind) for engine_kind in ("native", "pure")
     )
@@ -147,7 +147,7 @@ def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
             assert elsewhere(partial(other.acquire, blocking=False)) is False
 
 
-def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
+def test_lock_of_dead_thread_stays_held_until_key_expires(spot: Spot) -> None:
     """No other thread is mistaken for the holder, not even one with the same thread id."""
     lock = spot.lock()
     seen: list[tuple[int, bool]] = []
@@ -172,7 +172,7 @@ def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
 
 @each_way
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(
+def test_release_or_extend_of_unheld_lock_raises_without_connecting(
     engine_kind: str, actors: Actors, verb: str
 ) -> None:
     with ScriptedNode() as node:
@@ -188,7 +188,9 @@ def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(
 
 @each_way
 @pytest.mark.parametrize("verb", VERBS)
-def test_the_hold_of_another_thread_is_left_alone(spot: Spot, monitor: Monitor, verb: str) -> None:
+def test_release_or_extend_by_other_thread_raises_and_keeps_hold_count(
+    spot: Spot, monitor: Monitor, verb: str
+) -> None:
     with spot.lock() as lock:
         with spot.lock():
             monitor.seen()
@@ -201,7 +203,7 @@ def test_the_hold_of_another_thread_is_left_alone(spot: Spot, monitor: Monitor, 
             assert lock.hold_count == 2
 
 
-def test_a_block_that_releases_the_lock_itself(spot: Spot) -> None:
+def test_with_block_raises_lock_not_owned_after_manual_release(spot: Spot) -> None:
     with pytest.raises(LockNotOwned):
         with spot.lock() as lock:
             lock.release()
@@ -212,7 +214,7 @@ def test_a_block_that_releases_the_lock_itself(spot: Spot) -> None:
     assert spot.locks() == []
 
 
-def test_a_partial_release_is_not_the_end_of_what_is_left(spot: Spot, clock: Callable[[float], None]) -> None:
+def test_partial_release_restarts_lease(spot: Spot, clock: Callable[[float], None]) -> None:
     lock = spot.lock(timeout=5)
     lock.acquire()
     lock.acquire()
@@ -232,7 +234,7 @@ def test_a_partial_release_is_not_the_end_of_what_is_left(spot: Spot, clock: Cal
 
 
 @each_way
-def test_extend_and_reacquire_keep_the_count(spot: Spot) -> None:
+def test_extend_and_reacquire_keep_hold_count(spot: Spot) -> None:
     lock, other = spot.lock(timeout=10), spot.lock(timeout=20)
     lock.acquire()
     lock.acquire()
@@ -257,7 +259,7 @@ def test_extend_and_reacquire_keep_the_count(spot: Spot) -> None:
     assert spot.locks() == []
 
 
-def test_clock_drift_counts_for_the_whole_of_an_extension(spot: Spot) -> None:
+def test_clock_drift_of_extended_lease_still_applies_after_reentry(spot: Spot) -> None:
     """Also after the count has changed, which begins the lease anew with what is left of the extension."""
     lock = spot.lock(timeout=10)
     lock.acquire()
@@ -270,7 +272,7 @@ def test_clock_drift_counts_for_the_whole_of_an_extension(spot: Spot) -> None:
 
 
 @each_way
-def test_locked_and_owned_ask_the_server(any_spot: Spot) -> None:
+def test_locked_and_owned_reflect_server_state(any_spot: Spot) -> None:
     lock, stranger = any_spot.lock(), any_spot.stranger()
     assert not lock.locked()
     assert not lock.owned()
@@ -293,7 +295,9 @@ def test_locked_and_owned_ask_the_server(any_spot: Spot) -> None:
 
 @each_way
 @pytest.mark.parametrize("verb", VERBS)
-def test_validity_ends_before_the_key_does(spot: Spot, verb: str, clock: Callable[[float], None]) -> None:
+def test_lock_is_lost_when_validity_expires_even_if_key_exists(
+    spot: Spot, verb: str, clock: Callable[[float], None]
+) -> None:
     lock = spot.lock(timeout=10)
     lock.acquire()
     lock.acquire()
@@ -313,7 +317,7 @@ def test_validity_ends_before_the_key_does(spot: Spot, verb: str, clock: Callabl
 
 
 @each_way
-def test_the_last_release_after_the_lease_ran_out_by_our_clock(
+def test_with_block_raises_lock_lost_and_deletes_key_after_local_expiry(
     spot: Spot, clock: Callable[[float], None]
 ) -> None:
     with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):

@@ -13,7 +13,7 @@ from tests.support.scripted import ScriptedNode
 
 
 @each_way
-def test_an_owner_of_the_callers_own(any_spot: Spot) -> None:
+def test_custom_token_is_stored_as_owner_and_allows_reentry(any_spot: Spot) -> None:
     lock = any_spot.lock()
     for token in ("mine", b"mine", "ключ 🔑", b"\x00\r\n\xff"):
         owner = token.encode() if isinstance(token, str) else token
@@ -31,7 +31,7 @@ def test_an_owner_of_the_callers_own(any_spot: Spot) -> None:
 
 @each_way
 @pytest.mark.parametrize("token", ["another", b"another"])
-def test_a_nested_acquire_with_another_token_raises_value_error(
+def test_nested_acquire_with_different_token_raises_value_error(
     spot: Spot, monitor: Monitor, token: str | bytes
 ) -> None:
     for own in (None, "mine"):
@@ -80,7 +80,7 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
         ({"engine": "other"}, ValueError, "no engine"),
     ],
 )
-def test_arguments_that_cannot_work(
+def test_invalid_arguments_are_rejected_before_connecting(
     engine_kind: str, actors: Actors, arguments: dict[str, Any], error: Any, said: str
 ) -> None:
     with ScriptedNode() as node:

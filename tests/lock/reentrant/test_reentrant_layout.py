@@ -38,7 +38,7 @@ class Unsent:
 # ---- the layout ----
 
 
-def test_the_lock_is_a_hash_of_the_owner_and_its_count(any_spot: Spot) -> None:
+def test_lock_is_stored_as_hash_of_owner_to_hold_count(any_spot: Spot) -> None:
     lock = any_spot.lock(timeout=5)
     assert lock.acquire() is True
     assert any_spot.ask("KEYS", "*") == [b"name"]
@@ -56,7 +56,7 @@ def test_the_lock_is_a_hash_of_the_owner_and_its_count(any_spot: Spot) -> None:
     assert any_spot.locks() == []
 
 
-def test_the_owner_is_the_client_and_a_number_used_once(spot: Spot) -> None:
+def test_owner_is_client_id_plus_unique_number(spot: Spot) -> None:
     seen = []
     for lock in (spot.lock(), spot.lock(), spot.lock("other")):
         with lock:
@@ -93,7 +93,7 @@ NAMES = {
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_names_of_its_key_channel_and_latch(
+def test_key_channel_and_unlock_latch_names_match_redisson(
     spot: Spot, listen: Callable[[HasAddress, str], Ear], name: str
 ) -> None:
     channel, latch = NAMES[name]
@@ -116,7 +116,7 @@ def test_the_names_of_its_key_channel_and_latch(
     assert [words[1:] for words in unsent.posted] == [(found, ())]
 
 
-def test_the_latch_goes_with_the_next_command_or_soon_after(spot: Spot, monitor: Monitor) -> None:
+def test_unlock_latch_is_deleted_soon_after_release(spot: Spot, monitor: Monitor) -> None:
     lock = spot.lock()
     for _ in range(5):
         with lock:
@@ -129,7 +129,7 @@ def test_the_latch_goes_with_the_next_command_or_soon_after(spot: Spot, monitor:
     assert [words[1] for words in seen if words[0] == "DEL"] == made
 
 
-def test_latches_are_not_used_twice(spot: Spot) -> None:
+def test_each_release_uses_new_unlock_latch(spot: Spot) -> None:
     lock = spot.lock()
     Unsent(lock)
     for _ in range(5):
@@ -140,7 +140,7 @@ def test_latches_are_not_used_twice(spot: Spot) -> None:
     assert spot.ask("DBSIZE") == 6
 
 
-def test_what_it_runs_on_the_server(spot: Spot, monitor: Monitor) -> None:
+def test_lock_lifecycle_runs_expected_server_commands(spot: Spot, monitor: Monitor) -> None:
     lock = spot.lock(timeout=5)
     Unsent(lock)
     lock.acquire()
@@ -178,7 +178,7 @@ def test_what_it_runs_on_the_server(spot: Spot, monitor: Monitor) -> None:
     ]
 
 
-def test_the_key_is_the_prefix_and_the_name(spot: Spot, listen: Callable[[HasAddress, str], Ear]) -> None:
+def test_key_is_prefix_plus_name(spot: Spot, listen: Callable[[HasAddress, str], Ear]) -> None:
     ear = listen(spot.node, "redisson_lock__channel:{locks:orders}")
     with spot.lock("orders", prefix="locks:") as lock:
         assert spot.ask("KEYS", "*") == [b"locks:orders"]
@@ -189,7 +189,7 @@ def test_the_key_is_the_prefix_and_the_name(spot: Spot, listen: Callable[[HasAdd
 
 
 @pytest.mark.parametrize("name", ["n" * 10, "{n" * 5])
-def test_the_name_length_limit_leaves_room_for_the_unlock_latch_key(spot: Spot, name: str) -> None:
+def test_name_length_limit_leaves_room_for_unlock_latch_key(spot: Spot, name: str) -> None:
     room = MAX_KEY - len("redisson_unlock_latch::") - 32 - (0 if "{" in name else 2)
     prefix = "p" * (room - len(name))
     with spot.lock(name, prefix=prefix):
@@ -212,7 +212,7 @@ DATA: dict[str, tuple[str, ...]] = {
 
 @each_way
 @pytest.mark.parametrize("found", DATA)
-def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
+def test_unrelated_data_at_lock_key_blocks_acquire_and_is_not_modified(any_spot: Spot, found: str) -> None:
     any_spot.ask(*DATA[found])
     before = any_spot.ask("DUMP", "name")
     lock = any_spot.lock(blocking_timeout=0.03, sleep=0.01)
@@ -227,7 +227,7 @@ def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
     assert any_spot.ask("PTTL", "name") == -1
 
 
-def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot: Spot) -> None:
+def test_plain_and_reentrant_locks_with_same_name_exclude_each_other(any_spot: Spot) -> None:
     ours = any_spot.lock()
     plain = redbolt.Lock(any_spot.node.url, "name", 10, engine=any_spot.engine_kind)
     with plain:

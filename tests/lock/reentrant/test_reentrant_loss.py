@@ -79,7 +79,9 @@ def how(request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_loss_is_seen_by_each_verb(any_spot: Spot, how: str, verb: str, count: int) -> None:
+def test_release_or_extend_of_lost_lock_raises_lock_lost(
+    any_spot: Spot, how: str, verb: str, count: int
+) -> None:
     lock = any_spot.lock()
     for _ in range(count):
         lock.acquire()
@@ -104,7 +106,7 @@ def test_a_loss_is_seen_by_each_verb(any_spot: Spot, how: str, verb: str, count:
 
 
 @each_way
-def test_an_acquire_after_a_loss_begins_anew(any_spot: Spot, how: str) -> None:
+def test_acquire_after_loss_starts_new_lease_instead_of_reentering(any_spot: Spot, how: str) -> None:
     lock, other = any_spot.lock(timeout=10), any_spot.lock(timeout=60)
     lock.acquire()
     lock.acquire()
@@ -128,7 +130,7 @@ def test_an_acquire_after_a_loss_begins_anew(any_spot: Spot, how: str) -> None:
 @pytest.mark.timing
 @pytest.mark.parametrize("outer", ["silent", "has on_lost", "handed over"])
 @pytest.mark.parametrize("renew", [True, False])
-def test_the_on_lost_of_each_lock_object_is_called(spot: Spot, outer: str, renew: bool) -> None:
+def test_on_lost_is_called_once_per_holding_lock_object(spot: Spot, outer: str, renew: bool) -> None:
     """Once for each object by which the lock is held, however often that is."""
     told: list[str] = []
 
@@ -161,7 +163,7 @@ def test_the_on_lost_of_each_lock_object_is_called(spot: Spot, outer: str, renew
 
 
 @each_way
-def test_blocks_around_a_loss_say_so(spot: Spot) -> None:
+def test_nested_with_blocks_raise_lock_lost_if_key_is_deleted(spot: Spot) -> None:
     lock = spot.lock()
     with pytest.raises(LockLost):
         with lock:
@@ -179,7 +181,9 @@ def test_blocks_around_a_loss_say_so(spot: Spot) -> None:
     assert (lock.held, lock.lease) == (False, None)
 
 
-def test_a_loss_can_be_logged_instead(spot: Spot, caplog: pytest.LogCaptureFixture) -> None:
+def test_loss_is_logged_if_raise_on_release_error_is_false(
+    spot: Spot, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.WARNING, "redbolt"):
         with spot.lock(raise_on_release_error=False) as lock:
             with lock:
@@ -191,7 +195,7 @@ def test_a_loss_can_be_logged_instead(spot: Spot, caplog: pytest.LogCaptureFixtu
     assert "lost" in record.getMessage()
 
 
-def test_the_exception_of_the_block_wins_over_that_of_the_release(spot: Spot) -> None:
+def test_exception_in_with_block_takes_precedence_over_release_error(spot: Spot) -> None:
     with pytest.raises(KeyError, match="own") as caught:
         with spot.lock() as lock:
             with lock:
@@ -202,9 +206,7 @@ def test_the_exception_of_the_block_wins_over_that_of_the_release(spot: Spot) ->
     assert "lost" in second
 
 
-def test_a_holder_whose_lease_expired_cannot_acquire_until_the_key_is_gone(
-    spot: Spot, clock: Callable[[float], None]
-) -> None:
+def test_expired_holder_cannot_acquire_until_key_is_gone(spot: Spot, clock: Callable[[float], None]) -> None:
     lock = spot.lock(timeout=5)
     lock.acquire()
     before = owner_of(lock)
@@ -222,7 +224,7 @@ def test_a_holder_whose_lease_expired_cannot_acquire_until_the_key_is_gone(
 
 
 @each_way_and_loop
-def test_force_unlock_frees_it_and_wakes_those_who_wait(
+def test_force_unlock_deletes_key_and_publishes_unlock_message(
     any_spot: Spot, listen: Callable[[HasAddress, str], Ear]
 ) -> None:
     ear = listen(any_spot.node, "redisson_lock__channel:{name}")
@@ -244,7 +246,7 @@ def test_force_unlock_frees_it_and_wakes_those_who_wait(
 
 
 @each_way_and_loop
-def test_force_unlock_lets_a_waiter_of_the_same_process_in(spot: Spot) -> None:
+def test_force_unlock_wakes_waiter_in_same_process(spot: Spot) -> None:
     holder, line, stay = Holder(spot.lock()), Waiters(lambda: spot.lock(sleep=60)), Stay()
     line.join(0, inside=stay)
     assert spot.lock().force_unlock() is True
@@ -257,7 +259,7 @@ def test_force_unlock_lets_a_waiter_of_the_same_process_in(spot: Spot) -> None:
 
 @each_way
 @pytest.mark.parametrize("gone", [False, True])
-def test_force_unlock_ends_the_hold_of_its_caller(spot: Spot, gone: bool) -> None:
+def test_force_unlock_by_holder_clears_its_lease_and_hold_count(spot: Spot, gone: bool) -> None:
     lock = spot.lock()
     lock.acquire()
     lock.acquire()

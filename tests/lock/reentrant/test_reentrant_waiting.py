@@ -12,7 +12,7 @@ from tests.support.clients import SLACK, eventually
 
 
 @pytest.mark.parametrize(("waiting", "more"), [("tracking", 1), ("channel", 0), ("polling", 2)])
-def test_a_waiter_acquires_the_lock_after_the_last_release(
+def test_waiter_acquires_lock_only_after_final_release(
     spot: Spot, background: ThreadPoolExecutor, waiting: str, more: int
 ) -> None:
     """The holder has acquired it twice. The first release changes the key, but publishes nothing."""

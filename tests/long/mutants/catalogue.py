@@ -504,7 +504,7 @@ MUTANTS = (
             ),
         ),
         pure=(Change(PURE_CONNECTION, "= request.begun_ns < self.grants_ns and ", "= False and "),),
-        tests=(f"{GRACE}::test_what_a_young_server_refuses_counts",),
+        tests=(f"{GRACE}::test_server_within_restart_grace_can_refuse_but_not_grant",),
     ),
     Mutant(
         "whoever wants a node that is away connects to it",
