@@ -46,7 +46,7 @@ def python_rules() -> TlsRules:
 
 @functools.cache
 def load_openssl(load: Callable[[bytes, bool], str]) -> str:
-    """Load Python's OpenSSL or, if Python hides it, the system's. Return why neither works; else nothing.
+    """Load Python's OpenSSL or, if Python hides it, the system's. Return an error message if both fail.
 
     Args:
         load: takes the name of a library and whether it is the system's, and returns why it cannot be used.

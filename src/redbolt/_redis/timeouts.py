@@ -69,5 +69,5 @@ def probe_ns(timeout_ns: int) -> int:
 
 
 def smoothed_ns(request_ns: int, took_ns: int) -> int:
-    """The duration of recent requests after one more. It rises at once and falls gradually."""
+    """Update the latency estimate with a new sample. The estimate rises immediately and falls gradually."""
     return max(took_ns, (3 * request_ns + took_ns) // 4)

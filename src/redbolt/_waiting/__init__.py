@@ -1,1 +1,1 @@
-"""Waiting for a lock that is taken: whose turn it is, and when to try."""
+"""Waiting for a contended lock: the order of the waiters and the timing of their attempts."""

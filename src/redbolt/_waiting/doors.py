@@ -1,11 +1,13 @@
-"""The attempt ahead: the next waiter's attempt waits at the server, so that a turn takes a round trip less.
+"""Pipelined acquire: the next waiter's attempt blocks on the server, which saves one round trip per turn.
 
-The release that reserves the lock for one waiter tells the waiter behind it at which *door* to wait. That one
-sends a blocking pop of the door's key, and its usual exchange in the same packet. The next release reserves
-the lock and opens the door, and the server executes the exchange at once. See also ``queue.lua``.
+When a release reserves the lock for one waiter, it assigns a wake-up key (a *door*) to the following waiter.
+That waiter sends a blocking pop on the wake-up key, pipelined with its usual token exchange. The next release
+reserves the lock and writes to the wake-up key, so the server runs the exchange immediately. See also
+``queue.lua``.
 
-The grant is still the reply to the waiter's own attempt, and is valid from before that was sent. If the door
-stays shut, the pop ends by itself, the exchange is refused, and the waiter waits for its message.
+The grant is still the reply to the waiter's own attempt, and its validity is measured from before the attempt
+was sent. If nothing writes to the wake-up key, the pop times out, the exchange is refused, and the waiter
+waits for its notification.
 """
 
 from __future__ import annotations
@@ -22,21 +24,21 @@ __all__ = ["Doors", "doors_for"]
 
 _MS: Final = 1_000_000
 _POP_SECONDS: Final = b"0.05"
-# An idle server ends the pop at its next tick: within 150 ms by default, and within 1.05 s with ``hz 1``.
+# An idle server times out the pop at its next tick: within 150 ms by default, or 1.05 s with ``hz 1``.
 _ALLOWANCE_NS: Final = 250 * _MS
 _MIN_NODE_TIMEOUT_NS: Final = 1000 * _MS
 _MIN_LEASE_MS: Final = 3000
-_PAUSES_MS: Final = 250, 1000, 4000, 15_000, 60_000  # after each refusal in a row
+_PAUSES_MS: Final = 250, 1000, 4000, 15_000, 60_000  # backoff after each consecutive refusal
 
 
 class Doors:
-    """What the waiters of one lock need for attempts ahead. After a refusal they make none for a while, since
-    the blocks are long, or the server or the user cannot wait at a door.
+    """The per-lock state for pipelined acquires. Waiters back off after a refusal, which means that the lock
+    is held for long periods, or that the server or the user's permissions do not allow the blocking pop.
 
     Attributes:
-        pops: the packed command that waits at each door, by the door's number in a message.
-        exchanging: the settings of an exchange that follows such a command.
-        refusals: how many attempts ahead were refused since the last one that was granted.
+        pops: the packed blocking pop for each wake-up key, by the key's number in a notification.
+        exchanging: the settings for the token exchange that follows the pop.
+        refusals: the number of consecutive pipelined acquires that were refused.
     """
 
     __slots__ = ("_longest_ns", "_paused_until_ns", "exchanging", "pops", "refusals")
@@ -51,16 +53,18 @@ class Doors:
         self._paused_until_ns = 0
 
     def are_usable(self, now: int, until_ns: int) -> bool:
-        """Whether a waiter that gives up at ``until_ns`` may make an attempt ahead now."""
+        """Whether a waiter with the deadline ``until_ns`` may send a pipelined acquire now."""
         return self._paused_until_ns <= now < until_ns - self._longest_ns
 
     def note_refusal(self, now: int) -> None:
-        """Record that an attempt ahead was not granted."""
+        """Record a failed pipelined acquire, and back off."""
         self._paused_until_ns = now + _PAUSES_MS[min(self.refusals, len(_PAUSES_MS) - 1)] * _MS
         self.refusals += 1
 
 
 def doors_for(spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool) -> Doors | None:
-    """The doors with these keys; None if the waiters of this lock cannot afford to wait at one."""
+    """Return the `Doors` for these wake-up keys, or None if the connection is shared, or the lease or node
+    timeout is too short for a blocking pop.
+    """
     has_time = spec.lease_ms >= _MIN_LEASE_MS and longest_ns(spec.node_timeout_ns) >= _MIN_NODE_TIMEOUT_NS
     return Doors(spec, keys) if has_own_connection and has_time else None

@@ -1,8 +1,8 @@
-"""Tracks, for all waiters of this process, how long the nodes of a lock have been unavailable, and when to
-log that.
+"""Tracks how long a lock's nodes have been unavailable, and when to log the outage. All waiters in the
+process share this state.
 
-A waiter without a deadline gives up after the length of its lease plus half a second, or plus a quarter of a
-lease below 2 seconds.
+A waiter without a deadline gives up after one lease length plus a margin. The margin is half a second, or a
+quarter of the lease if the lease is shorter than 2 seconds.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ class Outage:
     """One outage of a lock's nodes. Several waiters may report to it at once.
 
     Attributes:
-        since_ns: when the first request began that no quorum answered.
-        tried_ns: when the last one began.
+        since_ns: the start time of the first request that failed to reach a quorum.
+        tried_ns: the start time of the latest such request.
         causes: why each node could not answer; always replaced as a whole.
     """
 
@@ -38,7 +38,7 @@ class Outage:
         self._warned_ns = -(1 << 62)
 
     def fault(self, began_ns: int, now: int) -> bool:
-        """Note that no quorum answered a request. Returns whether the caller has to log a warning."""
+        """Record that a request failed to reach a quorum. Return whether the caller should log a warning."""
         with _lock:
             if self._ended or began_ns > self._faulty_ns + _APART_NS:
                 self._ended = self._warned = False
@@ -55,7 +55,7 @@ class Outage:
             return True
 
     def end(self, now: int) -> bool:
-        """Note that a quorum has answered. Returns whether the caller has to log that."""
+        """Record that a quorum replied. Return whether the caller should log the recovery."""
         with _lock:
             tells = self._warned and not self._ended and now < self._faulty_ns + _REMINDER_NS
             self._ended = True

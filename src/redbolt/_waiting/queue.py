@@ -1,8 +1,7 @@
-"""The waiters for one lock name in one process: first come, first served. Only the first one talks to the
-servers.
+"""The in-process FIFO queue of waiters for one lock name. Only the first waiter contacts the servers.
 
-This module holds no mutex that an interrupt could leave locked. Lists and deques are changed by single calls.
-Where only one of two threads may act, it is the one whose ``pop`` succeeds.
+This module uses no mutex, because an interrupt could leave it locked. Each change to a list or deque is a
+single atomic call. When two threads race, the thread whose ``pop`` succeeds wins.
 """
 
 from __future__ import annotations
@@ -35,25 +34,25 @@ if TYPE_CHECKING:
 __all__ = ["HAND_OFF_WAIT_NS", "Method", "Queue", "SharedQueue", "Waiting"]
 
 HOT_NS: Final = 1_000_000_000
-"""After other processes have waited for a lock, an acquire joins their queue for this long."""
+"""How long acquires keep joining the server-side queue after contention with other processes was seen."""
 HAND_OFF_WAIT_NS: Final = 20_000_000
-"""How long the first waiter relies on a holder in this process to hand off the lock."""
+"""How long the first waiter waits for a hand-off from a holder in this process."""
 _SWEEP_NS: Final = 50_000_000
 _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
 _LONG_AGO: Final = -(1 << 62)
 
 
 class Method(StrEnum):
-    """The ways of waiting, best first."""
+    """The waiting methods, in order of preference."""
 
-    QUEUE = "queue"  # for a message from the queue on the server
-    TRACKING = "tracking"  # for the server to report a change of the key
-    CHANNEL = "channel"  # for a message that a release publishes
-    POLLING = "polling"  # for the end of a pause
+    QUEUE = "queue"  # wait for a notification from the server-side queue
+    TRACKING = "tracking"  # wait for the server to report a key change
+    CHANNEL = "channel"  # wait for the message that a release publishes
+    POLLING = "polling"  # sleep between attempts
 
 
 class Waiting(str):
-    """The method of waiting: "queue", "tracking", "channel" or "polling"; ``reason`` says why."""
+    """The waiting method: "queue", "tracking", "channel" or "polling". ``reason`` explains the choice."""
 
     __slots__ = ("reason",)
     reason: str
@@ -73,33 +72,33 @@ class Queue:
 
     Attributes:
         engine: the engine for the lock's nodes.
-        table: lists this queue and the lease of its key; None for a queue that nobody else finds.
+        table: the table in which this queue and the key's lease are registered; None for a private queue.
         table_key: the lock's key and the engine, under which the table lists this queue.
         ticket_cache: the fixed parts of the tickets on the fast path; see `redbolt._operations.hot_turn`.
         waiters: the waiters, in order of arrival. The first one asks the servers.
-        ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
-        arrival: the arrival time of a ticket that was given up; the next ticket inherits its place.
-        hot_until_ns: until when the lock counts as hot, or 0; see `is_hot`.
-        yields_until_ns: until when this process leaves the lock to others; see `yield_turn`.
+        ticket: the server-side queue entry, while this process holds the lock; see `server_queue`.
+        arrival: the arrival time of an abandoned ticket; the next ticket inherits its position.
+        hot_until_ns: the time until which the lock counts as contended, or 0; see `is_hot`.
+        yields_until_ns: the time until which this process yields to other processes; see `yield_turn`.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
-        last_batch: how many waiting updates the last holder has committed with its own.
+        last_batch: the number of queued updates that the last holder committed together with its own.
         releases: how often the lock was released to the servers.
-        handed_off_ns: when a hand-off or a release last began, until the lock has been released.
-        known_first: the waiter that knows that it is the first.
-        stall_checker: a waiter that wakes the first one if nothing has moved for long, since the first one
-            may not know that it is first. Without a stall checker the first one is woken at once; usually
-            that is not needed.
-        loop_monitors: the waiters that check whether the event loop of the first one still runs.
+        handed_off_ns: the start time of the latest hand-off or release; reset once the lock is released.
+        known_first: the first waiter, once it has noticed that it is first.
+        stall_checker: a waiter that wakes the first waiter if the queue stalls, since the first waiter may
+            not know that it is first. Without a stall checker, the first waiter is woken immediately, which
+            is usually unnecessary.
+        loop_monitors: the waiters that check whether the first waiter's event loop is still running.
         last_votes: the votes of the first waiter's last request.
         outage: the outage of the servers, if no quorum answered the first waiter's last attempt.
-        missed_handoffs: by node, how many hand-offs in a row it answered too late.
+        missed_handoffs: the number of consecutive hand-offs that each node answered too late.
         key_check_ns: when the first waiter may check the type of the key again.
         method: how the first waiter waits, or would wait.
         tries: how many attempts the waiters have made.
     """
 
-    registers = False  # whether attempts tell the server who waits; see `for_attempt`
-    is_shared = False  # whether several may hold the lock at once
+    registers = False  # whether attempts register the waiter on the server; see `for_attempt`
+    is_shared = False  # whether the lock can have several holders at once
 
     def __init__(self, engine: Engine, key: bytes = b"", table: Table | None = None) -> None:
         self.engine = engine
@@ -139,8 +138,8 @@ class Queue:
         return self._order
 
     def note_contention(self, now: int, are_ahead: bool = False) -> None:
-        """Note that other processes wait in the queue on the server, and whether the first waiter is behind
-        them.
+        """Record that other processes are in the server-side queue. ``are_ahead`` is true if they are ahead
+        of this process's first waiter.
         """
         self.hot_until_ns = now + HOT_NS
         if self not in _hot:
@@ -153,9 +152,9 @@ class Queue:
             self.last_votes = None
 
     def yield_turn(self, turn_ns: int) -> None:
-        """Yield to other processes after a streak of turns of this length: leave the lock free for half a
-        turn, and then join the server's queue. A waiter that is farther away would never win a race against
-        this process.
+        """Yield to other processes after a streak of turns that lasted ``turn_ns`` each: leave the lock free
+        for half a turn, then join the server-side queue. Otherwise a waiter with a longer round-trip time
+        would never win a race against this process.
         """
         self.yields_until_ns = now_ns() + min(turn_ns // 2, _LONGEST_YIELD_NS)
         self.note_contention(self.yields_until_ns)
@@ -171,21 +170,22 @@ class Queue:
         _hot.discard(self)
 
     def is_hot(self, now: int) -> bool:
-        """Whether other processes have just waited for the lock, so an attempt would jump their queue."""
+        """Whether other processes waited for the lock recently, so an attempt would jump their queue."""
         if self.hot_until_ns and now >= self.hot_until_ns:
             self.clear_contention()
         return self.hot_until_ns != 0
 
     @property
     def lease(self) -> Lease | None:
-        """The lease in this process whose release serves this queue, as far as is known."""
+        """The in-process lease that this queue is waiting for, if known."""
         listed = None if self.table is None else self.table.leases.get(self.table_key[0])
         lease = None if listed is None else listed()
         return lease if lease is not None and lease._queue_key == self.table_key else None
 
     def has_holder(self) -> bool:
-        """Whether the lock is held here, or a transaction waits for the reply to its first attempt or its
-        commit. It wakes the first waiter afterwards, so others need not ask the servers meanwhile.
+        """Whether this process holds the lock, or a transaction is awaiting the reply to its first attempt or
+        commit. The holder or transaction wakes the first waiter afterwards, so waiters need not contact the
+        servers until then.
         """
         lease = self.lease if self.table is not None and self.table_key[0] in self.table.leases else None
         return lease is not None and ((lease._is_busy and not lease.inherited) or lease.held)
@@ -198,7 +198,7 @@ class Queue:
     # ---- for waiters ----
 
     def is_first(self, waiter: Waiter) -> bool:
-        """Whether the waiter is the first one."""
+        """Whether the waiter is at the head of the queue."""
         if len(self.waiters) == 1:
             return waiter in self.waiters
         try:
@@ -207,8 +207,8 @@ class Queue:
             return False
 
     def note_if_first(self, waiter: Waiter, now: int) -> bool:
-        """Whether the waiter is the first one. If so, record it as `known_first`; it then stops being the
-        `stall_checker`.
+        """Return whether the waiter is first. If so, record it as `known_first` and clear its `stall_checker`
+        role.
         """
         is_first = waiter in self.waiters if len(self.waiters) == 1 else self.is_first(waiter)
         if is_first and self.known_first is not waiter:
@@ -219,11 +219,11 @@ class Queue:
         return is_first
 
     def keep_arrival(self, arrival: bytes) -> None:
-        """Leave a place in the queue on the server to the next ticket."""
+        """Save an arrival time, so that the next ticket inherits its position in the server-side queue."""
         self.arrival = arrival
 
     def take_arrival(self) -> bytes:
-        """Return the arrival that `keep_arrival` has stored, and forget it."""
+        """Return and clear the arrival time that `keep_arrival` saved."""
         arrival = self.arrival
         self.arrival = b""
         return arrival
@@ -238,12 +238,12 @@ class Queue:
         return True
 
     def note_outage(self, nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
-        """Note that no quorum has answered. Returns the outage that begins or goes on."""
+        """Record that a request failed to reach a quorum. Return the new or ongoing outage."""
         outage = self.outage = self.outage or outage_of(nodes, key, now)
         return outage
 
     def end_outage(self, now: int) -> bool:
-        """Note that a quorum has answered. Returns whether the caller has to log that."""
+        """Record that a quorum replied. Return whether the caller should log the recovery."""
         outage = self.outage
         self.outage = None
         return outage is not None and outage.end(now)
@@ -253,8 +253,8 @@ class Queue:
         return spec
 
     def wake_overdue(self, outage: Outage, now: int) -> None:
-        """Wake the waiters behind the first one for whom an outage has lasted too long. Faults that are
-        reported together cost only one pass over the queue.
+        """Wake every waiter, except the first, whose outage timeout has expired. The scan is rate-limited, so
+        a burst of failures costs only one pass over the queue.
         """
         if now >= self._swept_ns + _SWEEP_NS:
             for waiter in snapshot(self.waiters)[1:]:
@@ -263,8 +263,8 @@ class Queue:
             self._swept_ns = now_ns()
 
     def check_for_stall(self, waiter: Waiter, now: int) -> int:
-        """Let one waiter behind the first check that the queue advances. Return the time of its next
-        check.
+        """Check that the queue is advancing, if this waiter is or can become the `stall_checker`. Return the
+        time of the waiter's next check.
         """
         if self.stall_checker is None:
             self.stall_checker = waiter
@@ -280,23 +280,24 @@ class Queue:
         return NEVER
 
     def leave(self, waiter: Waiter) -> None:
-        """Remove a waiter, with the lock or without it. May be called again, if it was interrupted.
+        """Remove a waiter, whether or not it acquired the lock. Safe to call again after an interrupt.
 
-        A lease that was handed to it and not accepted is released to the servers.
+        If the waiter was handed a lease and did not accept it, the lease is released on the servers.
         """
-        waiter.gone = True  # first: a holder that is about to hand off sees this, or is seen here
+        # Set first: either a concurrent hand-off sees this flag, or the code below sees the hand-off.
+        waiter.gone = True
         wakes_first = self.known_first is waiter or self.is_first(waiter)
 
-        # One that a holder has served is not in the queue.
+        # A waiter that a holder served was already removed from the queue.
         if waiter.claim() or not (waiter.accepted or waiter.dismissed):
-            try:  # `_remove`, without the cost of a call
+            try:  # `_remove`, inlined for speed
                 self.waiters.remove(waiter)
             except (KeyError, ValueError):
                 pass
         if waiter.handed and not waiter.accepted:
             self.undo_handed(waiter)
 
-        if self.known_first is waiter:  # it may refer to its lock object, and so to this queue
+        if self.known_first is waiter:  # break the reference cycle: waiter, lock object, queue
             self.known_first = None
         if self.stall_checker is waiter:
             self.stall_checker = None
@@ -305,7 +306,7 @@ class Queue:
             self.wake_first()
 
     def undo_handed(self, waiter: Waiter, sender: Sender | None = None) -> None:
-        """Release the lease that was handed to a waiter that has left or stalled, by default through the
+        """Release a lease that was handed to a waiter that left or stalled. ``sender`` defaults to the
         waiter's engine.
         """
         for lease in list(waiter.handed):  # cleared last, so that an interrupted call can be repeated
@@ -320,7 +321,7 @@ class Queue:
         """Note that a waiter acquired the lock from the servers."""
 
     def note_passing_on(self) -> None:
-        """Note that a holder begins to hand the lock off, or to release it. The first waiter holds back."""
+        """Record the start of a hand-off or release, so that the first waiter delays its attempt."""
         self.handed_off_ns = now_ns()
 
     def note_release(self) -> None:
@@ -342,11 +343,11 @@ class Queue:
             pass
 
     def reserve(self, reserved: list[Waiter]) -> Waiter | None:
-        """Remove the first waiter from the queue, to hand it the lock. None if it does not accept that, or if
-        there is no waiter.
+        """Dequeue the first waiter for a hand-off. Return None if the queue is empty or the waiter does not
+        accept hand-offs.
 
-        The waiter is stored in ``reserved`` before it is removed: after an interrupt the caller has to return
-        it.
+        The waiter is stored in ``reserved`` before it is dequeued, because the caller must requeue it after
+        an interrupt.
         """
         while True:
             try:
@@ -363,7 +364,7 @@ class Queue:
             reserved.clear()  # the waiter is about to leave
 
     def front(self, most: int | None) -> list[Waiter]:
-        """The first waiters; with None, all of them."""
+        """Return the first ``most`` waiters, or all waiters if ``most`` is None."""
         while True:
             try:
                 return list(islice(self.waiters, most))
@@ -371,7 +372,7 @@ class Queue:
                 pass  # another thread has changed the queue
 
     def take_out(self, waiter: Waiter) -> bool:
-        """Remove a waiter to serve it. False if it is about to leave, or another holder serves it."""
+        """Claim and dequeue a waiter. Return False if it is leaving, or another holder claimed it."""
         claimed = waiter.claim()
         self._remove(waiter)
         return claimed
@@ -381,7 +382,7 @@ class Queue:
         self.handed_off_ns = _LONG_AGO
         front = set(self.front(len(waiters)))
 
-        # After a signal handler has forked, they are in the parent.
+        # If a signal handler forked, the waiters belong to the parent process.
         ours = [waiter for waiter in waiters if waiter.generation == process.generation]
         for waiter in ours:
             waiter.reopen()
@@ -392,7 +393,7 @@ class Queue:
         self.wake_first()
 
     def deliver(self, waiter: Waiter, lease: Lease) -> None:
-        """Hand a reserved waiter its lease. May be called again, if it was interrupted."""
+        """Hand a lease to a reserved waiter. Safe to call again after an interrupt."""
         self.handoffs += 1
         self.handed_off_ns = now_ns()
         if not waiter.accepted and self.table is not None:
@@ -416,7 +417,7 @@ class Queue:
         try:
             self.waiters.remove(waiter)
         except (KeyError, ValueError):
-            pass  # another thread has removed it
+            pass  # another thread removed the waiter
 
 
 class SharedQueue(Queue):
@@ -426,7 +427,7 @@ class SharedQueue(Queue):
 
 
 _MAX_HOT: Final = 64
-_hot: set[Queue] = set()  # so that what they know outlives the lock object of a request
+_hot: set[Queue] = set()  # keeps the contention state alive after a per-request lock object is gone
 _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
 
 
@@ -440,7 +441,7 @@ def _after_fork() -> None:
     for queue in list(_queues):
         waiters = snapshot(queue.waiters)
         queue.reset()
-        for waiter in waiters:  # one may belong to the thread that forked, in a signal handler
+        for waiter in waiters:  # a waiting thread may have forked in a signal handler
             waiter.wake()
 
 

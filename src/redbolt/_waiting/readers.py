@@ -1,8 +1,8 @@
 """The waiting readers of a read-write lock, which enter as a group between two writers.
 
-A refused attempt registers the group on the server, and the release of a writer admits all such groups.
-Writers are refused until the last reader of each has entered, or none has for half a second. This decides
-only the order, never exclusion.
+A refused attempt registers the group on the server, and a writer's release admits all registered groups.
+Writers are then refused until the last reader of each group has entered, or no reader has entered for half a
+second. This affects only the order, never mutual exclusion.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from redbolt._waiting.waiter import Waiter
 
 __all__ = ["ReaderQueue", "WriterQueue"]
 
-_LEAD_MS = b"1200"  # longer than the pause between two tries of a writer
+_LEAD_MS = b"1200"  # longer than a writer's retry interval
 
 
 class WriterQueue(Queue):
@@ -33,9 +33,9 @@ class ReaderQueue(SharedQueue):
 
     def reset(self) -> None:
         super().reset()
-        self._group = b""  # its name, while the server may know it
-        self._left = 0  # how many of a group that is entering still wait
-        self._behind = 0  # the same, if the current attempt is granted
+        self._group = b""  # the group's name, while it may be registered on the server
+        self._left = 0  # the number of readers in the admitted group that are still waiting
+        self._behind = 0  # the next value of `_left`, if the current attempt is granted
 
     def for_attempt(self, spec: LockSpec) -> LockSpec:
         group = self._group = self._group or fresh_token()

@@ -1,11 +1,12 @@
-"""The queue of processes on the server, so that a release serves one of them and not all.
+"""The server-side queue of processes, which lets a release wake one process instead of all.
 
-The key decides, and the queue only advises: if it is lost or ignored, that costs time and order, never
-exclusion. ``queue.lua`` keeps it, on one node, and says whose turn it is. A process joins with a ticket,
-confirms its place from time to time, and does what the script's reply or message says. It leaves with its
-release. Nobody enters on a reservation, and a message carries no data.
+The queue is advisory; only the lock key determines the holder. A lost or ignored queue affects latency and
+order, never mutual exclusion. ``queue.lua`` maintains the queue on one node and announces whose turn it is. A
+process joins with a ticket, refreshes its entry periodically, and acts on the status in the script's replies
+and notifications. It leaves the queue when it releases the lock. A reservation alone does not grant the lock,
+and notifications carry no data.
 
-A process that was frozen gets its place back when it continues.
+A suspended process regains its position when it resumes.
 """
 
 from __future__ import annotations
@@ -46,22 +47,23 @@ __all__ = [
     "why_no_queue",
 ]  # fmt: skip
 
-_RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
-_JOIN_VALID_MS: Final = 60_000  # an attempt needs a lease, and a later reply does not count
-_REFUSED_NS: Final = 600_000_000_000  # a server without a queue is not asked again for so long
-# How often a place is confirmed, and how long it lasts without that. The first has other requests to send,
-# and if it lets a free lock wait, the next one finds that out.
+_RESERVED_MS: Final = 600  # the delay caused by a waiter that does not claim its reservation
+# A join is sent as an attempt, which needs a lease length; replies later than this do not count.
+_JOIN_VALID_MS: Final = 60_000
+_REFUSED_NS: Final = 600_000_000_000  # retry interval for a server that does not support the queue
+# The refresh interval and TTL of a queue entry. The first ticket refreshes less often: it has other requests
+# to send, and the next waiter notices if it leaves a free lock unclaimed.
 BEHIND_MS: Final = 900, 2000
 _FIRST_MS: Final = 2500, 3500
 
 _refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyDictionary()
 refused_engines: Final[dict[object, object]] = _refusals.data  # type: ignore[attr-defined]
-"""Empty unless `refuse_queue` was called. It is a plain dictionary, so a test of it runs no Python code."""
+"""Empty unless `refuse_queue` was called. A plain dictionary, so that a truth test runs no Python code."""
 
 
 @lru_cache(maxsize=64)
 def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
-    """Return the two keys of a lock's queue: the sorted set of tickets, and the hash of their places."""
+    """Return the two keys of a lock's queue: the sorted set of tickets, and the hash of their entries."""
     tickets = related_key("redbolt_queue", key)
     if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
         tickets += b":tickets"
@@ -69,21 +71,21 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
 
 
 def keys_of_doors(key: bytes) -> tuple[bytes, bytes]:
-    """Return the keys of the two doors of a lock's queue; see `redbolt._waiting.doors`."""
+    """Return the two wake-up keys of a lock's queue; see `redbolt._waiting.doors`."""
     tickets = keys_of_queue(key)[0]
     return tickets + b":door0", tickets + b":door1"
 
 
 @lru_cache(maxsize=64)
 def _place(mailbox: bytes, terms: bytes, wants_door: bool, life_ms: int) -> tuple[bytes, bytes]:
-    """Format a place and its lifetime as arguments of the script, which fills in the deadline. The cache is
-    for the row "hot Lock" of the meter.
+    """Format a queue entry and its TTL as arguments for the script, which fills in the deadline. Cached for
+    speed; see the "hot Lock" instruction-count benchmark.
     """
     return b"%b %b%%d %b" % (mailbox, b"00" if wants_door else b"0", terms), b"%d" % life_ms
 
 
 def why_no_queue(engine: Engine, key: bytes) -> str:
-    """Why the waiters of a lock cannot join a queue on the server; empty if they can."""
+    """Return the reason why a lock cannot use the server-side queue, or an empty string if it can."""
     if len(key) > MAX_KEY // 8:
         return "the name is too long"
     if engine.slot is not None and has_stray_braces(key):
@@ -93,12 +95,12 @@ def why_no_queue(engine: Engine, key: bytes) -> str:
 
 
 def refuse_queue(engine: Engine, index: int, reason: str) -> None:
-    """Note that a node has no queue for this engine."""
+    """Record that this engine cannot use the server-side queue on a node."""
     _refusals[engine] = f"{engine.nodes[index].address}: {reason}", now_ns() + _REFUSED_NS
 
 
 class TicketState(Enum):
-    """The script's latest advice for a ticket. The values are the words in its replies and messages."""
+    """A ticket's latest queue status. The values appear in the script's replies and notifications."""
 
     BEHIND = b"behind"  # others are ahead: wait for a message
     AGAIN = b"again"  # join again; the ticket is BEHIND meanwhile
@@ -106,17 +108,17 @@ class TicketState(Enum):
     WATCH = b"watch"  # try when the key changes
     RESERVED = b"reserved"  # exchange the reservation for a lease
     FREE = b"free"  # nobody holds the lock or waits for it: try without a ticket
-    UNKNOWN = b""  # a word of another version
+    UNKNOWN = b""  # a status from another redbolt version
 
 
 _STATES: Final[dict[bytes, TicketState]] = {state.value: state for state in TicketState}
-# For the row "hot Lock" of the meter: an attribute of an enum is slow.
+# Enum attribute lookups are slow; see the "hot Lock" instruction-count benchmark.
 BEHIND: Final = TicketState.BEHIND
 FIRST: Final = TicketState.FIRST
 RESERVED: Final = TicketState.RESERVED
 
 NEXT: Final = b"next"
-"""The word of a message that invites an attempt ahead. It changes no state, and a waiter may ignore it."""
+"""The notification that invites a pipelined acquire. It changes no state, and a waiter may ignore it."""
 
 
 class TicketTemplate:
@@ -124,12 +126,12 @@ class TicketTemplate:
 
     Attributes:
         spec, key: the lock and its key.
-        keys, doors: the keys of the lock's queue, and those of its doors.
+        keys, doors: the queue's keys and its wake-up keys.
         is_reservable: whether the key is reserved for a ticket when its turn comes.
         has_label: whether a ticket names its caller.
-        terms: the end of a place: for how long the key is reserved for the ticket, and whether it is shared.
+        terms: the suffix of a queue entry: the reservation time, and whether the lock is shared.
         joining, exchanging: the settings of a join, and of the exchange of a reservation.
-        leaving: the packed command that gives up a place, without its last argument, the ticket.
+        leaving: the packed command that leaves the queue, without its last argument (the ticket).
     """
 
     __slots__ = (
@@ -161,18 +163,18 @@ class TicketTemplate:
 
 
 class Ticket(PipelinedCommands):
-    """The entry of a process in the server's queue, from its first waiter's join to its release. As a
-    `PipelinedCommands`, it also holds the command that leaves the queue, and the votes of the release
-    that has sent that command.
+    """A process's entry in the server-side queue, from the first waiter's join until the release. As a
+    `PipelinedCommands`, the ticket also holds the command that leaves the queue, and the votes of the release
+    that sent this command.
 
     Attributes:
         value: the ticket's name in the queue, and the value of the key during its reservation.
         node: the index of the node that has the queue.
         arrival: its time of arrival by that node's clock; empty until it has joined.
-        state: the script's latest advice.
-        was_behind: whether the ticket was behind others before that advice.
+        state: the latest queue status.
+        was_behind: whether the previous status was BEHIND.
         try_ns: the time at which the first ticket should make its attempt.
-        confirm_ns: when the ticket next joins the queue, or confirms its place.
+        confirm_ns: when the ticket next joins the queue or refreshes its entry.
         is_listed: whether the ticket may be in the queue, and has to `quit`.
     """
 
@@ -198,7 +200,7 @@ class Ticket(PipelinedCommands):
             away = engine.unavailable()
             self.node = next((index for index in queue.order if not away >> index & 1), 0)
 
-        # The release is prepared now: while the lock is held, all other processes wait for such work.
+        # Pack the leave command now, because work done while holding the lock delays all other processes.
         self.commands = b"%b$%d\r\n%b\r\n" % (template.leaving, len(value), value)
 
     def join(
@@ -210,19 +212,20 @@ class Ticket(PipelinedCommands):
         now: int,
         wants_door: bool = False,
     ) -> Attempt:
-        """Build the request that joins the queue, or confirms the ticket's place.
+        """Build the request that joins the queue or refreshes the ticket's entry.
 
         Args:
             engine: sends the request.
-            mailbox: where the waiter is woken.
-            is_known: whether the user is known to have the rights for the queue.
-            is_refused: whether the lock is known to be taken. If not, a free lock needs no place.
-            now: the clock.
-            wants_door: whether the waiter would make an attempt ahead.
+            mailbox: the waiter's notification channel.
+            is_known: whether the user is known to have the permissions that the queue needs.
+            is_refused: whether the lock is known to be held. If False, no entry is added for a free lock.
+            now: the current time.
+            wants_door: whether the waiter can send a pipelined acquire.
         """
         template = self._template
         pause_ms, life_ms = BEHIND_MS if self.state is BEHIND else _FIRST_MS
-        spread_ms = crc32(self.value[:16]) % (pause_ms // 5)  # or waiters that came together would stay so
+        # Jitter, so that waiters that arrived together do not refresh together.
+        spread_ms = crc32(self.value[:16]) % (pause_ms // 5)
         self.confirm_ns = now + (pause_ms + spread_ms) * 1_000_000
         self.is_listed = True
 
@@ -234,7 +237,7 @@ class Ticket(PipelinedCommands):
         return Attempt(engine.votes(), arguments, 1 << self.node)
 
     def apply_reply(self, queue: Queue, votes: Votes) -> bool:
-        """Apply the reply to a `join`. Return False if the reply is not an advice."""
+        """Apply the reply to a `join`. Return False if the reply is not a queue status."""
         words = votes.outcomes()[self.node][1].encode().split()
         if votes.verdict != GRANTED or len(words) != 3:
             return False
@@ -246,13 +249,13 @@ class Ticket(PipelinedCommands):
         return self._template.key, token, settings or self._template.exchanging, (self.value,)
 
     def note_failed_join(self, may_be_listed: bool) -> None:
-        """Record that the script has not answered a `join` with an advice."""
+        """Record that a `join` did not return a queue status."""
         self.is_listed = may_be_listed
 
     def apply_advice(
         self, queue: Queue, word: bytes, pause_us: bytes, now: int, arrival: bytes = b""
     ) -> TicketState:
-        """Apply an advice of the script. It comes in a message, or with ``arrival`` in the reply to a `join`.
+        """Apply a queue status from a notification, or from a `join` reply, which includes ``arrival``.
 
         Returns:
             The new state of the ticket.
@@ -278,12 +281,12 @@ class Ticket(PipelinedCommands):
         return state
 
     def rejoin(self) -> None:
-        """Assume that others are ahead, and ask the script at once."""
+        """Assume that other tickets are ahead, and schedule an immediate rejoin."""
         self.state = BEHIND
         self.confirm_ns = 0
 
     def confirm_now(self) -> None:
-        """Make the next confirmation of the place due."""
+        """Schedule an immediate refresh of the queue entry."""
         self.confirm_ns = 0
 
     def postpone_try(self) -> None:
@@ -313,7 +316,7 @@ class Ticket(PipelinedCommands):
             before.leave(queue)
 
     def quit(self, engine: Sender) -> None:
-        """Give up the place and its reservation, unless the lock is held. Idempotent; never blocks."""
+        """Drop the queue entry and its reservation, unless the lock is held. Idempotent; never blocks."""
         if self.is_listed and self._generation == process.generation:
             self._send(engine, QUEUE_QUIT)
             self.is_listed = False
@@ -325,7 +328,7 @@ class Ticket(PipelinedCommands):
 
         votes = self.votes if self.votes is not None and self.votes.verdict == GRANTED else None
         replies = () if votes is None else votes.replies()[self.node]
-        others_wait = replies[-1] if replies else None  # a quorum may have been faster
+        others_wait = replies[-1] if replies else None  # the quorum may have replied before this node
         if others_wait != 0:
             queue.note_contention(now_ns() if votes is None else votes.ended_ns)
         if others_wait not in (0, 1):

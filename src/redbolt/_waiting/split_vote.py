@@ -1,7 +1,7 @@
 """Retries a caller's last attempt after a split vote, so that a free lock is not reported as taken.
 
-Callers that try at the same time each win their nearest servers, and nobody gets a quorum. A holder that
-lacks a server causes the same votes, so the servers are asked whose tokens they have.
+Concurrent callers each win their nearest servers, so no caller reaches a quorum. A holder whose token is
+missing on one server produces the same votes, so the servers' tokens are read to tell the two cases apart.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _MARGIN_NS: Final = 20 * _MS  # so that a retry does not time out on healthy ser
 
 
 def is_split(votes: Votes, quorum: int) -> bool:
-    """Whether an attempt has won some servers, and has missed the quorum because others refused it."""
+    """Whether an attempt won some servers but missed the quorum because other servers refused it."""
     return 0 < votes.yes < quorum and (votes.verdict == REFUSED or votes.yes + votes.no >= quorum)
 
 
@@ -39,7 +39,7 @@ def settle_split(
     attempt: Callable[[LockSpec], Operation[Votes | None]],
     token: bytes | None,
 ) -> Operation[bool]:
-    """Retry while the votes are split, within the node timeout of the attempt that had these ``votes``.
+    """Retry while the vote is split, within the node timeout of the attempt that produced ``votes``.
 
     ``attempt`` makes a retry and returns its votes. ``token`` is the caller's own token, if it has one.
 
@@ -67,14 +67,15 @@ def settle_split(
             if retries == 0:
                 round_trip_ns = min(
                     round_trip_ns, now_ns() - backoff_from_ns
-                )  # the attempt may have connected
+                )  # the attempt's duration may include connection setup
                 backoff_from_ns = now_ns()
 
         while token is not None and engine.pending(token) and time_to_spare_ns() > 0:
-            yield Sleep(now_ns() + _MS)  # the undo of the last attempt could delete the next one's key
+            yield Sleep(now_ns() + _MS)  # the pending undo could delete the key that the retry writes
             backoff_from_ns = now_ns()
 
-        # A caller that leads by over half a round trip reaches a distant server before its neighbour does.
+        # With a head start of over half a round trip, a caller reaches a distant server before a contender
+        # that is close to that server.
         slot_ns = max(round_trip_ns * 3 // 5, _MS << retries)
         if (spare_ns := time_to_spare_ns()) <= 0:
             break
@@ -87,7 +88,9 @@ def settle_split(
 
 
 def has_holder(engine: Sender, spec: LockSpec, awaits_all: bool = False) -> Operation[bool]:
-    """Whether a quorum has the same token. Without ``awaits_all``, a contender's token may hide that."""
+    """Whether a quorum of servers has the same token. Without ``awaits_all``, a contender's token can cause a
+    false negative.
+    """
     words = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
     votes = engine.votes(pack_command(words), 1)
     votes.awaits_all = awaits_all

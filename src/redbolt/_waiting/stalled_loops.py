@@ -1,9 +1,9 @@
 """Keeps a queue moving when a task at its front cannot run, because its event loop is blocked or stopped.
 
-Only the first waiter talks to the servers, so those behind it depend on its loop. If a queue is used by
-several loops, or by a loop and by threads, one waiter of each is a monitor: it checks that the loop at the
-front still runs callbacks. If not, the tasks of that loop are dismissed, and join the queue again when they
-run. A lease that was handed to one of them, and not accepted yet, is released.
+Only the first waiter contacts the servers, so all other waiters depend on its event loop. If several loops,
+or a loop and threads, share a queue, one waiter from each acts as a monitor: it checks that the first
+waiter's loop still runs callbacks. The tasks of a stalled loop are dismissed, and rejoin the queue when they
+next run. A lease that was handed to such a task but not yet accepted is released.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _STALLED_NS: Final = 750_000_000  # a loop that runs no callback for this long h
 
 @dataclass
 class _Probe:
-    """A callback that was scheduled in the loop of a sender."""
+    """A callback that tests whether a sender's event loop is running."""
 
     sender: weakref.ref[Sender]
     sent_ns: int
@@ -46,7 +46,9 @@ class _Monitor:
 
 
 class LoopMonitors:
-    """The monitors of one queue, by sender: the engine that all threads share, or that of a loop."""
+    """The monitors of one queue, by sender. A sender is an event loop's engine or the threads'
+    shared engine.
+    """
 
     def __init__(self) -> None:
         self.senders: set[weakref.ref[Sender]] = set()
@@ -82,7 +84,7 @@ class LoopMonitors:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
                 monitor.probe = _Probe(weakref.ref(other), now)
                 loop = cast("LoopEngine", other).loop
-                if loop.ref() is not running_loop():  # else this call itself blocks that loop
+                if loop.ref() is not running_loop():  # otherwise this call is what blocks the loop
                     loop.soon(monitor.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)
@@ -103,7 +105,7 @@ class LoopMonitors:
                 return
 
     def _front(self, queue: Queue) -> Waiter | None:
-        """The waiter on which the others depend."""
+        """Return the waiter that has yet to accept a hand-off, or else the first waiter."""
         successor = None if self._successor is None else self._successor()
         if successor is not None and successor.handed and not successor.accepted and not successor.dismissed:
             return successor

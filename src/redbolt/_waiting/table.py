@@ -1,5 +1,5 @@
-"""The table of the locks that this process holds or awaits, by server and key. An entry ends with its lease
-or its last waiter.
+"""The table of locks that this process holds or waits for, by server and key. An entry is removed when its
+lease ends or its last waiter leaves.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ __all__ = ["MAX_STREAKS", "STREAK_NS", "STREAK_TURNS", "QueueKey", "Table", "tab
 QueueKey: TypeAlias = tuple[bytes, Engine]
 """The key of a queue in a table: the lock's key and its engine."""
 
-STREAK_TURNS: Final = 16  # a process yields when it has held a lock so often,
-STREAK_NS: Final = 16_000_000  # and for so long
+STREAK_TURNS: Final = 16  # minimum number of turns before a process yields
+STREAK_NS: Final = 16_000_000  # minimum total hold time before a process yields
 MAX_STREAKS: Final = 256
 _FEW: Final = 64
-_lock = threading.RLock()  # a signal handler may create a lock while its thread creates one
+# Reentrant: a signal handler may create a lock while its thread is creating another.
+_lock = threading.RLock()
 
 
 class Table:
-    """The keys of one type of lock on some servers, whatever the logins and settings of their clients.
+    """The keys of one lock type on one set of servers, regardless of client credentials and settings.
 
     Attributes:
-        leases: by key, the latest lease of a lock that only one can hold.
-        queues: by key and engine, the waiters; only one engine can hand a lock off to them.
+        leases: the latest lease of each exclusive lock, by key.
+        queues: the waiter queues, by key and engine, because a hand-off works only within one engine.
         name: its servers, and the index of the command that acquires its locks.
-        streaks: by key, for how many turns and nanoseconds the process has held it since it last yielded, and
-            when the last of them ended.
+        streaks: by key, the number of turns and the hold time in nanoseconds since the process last yielded,
+            and the end time of the last turn.
         sweep_threshold: with more leases than this, `sweep` is due.
     """
 
@@ -43,13 +44,13 @@ class Table:
         self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}
         self._queues: weakref.WeakValueDictionary[QueueKey, Queue] = weakref.WeakValueDictionary()
-        # The plain dictionary behind it, for look-ups that run no Python code.
+        # The underlying dictionary, for lookups that run no Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.sweep_threshold = _FEW
         self.streaks: dict[bytes, tuple[int, int, int]] = {}
 
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
-        """The one queue for a key on an engine; created if there is none."""
+        """Return the queue for a key and engine, creating it if necessary."""
         with _lock:
             queue = self._queues.get((key, engine))
             if queue is None:
@@ -57,7 +58,9 @@ class Table:
         return queue
 
     def leases_of(self, key: bytes) -> list[Lease]:
-        """The leases that are listed for a key, also under other seeds of the same cluster."""
+        """Return the leases for a key, including those registered under other seed nodes of the
+        same cluster.
+        """
         servers, command = self.name
         tables = [self]
         for other in aliases_of(servers) if aliases else ():
@@ -71,8 +74,8 @@ class Table:
         return found
 
     def note_streak(self, key: bytes, streak: tuple[int, int, int]) -> None:
-        """Store a streak. If there are too many, keep only the streaks of held locks, whose blocks may
-        enclose all others.
+        """Store a streak. If the table is full, keep only the streaks of held locks, because all the other
+        locks may be nested inside their ``with`` blocks.
         """
         if len(self.streaks) >= MAX_STREAKS:
             held = {name: self.streaks.get(name, (0, 0, 0)) for name in list(self.leases)[: MAX_STREAKS // 2]}
@@ -81,7 +84,7 @@ class Table:
         self.streaks[key] = streak
 
     def sweep(self) -> None:
-        """Remove the leases that are gone without a release."""
+        """Remove the entries of leases that were garbage-collected without a release."""
         for key, listed in self.leases.copy().items():
             if listed() is None and self.leases.get(key) is listed:
                 self.leases.pop(key, None)
@@ -92,8 +95,9 @@ _tables: weakref.WeakValueDictionary[tuple[Servers, int], Table] = weakref.WeakV
 
 
 def table_for(servers: Servers, command: Command) -> Table:
-    """The table of the locks that are acquired by this command. Unlike the name of a reentrant lock, it also
-    covers clients whose own code opens the connections: a lease that is found here lets nobody in.
+    """Return the table for locks that this command acquires. Unlike the re-entry name of a reentrant lock,
+    the table is also shared by clients with custom connection code. This is safe because finding a lease here
+    never grants the lock.
     """
     with _lock:
         table = _tables.setdefault((addresses_of(servers), command.index), Table(servers, command))

@@ -1,9 +1,9 @@
-"""The wait loop of an acquire that has found the lock taken: it queues up, and tries again once it is first.
+"""The wait loop of a contended acquire: the caller joins the queue, and retries once it is first.
 
-A try is the algorithm of https://redis.io/docs/latest/develop/use/patterns/distributed-locks/ ("Redlock"), on
-one node or on all at once. One rule says when: as soon as the key may be free on a quorum of nodes
-(`redbolt._waiting.watch`), but not before an earliest time, and no later than a latest one. Behind other
-processes (`redbolt._waiting.server_queue`) there is only the last try, just before the deadline.
+Each attempt runs the Redlock algorithm (https://redis.io/docs/latest/develop/use/patterns/distributed-locks/)
+on one node or on all nodes in parallel. An attempt is made as soon as the key may be free on a quorum of
+nodes (`redbolt._waiting.watch`), bounded by an earliest and a latest time. A waiter that is queued behind
+other processes (`redbolt._waiting.server_queue`) makes only a final attempt, just before its deadline.
 """
 
 from __future__ import annotations
@@ -52,18 +52,19 @@ Granted: TypeAlias = Callable[[Votes | Lease], None]
 _log = logging.getLogger("redbolt")
 _MS: Final = 1_000_000
 _SECOND: Final = 1000 * _MS
-_GAP_NS: Final = 2 * _MS  # after a refusal; also the shortest wait that is worth listening
-_SPLITS: Final = 3  # more split votes in a row are no race: some nodes are held by somebody
-_SPREAD_NS: Final = 100 * _MS  # within which waiters make their last try in an outage
-_DOUBT_NS: Final = 250 * _MS  # an undo that takes longer, while the servers answer, is on a lost connection
+_GAP_NS: Final = 2 * _MS  # backoff after a refusal; also the shortest wait that uses a listener
+_SPLITS: Final = 3  # more consecutive split votes indicate a holder on some nodes, not a race
+_SPREAD_NS: Final = 100 * _MS  # maximum jitter for the waiters' final attempts in an outage
+# If an undo takes longer while the servers are reachable, its connection is considered lost.
+_DOUBT_NS: Final = 250 * _MS
 _AT_FRONT: Final = TicketState.FIRST, TicketState.WATCH
 
 LAST_JOIN_NS: Final = 2 * _GAP_NS
-"""The time before its deadline at which a waiter stops relying on the queue on the server."""
+"""How long before its deadline a waiter stops relying on the server-side queue."""
 
 
 class TokenInDoubtError(Exception):
-    """Ends a wait whose token a late undo may still delete, so that the caller can begin with another.
+    """Raised when a delayed undo may still delete the waiter's token. The caller restarts with a new token.
 
     Attributes:
         tries: how many tries the wait has made.
@@ -74,13 +75,12 @@ class TokenInDoubtError(Exception):
 
 
 class QueuePlace(NamedTuple):
-    """The place in the queues that `redbolt._operations.hot_turn` has taken, and that a `WaitLoop` takes
-    over.
+    """The queue entries that `redbolt._operations.hot_turn` created, for a `WaitLoop` to take over.
 
     Attributes:
         waiter: the caller's entry in the queue of the process.
         ticket, listener: None unless the waiter has sent a join to the queue on the server.
-        failed: the votes of its last request, if that has failed: the join, or else a try.
+        failed: the votes of the waiter's last request (a join or an attempt), if it failed.
     """
 
     waiter: Waiter
@@ -92,8 +92,8 @@ class QueuePlace(NamedTuple):
 def leave_queues(
     engine: Sender, queue: Queue, waiter: Waiter, ticket: Ticket | None, listener: Listener | None
 ) -> None:
-    """Remove a waiter from the process's queue and from the server's queue. A waiter without the lock leaves
-    its place on the server to the next waiter. Idempotent.
+    """Remove a waiter from the in-process and server-side queues. If the waiter did not acquire the lock, the
+    next waiter inherits its server-side position. Idempotent.
     """
     if ticket is not None and queue.ticket is not ticket:
         if not waiter.accepted and not waiter.gone and len(queue.waiters) > 1:
@@ -111,13 +111,13 @@ class WaitTerms(NamedTuple):
     """The options that say how, and for how long, an acquire waits.
 
     Attributes:
-        retry: the number of tries, and the pauses where no server reports changes.
+        retry: the number of attempts, and the backoff to use if no server reports key changes.
         granted: called with the votes of the granted try, or with the lease that was handed to the caller,
             before anything else can happen.
         started_ns: when the acquire began.
         deadline_ns: when the waiting ends; None for never.
         token: the caller's own token, or None for a new one with each try.
-        waiting: the only way of waiting, or None for the best that the servers have.
+        waiting: the required waiting method, or None for the best method that the servers support.
         lock: the lock object, through which a long wait finds the holders in this process.
         has_other_tokens: whether the caller can begin again with another token; see `TokenInDoubtError`.
     """
@@ -133,7 +133,7 @@ class WaitTerms(NamedTuple):
 
 
 class WaitLoop:
-    """The wait loop of one acquire, after a first attempt that was not granted, or without one.
+    """The wait loop of one acquire whose first attempt failed or was skipped.
 
     Args:
         engine: sends the commands.
@@ -162,24 +162,25 @@ class WaitLoop:
         self._key_check_ns = started_ns + _SECOND  # see `_warn_of_foreign_key`
         self._releases = queue.releases
 
-        self._votes: Votes | None = None  # of its last try
+        self._votes: Votes | None = None  # the votes of the last attempt
         self._watch: Watch | None = None
         self._ticket: Ticket | None = None
-        self._owes_try = False  # it has held back for others, and does not know whether the lock is taken
-        self._failures = 0  # faults and split votes in a row
+        # True if the waiter deferred to others and does not know whether the lock is held.
+        self._owes_try = False
+        self._failures = 0  # consecutive failures and split votes
         self._tries = 0
-        self._join_ns = 0  # it does not join the queue on the server before
-        self._earliest_ns = 0  # of the next try
+        self._join_ns = 0  # the earliest time to join the server-side queue
+        self._earliest_ns = 0  # the earliest time of the next attempt
         self._latest_ns = 0
-        self._pause_end_ns = 0  # a try counts from then on
-        self._postponed_ns = 0  # since when its token has kept it from trying; else 0
+        self._pause_end_ns = 0  # attempts before this time do not count towards the retry limit
+        self._postponed_ns = 0  # when a pending request with the same token first delayed an attempt, or 0
 
         if terms.deadline_ns is None and terms.retry.count is None:
             waiter.endless_ns = started_ns
             self._lock = terms.lock
             self._holder_check_ns = started_ns + FIRST_CHECK_NS
         if (half_ns := (started_ns + self._deadline_ns) // 2) < queue.yields_until_ns:
-            queue.shorten_yield(half_ns)  # it must not use up the time of any waiter
+            queue.shorten_yield(half_ns)  # a yield must not use up a waiter's timeout
 
     def wait(self, first: Votes | None = None, place: QueuePlace | None = None) -> Operation[bool]:
         """Wait for the lock. ``first`` holds the votes of the first attempt, if there was one. ``place`` is
@@ -189,10 +190,9 @@ class WaitLoop:
             True if the lock was acquired, False if it stayed taken or the waiter was dismissed.
 
         Raises:
-            NodesUnavailable: no quorum of nodes could be reached in the end; or, without a deadline or number
-                of tries, for one lease length.
-            SetupError: waiting cannot help: no quorum is possible, or the servers do not have the way of
-                waiting that was asked for.
+            NodesUnavailable: no quorum was reachable when the wait ended or, without a deadline or retry
+                limit, for one lease length.
+            SetupError: no quorum is possible, or the servers do not support the requested waiting method.
         """
         queue = self._queue
         waiter = self._waiter
@@ -227,14 +227,12 @@ class WaitLoop:
         finally:
             try:
                 self._leave()
-            except BaseException:  # an interrupt hits that, too
+            except BaseException:  # the cleanup itself can be interrupted
                 self._leave()
                 raise
 
     def _begin(self, first: Votes | None, place: QueuePlace | None) -> None:
-        """Join the process's queue, and plan the next step from the first attempt or the fast path's
-        place.
-        """
+        """Join the in-process queue or take over the fast path's entries, and plan the next step."""
         if place is None:
             self._queue.waiters.append(self._waiter)
         elif place.ticket is not None:
@@ -247,7 +245,7 @@ class WaitLoop:
         self._ticket = ticket
         watch = self._watch = Watch(self._engine, self._queue, self._waiter, self._waiting, True)
         watch.listener = listener
-        if self._waiter.generation != process.generation:  # what it has heard is meant for the parent
+        if self._waiter.generation != process.generation:  # forked: the received events belong to the parent
             return
 
         if failed is None:
@@ -256,11 +254,11 @@ class WaitLoop:
             self._plan_after_first(failed)
         else:
             self._note_failed_join(ticket, watch, failed, was_listed=False)
-        if ticket.state is TicketState.FREE:  # so it tries before it joins again
+        if ticket.state is TicketState.FREE:  # make an attempt before rejoining
             self._queue.clear_contention()
 
     def _join_after_fork(self) -> None:
-        """Join the queue of the child. The ticket belongs to the parent."""
+        """Rejoin the queue in a forked child. The ticket belongs to the parent."""
         self._ticket = None
         self._waiter.stay()
         self._queue.loop_monitors.note_sender(self._engine)
@@ -289,7 +287,7 @@ class WaitLoop:
         return self._long_wait.check(holders, now)
 
     def _settle_split(self) -> Operation[bool]:
-        """Retry the last attempt if its vote was split. Return whether that has acquired the lock."""
+        """Retry the last attempt if its vote was split. Return whether a retry acquired the lock."""
 
         def retry(spec: LockSpec) -> Operation[Votes | None]:
             self._spec = spec
@@ -301,10 +299,10 @@ class WaitLoop:
         return (yield from settle_split(self._engine, self._spec, self._votes, retry, self._token))
 
     def _end(self) -> bool:
-        """End a wait that has not got the lock, and return False.
+        """End an unsuccessful wait, and return False.
 
         Raises:
-            NodesUnavailable, SetupError: the nodes could not say whether it is taken.
+            NodesUnavailable, SetupError: the nodes could not report whether the lock is held.
         """
         queue = self._queue
         votes = self._votes
@@ -312,17 +310,17 @@ class WaitLoop:
         is_owed_reply = token is not None and self._engine.pending(token)
         if not queue.is_first(self._waiter) or (votes is None and not is_owed_reply):
             votes = queue.last_votes
-            if votes is None or queue.is_held_here():  # others were before it, and still are
+            if votes is None or queue.is_held_here():  # other callers are still ahead of this waiter
                 return False
 
         if votes is None or votes.verdict != REFUSED:
             raise unavailable_error(self._engine, votes, self._spec, "cannot acquire")
         return False
 
-    # ---- the next step; None if the waiting is over ----
+    # ---- choosing the next step; None ends the wait ----
 
     def _behind_others(self, now: int) -> Wait | None:
-        """Wait until something has changed. Only the first waiter talks to the servers."""
+        """Return the next wait for a waiter that is not first. Only the first waiter contacts the servers."""
         queue = self._queue
         waiter = self._waiter
         if waiter.reserved:
@@ -336,7 +334,8 @@ class WaitLoop:
         if outage is not None and outage.tried_ns >= waiter.gives_up_ns(outage.since_ns):
             raise unavailable_error(self._engine, queue.last_votes, self._spec, "cannot acquire")
 
-        if self._retry.count is not None:  # a pause counts as a try: the first waiter makes it for all
+        # Each backoff interval counts as an attempt, since the first waiter tries on behalf of all.
+        if self._retry.count is not None:
             if now >= self._pause_end_ns:
                 self._tries += self._pause_end_ns != 0
                 self._latest_ns = self._pause_end_ns = now + self._pause_ns()
@@ -352,7 +351,8 @@ class WaitLoop:
         waiter = self._waiter
         limit_ns = longest_ns(self._spec.node_timeout_ns)
         waiter.reserved_ns = waiter.reserved_ns or now
-        stalled_ns = waiter.reserved_ns + 2 * limit_ns + _SECOND  # its holder's event loop has stopped
+        # By then, assume that the holder's event loop stopped.
+        stalled_ns = waiter.reserved_ns + 2 * limit_ns + _SECOND
         if now >= stalled_ns:
             waiter.dismiss()
 
@@ -385,11 +385,11 @@ class WaitLoop:
         return self._compete(watch, is_held_here, now)
 
     def _compete(self, watch: Watch, is_held_here: bool, now: int) -> Wait | Operation[bool]:
-        """Ask the servers for the lock, through their queue if other processes want it. No hand-off is
-        expected.
+        """Request the lock from the servers when no hand-off is expected. Use the server-side queue if other
+        processes contend for the lock.
         """
         queue = self._queue
-        if self._releases != queue.releases:  # this process has released the lock, so its plan is outdated
+        if self._releases != queue.releases:  # this process released the lock, so the retry schedule is stale
             self._releases = queue.releases
             self._votes = None
             self._earliest_ns = self._latest_ns = 0
@@ -405,7 +405,7 @@ class WaitLoop:
             if ticket is None and may_join and is_contended:
                 template = TicketTemplate(queue, self._spec)
                 ticket = self._ticket = Ticket(self._engine, queue, template, self._waiter.new_token)
-            # Also during an outage that another caller has met: a ticket that is behind makes no attempts.
+            # Refresh even if another caller saw an outage, because a ticket that is BEHIND makes no attempts.
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
         return self._try_or_listen(ticket, watch, now)
@@ -416,7 +416,7 @@ class WaitLoop:
         trust_ns = max(self._queue.handed_off_ns, self._waiter.first_since_ns) + HAND_OFF_WAIT_NS
         if now < (until_ns := min(trust_ns, pause_end_ns, self._last_try_ns)):
             return Wait(self._waiter.wake_event, until_ns)
-        if not self._latest_ns:  # a first try would be futile
+        if not self._latest_ns:  # skip the first attempt, which would be refused
             self._latest_ns = self._next_latest_ns(now, True)
         return None
 
@@ -427,14 +427,15 @@ class WaitLoop:
         try_ns = self._last_try_ns
         if ticket is None or ticket.state is not TicketState.BEHIND:
             try_ns = min(max(watch.free_ns(), self._earliest_ns), self._latest_ns, try_ns)
-        if self._last_try_ns >= self._deadline_ns:  # another try would not end in time
+        if self._last_try_ns >= self._deadline_ns:  # another attempt would not finish before the deadline
             return Wait(waiter.wake_event, self._deadline_ns)
         if now >= try_ns:
             return self._try(now)
         if now >= self._key_check_ns and queue.outage is None:
             return self._warn_of_foreign_key(now)
 
-        is_soon = try_ns <= max(now + _GAP_NS, self._earliest_ns)  # a listener does not wake so exactly
+        # A listener's timeout is too coarse for short waits.
+        is_soon = try_ns <= max(now + _GAP_NS, self._earliest_ns)
         if watch.method is Method.POLLING or is_soon:
             return Wait(waiter.wake_event, try_ns)
         for due_ns in (self._key_check_ns, self._join_ns if ticket is None else ticket.confirm_ns):
@@ -467,7 +468,7 @@ class WaitLoop:
     # ---- the queue on the server ----
 
     def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Operation[bool]:
-        """Join the queue, or confirm the place, and wait for a message if others are ahead."""
+        """Join the queue or refresh the entry, then wait for a notification if other tickets are ahead."""
         dispatcher = watch.open(ticket).dispatcher
         is_known = dispatcher.replied_ns[ticket.node] != 0
         is_refused = self._votes is not None
@@ -490,18 +491,18 @@ class WaitLoop:
         return is_its_turn and is_wanted and (yield from self._try(now))
 
     def _note_failed_join(self, ticket: Ticket, watch: Watch, votes: Votes, was_listed: bool) -> None:
-        """Continue without the server's queue, because its script has not answered with an advice."""
+        """Continue without the server-side queue, because the join did not return a queue status."""
         self._owes_try = self._votes is None
-        # The engine undoes a join that was not granted, but no earlier one.
+        # The engine undoes a failed join, but not the joins before it.
         ticket.note_failed_join(was_listed or votes.verdict == GRANTED)
         self._wait_without_ticket(ticket, votes.ended_ns)
 
         _, reply = votes.outcomes()[ticket.node]
         if reply.partition(" ")[0].isupper() and not passes(meaning_of(reply.encode())):
-            watch.drop(ticket.node, reply.removeprefix("NOQUEUE "))  # an error that lasts
+            watch.drop(ticket.node, reply.removeprefix("NOQUEUE "))  # a permanent error
 
     def _follow_advice(self, ticket: Ticket, now: int) -> None:
-        """Plan the next step from the script's latest advice for the ticket."""
+        """Plan the next step from the ticket's latest queue status."""
         self._owes_try = ticket.state is TicketState.FIRST
         if ticket.state in _AT_FRONT:
             self._plan_at_front(ticket, now)
@@ -516,8 +517,8 @@ class WaitLoop:
             self._latest_ns = self._next_latest_ns(now, True)
 
     def _wait_without_ticket(self, ticket: Ticket, now: int) -> None:
-        """Give up the ticket, and do not join the server's queue for a second. The next ticket inherits its
-        place.
+        """Drop the ticket, and stay out of the server-side queue for one second. The next ticket inherits the
+        position.
         """
         ticket.quit(self._engine)
         self._queue.keep_arrival(ticket.arrival)
@@ -526,10 +527,10 @@ class WaitLoop:
         self._queue.clear_contention()
         self._latest_ns = 0
 
-    # ---- a try ----
+    # ---- attempts ----
 
     def _try(self, now: int) -> Operation[bool]:
-        """Try to acquire the lock, or exchange a reservation for a full lease. True if that was granted."""
+        """Try to acquire the lock, or exchange a reservation for a full lease. Return True on success."""
         engine = self._engine
         queue = self._queue
         ticket = self._ticket
@@ -550,7 +551,7 @@ class WaitLoop:
             arguments = ticket.exchange(token)
             ticket.rejoin()  # in case the reservation has expired
 
-        # Other tries are often refused, and would read in vain.
+        # Pipeline the reads only in these states. Other attempts are often refused, which wastes the reads.
         pipelined = self._waiter.pipelined if state in (TicketState.RESERVED, TicketState.FIRST) else None
         if pipelined is None:
             votes = spec.votes(engine)
@@ -582,7 +583,7 @@ class WaitLoop:
         unanswered.
 
         Raises:
-            TokenInDoubtError: that lasts, and the caller has other tokens.
+            TokenInDoubtError: the request stays unanswered, and the caller can switch to another token.
         """
         self._postponed_ns = self._postponed_ns or now
         is_lasting = self._postponed_ns + _DOUBT_NS <= now < self._last_try_ns - _GAP_NS
@@ -613,35 +614,36 @@ class WaitLoop:
         queue = self._queue
         queue.clear_contention()
         queue.keep_arrival(b"")
-        if self._votes is not None and queue.table is not None:  # it has won a race: it yields after one turn
+        # This process won a race, so make it yield after one turn.
+        if self._votes is not None and queue.table is not None:
             queue.table.note_streak(self._spec.key, (STREAK_TURNS, 4 * STREAK_NS, 0))
 
-    # ---- the time of the next try ----
+    # ---- scheduling the next attempt ----
 
     def _plan_after_first(self, votes: Votes) -> None:
-        """Count the try that the caller has made before it waited, and plan the next one."""
+        """Count the caller's initial attempt, and schedule the next attempt."""
         self._tries = 1
         self._plan(votes, True)
         if self._queue.registers and votes.verdict == REFUSED:  # the server does not know this waiter yet
             self._latest_ns = 0
 
     def _plan(self, votes: Votes, counts: bool) -> None:
-        """Set the earliest and the latest time of the next attempt, after one that was not granted.
+        """After a failed attempt, set the earliest and latest time of the next attempt.
 
         Raises:
-            NodesUnavailable: no quorum has answered for a lease length, and nothing else ends the waiting.
+            NodesUnavailable: no quorum replied for one lease length, and the wait has no other limit.
             SetupError: no quorum is possible, and waiting cannot help.
         """
         now = now_ns()
         joins = self._retry.count is None
         watch = self._watch or Watch(self._engine, self._queue, self._waiter, self._waiting, joins)
         self._watch = watch
-        if self._votes is None:  # it begins to listen before it asks what the key holds
+        if self._votes is None:  # start listening before checking the key's contents
             self._key_check_ns = now if watch.method is Method.POLLING else now + 2 * _GAP_NS
         self._votes = self._queue.last_votes = votes
 
         took_ns = votes.ended_ns - votes.started_ns
-        if self._last_try_ns < self._deadline_ns:  # it begins about as long before the end as a try takes
+        if self._last_try_ns < self._deadline_ns:  # leave enough time for the final attempt to finish
             self._last_try_ns = self._deadline_ns - _MS - min(2 * took_ns, 5 * _MS)
 
         if votes.verdict == REFUSED:
@@ -663,7 +665,7 @@ class WaitLoop:
             self._latest_ns = min(self._latest_ns, self._earliest_ns)
 
     def _plan_after_fault(self, watch: Watch, votes: Votes, now: int) -> None:
-        """Plan the next attempt after no quorum has answered, without the server's queue; or give up."""
+        """After failing to reach a quorum, leave the server-side queue and schedule a retry, or give up."""
         self._earliest_ns = now + growing_pause_ns(self._failures)
         error = unavailable_error(self._engine, votes, self._spec, "cannot acquire")
         if isinstance(error, SetupError):
@@ -682,7 +684,7 @@ class WaitLoop:
         self._earliest_ns = self._latest_ns
 
     def _next_latest_ns(self, now: int, counts: bool) -> int:
-        """Return the time of the next attempt on a taken lock if no change of the key is reported."""
+        """Return the time at which to retry a held lock if no key change is reported."""
         assert self._watch is not None
         if self._retry.count is None and self._watch.method is not Method.POLLING:
             return now + self._spec.retry_ns if self._spec.retry_ns else NEVER
@@ -696,8 +698,8 @@ class WaitLoop:
     # ---- outages ----
 
     def _note_outage(self, votes: Votes, now: int) -> int:
-        """Record that no quorum has answered, log that from time to time, and return when this waiter gives
-        up.
+        """Record a failure to reach a quorum, with a rate-limited warning. Return the time at which this
+        waiter gives up.
         """
         queue = self._queue
         key = self._spec.key
@@ -707,7 +709,8 @@ class WaitLoop:
         outcomes = zip(self._engine.nodes, votes.outcomes(), strict=True)
         able = {node.address for node, (vote, _) in outcomes if vote in (YES, NO)}
         known = {node: cause for node, cause in outage.causes.items() if node not in able}
-        outage.causes = known | causes(self._engine, votes)  # a request does not wait for all nodes
+        # Merge, because a request does not wait for all nodes.
+        outage.causes = known | causes(self._engine, votes)
 
         if warns:
             faults = [f"{node}: {cause}" for node, cause in outage.causes.items()]

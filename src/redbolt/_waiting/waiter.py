@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 __all__ = ["PipelinedCommands", "Waiter"]
 
-_RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
+_RECONNECT_NS: Final = 500_000_000  # extra time for reconnecting to a node that was unreachable
 
 
 class PipelinedCommands:
     """The pipelined commands that a caller adds to a request, such as the reads of a waiting transaction.
 
     Attributes:
-        commands, count: the packed commands, and how many they are.
-        token, votes: the token that a request has written, and its votes. Its last replies are the data.
+        commands, count: the packed commands and their number.
+        token, votes: the token that the request wrote, and its votes. The pipelined replies come last.
         run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
     """
 
@@ -39,7 +39,7 @@ class PipelinedCommands:
         self.count = count
 
     def receive(self, token: bytes, votes: Votes) -> None:
-        """Keep the votes of the request that has written this token."""
+        """Store the votes of the request that wrote this token."""
         self.token = token
         self.votes = votes
 
@@ -55,16 +55,16 @@ class Waiter:
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
         pipelined: the reads of its transaction, if it has one.
         new_token: returns a token for one attempt or hand-off.
-        dismissed: whether it has to leave the queue, although its time is not over.
+        dismissed: whether the waiter must leave the queue before its timeout.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
         gone: whether it has left the queue; a lease handed to it after that is undone.
         listener: the listener on which it currently waits for the servers.
-        reserved_ns: when it noticed that it is `reserved`.
+        reserved_ns: when the waiter noticed that it is `reserved`.
         first_since_ns: when it noticed that it is the first waiter.
-        endless_ns: when its acquire began, if that has neither a deadline nor a number of tries.
+        endless_ns: the start time of an acquire that has no deadline or retry limit; otherwise None.
 
-    A waiter refers weakly to the objects of an event loop, which may end while it waits.
+    A waiter holds only weak references to event loop objects, because the loop may close during the wait.
     """
 
     def __init__(
@@ -99,8 +99,8 @@ class Waiter:
         return self.engine_ref()
 
     def gives_up_ns(self, since_ns: int) -> int:
-        """Return when the waiter gives up on servers that have been unavailable since ``since_ns``. That is
-        after one lease length of waiting, plus the time to reconnect to a server that has returned within it.
+        """Return when the waiter gives up on servers that have been unavailable since ``since_ns``: after
+        waiting one lease length, plus the time to reconnect to a server that recovered during that period.
         """
         if self.endless_ns is None:
             return NEVER
@@ -117,8 +117,8 @@ class Waiter:
             return False
 
     def claim_lease(self) -> bool:
-        """Atomically claim the lease that was handed to this waiter. The waiter does so to accept it, and a
-        monitor to release it.
+        """Atomically claim the lease that was handed to this waiter. Called by the waiter to accept the
+        lease, or by a loop monitor to release it.
         """
         try:
             return self._lease_open.pop()

@@ -1,4 +1,4 @@
-"""The container of a queue's waiters, which they can leave from any position in constant time."""
+"""A container for a queue's waiters, with constant-time removal from any position."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class _WaiterList(OrderedDict[Any, None]):
     def extendleft(self, items: Iterable[Any]) -> None:
         for item in items:
             self[item] = None
-            with suppress(KeyError):  # another thread has removed it
+            with suppress(KeyError):  # another thread removed the item
                 self.move_to_end(item, last=False)
 
 
-# Only the GIL makes the calls of an OrderedDict atomic.
+# OrderedDict methods are atomic only with the GIL.
 new_waiter_list: Final[Callable[[], Any]] = _WaiterList if has_gil() else deque

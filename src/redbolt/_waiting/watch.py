@@ -1,8 +1,8 @@
 """Estimates when the key of a lock may be free on each node, from what the nodes report to the first waiter.
 
-A node is asked for the TTL of the key, which makes it report the next change. The key may be free after a
-change, when its TTL is over, and when the node cannot report. Nodes are asked again every second, which also
-finds lost messages and silent connections.
+Querying a node for the key's TTL also subscribes to the key's next change. The key may be free after a
+change, after its TTL expires, or when the node cannot report. The query is repeated every second, which also
+detects lost notifications and dead connections.
 """
 
 from __future__ import annotations
@@ -31,14 +31,16 @@ _NO_TTL: Final = -1  # the TTL of a key that does not expire
 _NO_KEY: Final = -2  # the TTL of a key that does not exist
 _MS: Final = 1_000_000
 _ASK_NS: Final = 1000 * _MS
-_RARELY_NS: Final = 30_000 * _MS  # where the key does not tell, attempts replace these queries
-STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
-_RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
+# Query interval if the key does not show whether the lock is free; periodic attempts are used instead.
+_RARELY_NS: Final = 30_000 * _MS
+STALE_NS: Final = 5000 * _MS  # check a notification channel that has been silent for this long
+# A key that stays locked and changes at longer intervals is probably being renewed.
+_RENEWAL_NS: Final = 100 * _MS
 
 
 def growing_pause_ns(failures: int, request_ns: int = 0) -> int:
-    """A random pause of up to a second. Its bound starts at twice ``request_ns``, and doubles with each
-    failure in a row.
+    """Return a random backoff of up to one second. The upper bound starts at twice ``request_ns`` and doubles
+    with each consecutive failure.
     """
     return int(jitter(min(2 * max(_MS, request_ns) << min(failures, 10), _ASK_NS)))
 
@@ -47,13 +49,13 @@ def growing_pause_ns(failures: int, request_ns: int = 0) -> int:
 class _NodeState:
     """The state of the key on one node, as far as the node has reported it."""
 
-    ask_ns: int = 0  # when it is asked next
-    free_ns: int = NEVER  # when the key ends, or the node is overdue
-    changed_ns: int = 0  # when it has last reported a change
-    has_changed: bool = False  # since the last attempt
-    is_tracked: bool = False  # whether it reports the next change
-    lacks_method: bool = False  # whether it does not know the method
-    losses: int = 0  # of its connection, in a row
+    ask_ns: int = 0  # the time of the next query
+    free_ns: int = NEVER  # when the key expires, or the node's reply is overdue
+    changed_ns: int = 0  # when the node last reported a change
+    has_changed: bool = False  # whether the key changed since the last attempt
+    is_tracked: bool = False  # whether the node will report the next change
+    lacks_method: bool = False  # true if the node does not support the waiting method
+    losses: int = 0  # consecutive connection losses
 
 
 class Watch:
@@ -61,7 +63,7 @@ class Watch:
 
     Attributes:
         method: the current method of waiting.
-        listener: receives the events; None before the first wait, and while it polls.
+        listener: receives the events; None before the first wait and while polling.
     """
 
     def __init__(
@@ -81,8 +83,8 @@ class Watch:
         self._joins = joins
 
         self.listener: Listener | None = None
-        self._nodes: Sequence[_NodeState] = ()  # empty until it tracks the key
-        self._has_missed = False  # whether the key may have changed while it did not track it
+        self._nodes: Sequence[_NodeState] = ()  # empty until tracking starts
+        self._has_missed = False  # whether the key may have changed while it was not tracked
         self._was_refused_after_change = False  # whether the last attempt was refused after a change
         self._best_again_ns = NEVER  # when the methods that were dropped are tried again
         self._use(self._forced or self._best[0])
@@ -98,17 +100,18 @@ class Watch:
             reason = f"there is no queue on the server: {why}"
         self.method = method
         self._reason = reason
-        if method is Method.POLLING:  # the others are reported when they are first used
+        if method is Method.POLLING:  # other methods are reported on first use
             self._report()
 
     def _report(self) -> None:
-        """Publish the way of waiting, and why it is used.
+        """Record the waiting method, and the reason for it, on the queue.
 
         Raises:
-            SetupError: it is not the one that was asked for.
+            SetupError: the requested method is not available.
         """
         default_reason = "it was asked for" if self._forced else "the best that there is"
-        method = Method.TRACKING if self.method is Method.QUEUE else self.method  # until others are ahead
+        # QUEUE is reported only once other processes are ahead.
+        method = Method.TRACKING if self.method is Method.QUEUE else self.method
         self._queue.method = Waiting(method, self._reason or default_reason)
 
         if self._forced and self._reason:
@@ -131,12 +134,14 @@ class Watch:
         self._has_missed = True
 
     def restore(self, when_ns: int) -> None:
-        """Try the best method again after an attempt from then on: the servers may have changed."""
+        """Retry the preferred method after the first refusal from ``when_ns`` on, because the servers may
+        have changed.
+        """
         self._best_again_ns = when_ns
 
     def open(self, ticket: Ticket | None) -> Listener:
-        """Return the listener. It is replaced if its dispatcher has changed, as after a fork or a move of a
-        cluster's slot.
+        """Return the listener, replacing it if the dispatcher changed, as after a fork or a slot
+        migration.
         """
         dispatcher = dispatcher_for(self._engine, self.method)
         listener = self.listener
@@ -150,13 +155,13 @@ class Watch:
         return listener
 
     def close(self) -> None:
-        """Stop listening. May be called again."""
+        """Stop listening. Idempotent."""
         if self.listener is not None:
             self.listener.close()
         self.listener = None
         self._nodes = ()
 
-    # ---- the rule ----
+    # ---- estimating when the key is free ----
 
     def free_ns(self) -> int:
         """When the key may be free on a quorum of nodes."""
@@ -168,7 +173,7 @@ class Watch:
         times = sorted(
             [0 if node.has_changed else node.free_ns for node in self._nodes if not node.lacks_method]
         )
-        unsupported = len(self._nodes) - len(times)  # the key may be free on those at any time
+        unsupported = len(self._nodes) - len(times)  # the key may be free on these nodes at any time
         return times[max(self._spec.quorum - unsupported, 1) - 1]
 
     def refused(self, now: int) -> None:
@@ -189,7 +194,7 @@ class Watch:
 
     def listen(self, ticket: Ticket | None, now: int, until_ns: int) -> Wait:
         """Query the nodes that are due, and return the step that waits for their events; see `handle_event`.
-        A ticket that is behind others only needs its mailbox.
+        A ticket that is behind others needs only its notification channel.
         """
         is_behind = ticket is not None and ticket.state is TicketState.BEHIND
         spec = self._spec
@@ -206,7 +211,7 @@ class Watch:
             if now >= node.ask_ns:
                 due |= 1 << index
                 node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
-                node.free_ns = min(node.free_ns, node.ask_ns)  # unless it answers
+                node.free_ns = min(node.free_ns, node.ask_ns)  # applies if the node does not reply
             until_ns = min(until_ns, node.ask_ns)
 
         if due and not is_behind:
@@ -218,7 +223,7 @@ class Watch:
 
     def handle_event(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
         """Update the state of a node from one event of the listener."""
-        if not self._nodes:  # it has relied on the mailbox; `listen` checks that again
+        if not self._nodes:  # only the notification channel was in use, and `listen` rechecks it
             return
 
         node = self._nodes[index]
@@ -226,7 +231,7 @@ class Watch:
             self._note_change(node, now)
         elif what == TTL_REPORTED:
             if not node.is_tracked and ticket is not None and ticket.state is TicketState.BEHIND:
-                ticket.confirm_now()  # it may have been taken for dead before it has subscribed
+                ticket.confirm_now()  # the script may have presumed the waiter dead before it subscribed
             self._note_ttl(node, value, now)
         elif what == NODE_READY:
             node.is_tracked = False
@@ -242,7 +247,7 @@ class Watch:
         """Record a change of the key. If the change looks like a renewal, query the TTL instead of making an
         attempt.
         """
-        key_shows_state = not self._spec.retry_ns  # whether the lock is free
+        key_shows_state = not self._spec.retry_ns  # true if the key shows whether the lock is free
         if self._was_refused_after_change and key_shows_state and now > node.changed_ns + _RENEWAL_NS:
             node.ask_ns = 0
         else:
@@ -254,8 +259,8 @@ class Watch:
         """Record the TTL that a node has reported, in milliseconds. The node will report the next change of
         the key.
         """
-        key_shows_state = not self._spec.retry_ns  # whether the lock is free
-        # An earlier answer may have been for a waiter with another channel, before this one subscribed.
+        key_shows_state = not self._spec.retry_ns  # true if the key shows whether the lock is free
+        # An earlier reply may have been for a waiter on another channel, before this waiter subscribed.
         may_have_missed = not node.is_tracked or (self.method is Method.CHANNEL and value == _NO_KEY)
         node.has_changed |= may_have_missed and not key_shows_state
 

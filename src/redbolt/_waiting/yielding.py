@@ -1,8 +1,9 @@
-"""Lets other processes go before a caller that joins no queue on the server, because it waits briefly or not
-at all.
+"""Yielding to other processes, for callers that skip the server-side queue because they wait only briefly or
+not at all.
 
-After a streak of turns, a caller that waits leaves the lock free for a moment, and then joins the queue
-behind the others. One that does not wait makes the same pause, and then asks the queue whether others wait.
+After a streak of turns, a blocking caller leaves the lock free briefly, then joins the back of the queue. A
+non-blocking caller pauses in the same way, then checks the queue for other waiters. The pause lasts half a
+turn, up to 110 ms. For a non-blocking caller, the pause is shortened to fit within the node timeout.
 
 The pause lasts half a turn and at most 110 ms. For a caller that does not wait, it is shortened to fit into
 the node timeout.
@@ -27,13 +28,13 @@ def has_yielded(queue: Queue, now: int) -> bool:
 
 
 def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None) -> Operation[bool]:
-    """Pause for the rest of the yield, then have the queue on the server serve its first waiter.
+    """Sleep for the rest of the yield period, then make the server-side queue serve its first waiter.
 
-    The caller may have only one node timeout for this and its attempt. So the pause takes an eighth of it at
-    most, and of several nodes the one with the queue gets no more than the rest of the first half.
+    This call and the following attempt may have to share one node timeout. The sleep therefore takes at most
+    an eighth of the timeout. With several nodes, the sleep and the query together take at most half.
 
     Returns:
-        Whether other processes wait in that queue. If it cannot be asked, they do not.
+        Whether other processes are in the queue; False if the queue cannot be queried.
     """
     began_ns = now_ns()
     limit_ns = longest_ns(spec.node_timeout_ns)
@@ -41,7 +42,7 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
         yield Sleep(min(queue.yields_until_ns, began_ns + limit_ns // 8))
 
     spared_ns = limit_ns // 2 if len(engine.nodes) > 1 else 0
-    paused_ns = min(now_ns() - began_ns, limit_ns // 4)  # a longer pause is the scheduler's delay
+    paused_ns = min(now_ns() - began_ns, limit_ns // 4)  # any excess is scheduler delay
     timeout_ns = shortened_ns(spec.node_timeout_ns, paused_ns + spared_ns)
     has_queue = (
         spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
@@ -53,8 +54,8 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
 
 
 def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -> Operation[bool]:
-    """Ask the server whether other processes wait in its queue, by leaving it with a ticket that was never in
-    it. The reply counts as a deletion if they do.
+    """Check for other processes in the server-side queue by sending a leave command with an unused ticket. If
+    the queue has waiters, the reply is counted in ``votes.deleted``.
     """
     away = engine.unavailable()
     node = next((index for index in queue.order if not away >> index & 1), None)

@@ -150,7 +150,7 @@ def _finish_extension(sender: Any, lock: Any, votes: Votes | None, own: Own, *ar
 
 
 def _read(sender: Any, lock: Any) -> Any:
-    """Only a pipelined command has its whole reply, and that needs a first one which always says yes."""
+    """Pipeline GET after TYPE: only pipelined commands return raw replies, and TYPE always succeeds."""
     return sender._send_once((TYPE, ()), pack_command((b"GET", sender._server_key())))
 
 
