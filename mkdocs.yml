@@ -114,6 +114,9 @@ nav:
   - Contributing:
       - CONTRIBUTING.md
       - internals/how-it-works.md
+      - internals/tuning.md
+      - internals/tuning.md
+      - internals/code-map.md
       - internals/test-suite.md
       - internals/benchmarks.md
       - internals/releases.md
