@@ -115,7 +115,6 @@ nav:
       - CONTRIBUTING.md
       - internals/how-it-works.md
       - internals/tuning.md
-      - internals/tuning.md
       - internals/code-map.md
       - internals/test-suite.md
       - internals/benchmarks.md
