@@ -255,7 +255,7 @@ for at, model in enumerate(models):
 @pytest.mark.optional
 def test_the_old_release_shares_names_fingerprints_and_results(valkey, monkeypatch, capsys):
     def old(start):
-        return old_release.run("-c", BOTH, valkey.url, "old", start, release="d879968").decode().split()
+        return old_release.run("-c", BOTH, valkey.url, "old", start, release="0.1.0-3").decode().split()
 
     def new(start):
         monkeypatch.setattr("sys.argv", ["", valkey.url, "new", start])

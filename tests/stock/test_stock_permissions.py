@@ -19,12 +19,12 @@ from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
-RIGHTS_OF_691C65A = (
+RIGHTS_OF_0_1_0_4 = (
     *("+eval", "+evalsha", "+get", "+set", "+incrby", "+decrby", "+hget", "+hset", "+hdel"),
     *("+zadd", "+zrem", "+zrangebylex", "+zlexcount", "+time"),
 )
 RIGHTS_OF_A_LOG = "+type", "+xadd"
-COMMANDS_IN_SCRIPTS = [right[1:] for right in (*RIGHTS_OF_691C65A[2:], *RIGHTS_OF_A_LOG, "+unlink")]
+COMMANDS_IN_SCRIPTS = [right[1:] for right in (*RIGHTS_OF_0_1_0_4[2:], *RIGHTS_OF_A_LOG, "+unlink")]
 
 
 def rights_of(name):
@@ -70,9 +70,9 @@ def test_the_documented_rights_are_enough_and_needed(engine_kind, node, clerk):
 
 
 @pytest.mark.parametrize("log", [None, "log"])
-def test_only_reset_limits_needs_more_rights_than_691c65a(engine_kind, node, clerk, log):
+def test_only_reset_limits_needs_more_rights_than_0_1_0_4(engine_kind, node, clerk, log):
     for_log = (*RIGHTS_OF_A_LOG, "~log") if log else ()
-    url = clerk(*RIGHTS_OF_691C65A, "~stock:*", "~redbolt_stock:{stock:}:*", *for_log)
+    url = clerk(*RIGHTS_OF_0_1_0_4, "~stock:*", "~redbolt_stock:{stock:}:*", *for_log)
     stock = redbolt.Stock(url, log=log, engine=engine_kind, node_timeout=5)
     use_all(node, stock, [name for name in CHANGES if name != "reset_limits"])
 

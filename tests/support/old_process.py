@@ -1,6 +1,6 @@
 """A process of an earlier release, whose objects a test uses as if they were its own.
 
-with OldProcess("691c65a") as old:
+with OldProcess("0.1.0-4") as old:
     stock = old.create("redbolt.Stock", url)
     stock.add({"chair": 2})
 

@@ -6,9 +6,21 @@ import sys
 import tempfile
 from pathlib import Path
 
-__all__ = ["RELEASES", "environment", "run", "since", "source"]
+__all__ = ["COMMITS", "RELEASES", "environment", "run", "since", "source"]
 
-RELEASES = ("77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f", "1dc7b4a")
+COMMITS = {
+    "0.1.0-1": "e5c6cf9",
+    "0.1.0-2": "77e3ceb",
+    "0.1.0-3": "d879968",
+    "0.1.0-4": "691c65a",
+    "0.2.0": "c2e0d75",
+    "0.3.0": "09257b4",
+    "0.4.0": "9eb689f",
+    "0.5.0": "1dc7b4a",
+}
+"""The commit of each release, oldest first. Four releases had the version 0.1.0, so a suffix numbers them."""
+RELEASES = tuple(COMMITS)[1:]
+"""The releases that most upgrade tests run. The first release lacks most of the tested features."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -22,10 +34,11 @@ def source(release=RELEASES[0]):
     folder = ROOT / "build" / "releases" / release
     if folder.exists():
         return folder
-    archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, capture_output=True, check=False)
+    commit = COMMITS.get(release, release)  # a commit hash is also accepted
+    archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         raise RuntimeError(
-            f"this test needs commit {release}: use a git clone, and run `git fetch --unshallow` in a shallow"
+            f"this test needs commit {commit}: use a git clone, and run `git fetch --unshallow` in a shallow"
             f" one ({archive.stderr.decode().strip()})"
         )
     folder.parent.mkdir(parents=True, exist_ok=True)

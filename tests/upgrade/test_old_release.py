@@ -20,7 +20,7 @@ from tests.upgrade.surface import pickles
 
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
 
-with_stock = pytest.mark.parametrize("release", old_release.since("691c65a"), indirect=True)
+with_stock = pytest.mark.parametrize("release", old_release.since("0.1.0-4"), indirect=True)
 """Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""
 
 SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
@@ -104,7 +104,7 @@ async def check_excludes(lock, rival):
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("release", ["e5c6cf9", *old_release.RELEASES], indirect=True)
+@pytest.mark.parametrize("release", old_release.COMMITS, indirect=True)
 @pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
 def test_old_and_new_processes_exclude_one_another(release, kind, engine_kind, valkey):
     lock = getattr(redbolt, kind)(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
@@ -137,7 +137,7 @@ def test_a_lock_of_an_old_process_can_be_resumed(release, engine_kind, valkey):
         assert not theirs.locked()
 
 
-@pytest.mark.parametrize("release", old_release.since("9eb689f"), indirect=True)
+@pytest.mark.parametrize("release", old_release.since("0.4.0"), indirect=True)
 def test_an_old_process_can_resume_a_lock(release, engine_kind, valkey):
     token = redbolt.Locker(valkey.url, engine=engine_kind).acquire("name", timeout=60)
 
@@ -235,7 +235,7 @@ def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pai
     run(check())
 
 
-@pytest.mark.parametrize("release", old_release.since("c2e0d75"), indirect=True)
+@pytest.mark.parametrize("release", old_release.since("0.2.0"), indirect=True)
 def test_pickled_rate_limiters_keep_their_quotas(run, pairs):
     async def check():
         for old, new in pairs(pickles.LIMITERS_WITH_QUOTAS):

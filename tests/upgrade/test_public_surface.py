@@ -13,19 +13,20 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.support import old_release
 from tests.upgrade.surface import describe, project
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {
     name: json.loads((ROOT / f"tests/upgrade/surface/{name}.json").read_text())
-    for name in ("e5c6cf9", "77e3ceb", "d879968", "691c65a", "c2e0d75", "09257b4", "9eb689f", "1dc7b4a")
+    for name in old_release.COMMITS
 }
 
 NEVER_DOCUMENTED = re.compile(
     r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun"
     r"|is_stranded|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
 )
-"""What `Transaction` had at 77e3ceb from the private classes that queued transactions, and its constructor:
+"""What `Transaction` had at 0.1.0-2 from the private classes that queued transactions, and its constructor:
 only an object that a lock has created can be entered.
 """
 

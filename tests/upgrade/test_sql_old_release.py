@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.gate,
     pytest.mark.slow,
     pytest.mark.every_combination,
-    pytest.mark.parametrize("release", old_release.since("691c65a")),
+    pytest.mark.parametrize("release", old_release.since("0.1.0-4")),
 ]
 
 LEASE = 600  # seconds; no stall outlasts it
@@ -216,7 +216,7 @@ def test_pickled_servers_create_the_same_locks(release, database):
 
 
 def test_a_table_in_a_schema_is_shared(release, database):
-    """The releases before c2e0d75 have no such locks to pickle."""
+    """The releases before 0.2.0 have no such locks to pickle."""
     database.admin("CREATE SCHEMA IF NOT EXISTS locks")
     database.admin(f"GRANT ALL ON {'SCHEMA locks' if database.kind == 'postgresql' else 'locks.*'} TO shop")
     for expression, data in pickled_by_release(release, database.url, pickles.IN_SCHEMA).items():

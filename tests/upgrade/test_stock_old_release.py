@@ -22,7 +22,7 @@ from tests.support.old_process import OldProcess
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_way]  # git
 
 
-@pytest.fixture(scope="module", params=old_release.since("691c65a"))
+@pytest.fixture(scope="module", params=old_release.since("0.1.0-4"))
 def release(request):
     return request.param
 
@@ -282,7 +282,7 @@ def test_a_customer_gets_no_more_from_old_and_new_sellers_together(makers):
     assert sellers[1].available("chair") == 75
 
 
-# ---- the calls that 691c65a does not have ----
+# ---- the calls that 0.1.0-4 does not have ----
 
 ANN = {"customer": "ann", "limit": 5}
 
@@ -356,7 +356,7 @@ def test_an_old_process_cancels_only_what_a_refund_has_left(release, old, new, s
     (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN)
     new.refund("order", {"chair": 2, "lamp": 1}, id="return")
     assert refusal(OverLimit, old.take, {"chair": 3}, **ANN).short == {"chair": 1}
-    if release == "691c65a":  # it does not know the first cart of an order with a refund
+    if release == "0.1.0-4":  # it does not know the first cart of an order with a refund
         refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN)
     refusal(OrderMismatch, old.cancel, "return")
 
@@ -480,12 +480,12 @@ def test_old_and_new_callers_together_get_exactly_the_limit(makers):
         pass
 
 
-# ---- what is new in c2e0d75 ----
+# ---- what is new in 0.2.0 ----
 
-since_c2e0d75 = pytest.mark.parametrize("release", old_release.since("c2e0d75"), indirect=True)
+since_0_2_0 = pytest.mark.parametrize("release", old_release.since("0.2.0"), indirect=True)
 
 
-@since_c2e0d75
+@since_0_2_0
 def test_the_changes_and_refunds_of_the_other_are_read_and_made_once(stocks):
     one, other = stocks
     one.reserve({"chair": 2}, id="order")
@@ -499,7 +499,7 @@ def test_the_changes_and_refunds_of_the_other_are_read_and_made_once(stocks):
     assert other.available("chair") == 7
 
 
-@since_c2e0d75
+@since_0_2_0
 def test_a_recount_of_the_other_is_made_once(stocks):
     one, other = stocks
     one.set({"chair": 5}, id="recount")
@@ -508,7 +508,7 @@ def test_a_recount_of_the_other_is_made_once(stocks):
     assert one.available("chair") == 3
 
 
-@since_c2e0d75
+@since_0_2_0
 def test_the_other_sells_what_an_adjustment_has_left_and_respects_its_id(stocks, request):
     new, old = stocks if "new first" in request.node.name else stocks[::-1]
     old.reserve({"chair": 2}, id="order")
@@ -518,7 +518,7 @@ def test_the_other_sells_what_an_adjustment_has_left_and_respects_its_id(stocks,
         old.add({"chair": 2}, id="till")
 
 
-@since_c2e0d75
+@since_0_2_0
 def test_limiters_share_their_quotas(both):
     one, other = (
         make("RateLimiter", "api", "9/h", quotas={"tokens": "5/h"}, blocking=False) for make in both
@@ -529,10 +529,10 @@ def test_limiters_share_their_quotas(both):
     assert not one.peek(uses={"tokens": 1})
 
 
-# ---- what is new in 09257b4 ----
+# ---- what is new in 0.3.0 ----
 
 
-@pytest.mark.parametrize("release", old_release.since("09257b4"), indirect=True)
+@pytest.mark.parametrize("release", old_release.since("0.3.0"), indirect=True)
 def test_an_adjustment_of_the_other_is_made_once_and_logged_alike(both, valkey):
     one, other = (make("Stock", log="changes") for make in both)
     one.add({"chair": 10})

@@ -44,7 +44,7 @@ class OldFront(Front):
             packet.delete(self.name).eval(self._script, 5, *self._keys, "leave", ticket).execute()
 
 
-@pytest.fixture(params=old_release.since("1dc7b4a"))
+@pytest.fixture(params=old_release.since("0.5.0"))
 def release(request):
     return request.param
 

@@ -1,4 +1,4 @@
-"""Locks of kazoo, Curator and release 77e3ceb exclude ours, and the other way round."""
+"""Locks of kazoo, Curator and release 0.1.0-2 exclude ours, and the other way round."""
 
 import subprocess
 import sys

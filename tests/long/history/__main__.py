@@ -9,7 +9,7 @@ python -m tests.long.history --on turns               # only the turns of waiter
 python -m tests.long.history --on pauses              # processes that pause for 3 to 50 seconds
 python -m tests.long.history --on limiter             # only the windows of rate limiters, and their use
 python -m tests.long.history --on stock               # only the counts, reservations and log of a Stock
-python -m tests.long.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 691c65a
+python -m tests.long.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 0.1.0-4
 """
 
 from __future__ import annotations

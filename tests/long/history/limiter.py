@@ -1,6 +1,6 @@
 """Processes overload two rate limiters, while their waiters are cancelled, stopped and killed.
 
-They have threads or tasks, on both engines, and one runs the release 691c65a. No window may exceed a limit.
+They have threads or tasks, on both engines, and one runs the release 0.1.0-4. No window may exceed a limit.
 Nine in ten permits must go to callers that are still there, and no process may starve. A busy machine can
 fail these last two checks, so they are violations only if they fail in each of several tries.
 """
@@ -35,7 +35,7 @@ SCARCEST = {"messages": CALLS, "prompts": TOKENS}
 CLOCK_RATE, CLOCK_STEP = 1.001, 0.001  # how far the server's clock may run ahead of the log's
 LEAST = {"granted": 200, "refused": 20, "cancelled": 100}
 
-OLD = "691c65a"
+OLD = "0.1.0-4"
 SURVIVORS = {
     "native threads": ("native", "threads"),
     "native tasks": ("native", "tasks"),

@@ -1,6 +1,6 @@
 """A process of `tests.long.history.limiter`. Its callers want more than the limits permit. It logs calls.
 
-It also runs on the release 691c65a, so it imports only the public API.
+It also runs on the release 0.1.0-4, so it imports only the public API.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ from tests.support.proxy import FaultProxy
 __all__ = ["STOCKS", "play_stock"]
 
 LONG_FAULT = 0.6  # seconds
-OLD_RELEASE = "691c65a"
+OLD_RELEASE = "0.1.0-4"
 AFTER_AN_UPGRADE = ("change", "refund", "reset_limits")
 """The calls that must wait until no process of that release is left."""
 NEW_CALLS = (*AFTER_AN_UPGRADE, "release", "set", "adjust", "counts", "order", "reservations")
@@ -96,7 +96,7 @@ class _Books(Books):
     outages = _Outages
     old_places: tuple[int, ...] = ()
     left_out: tuple[str, ...] = ()
-    old_commit = OLD_RELEASE
+    old_version = OLD_RELEASE
     old_lacks: tuple[str, ...] = NEW_CALLS
 
     def _start_node(self, stack: ExitStack) -> LocalNode:
@@ -120,7 +120,7 @@ class _Books(Books):
             settings["engine_kind"] = "pure"
 
         argv = [sys.executable, "-m", "tests.long.history.stock_clerk", json.dumps(settings)]
-        environment = old_release.environment(self.old_commit) if is_old else None
+        environment = old_release.environment(self.old_version) if is_old else None
         return subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=environment)
 
     def _has_enough(self) -> bool:
@@ -168,8 +168,8 @@ class _DuringUpgrade(_Books):
 
 
 class _BesideLastRelease(_DuringUpgrade):
-    old_commit = old_release.RELEASES[-1]
-    title = f"stock beside {old_commit}"
+    old_version = old_release.RELEASES[-1]
+    title = f"stock beside {old_version}"
     least = LEAST
     left_out = ()
     old_lacks = ()

@@ -1,9 +1,9 @@
 """Record the public API of a checkout, for `tests/upgrade/test_public_surface.py` to compare with:
 
-git worktree add /tmp/old d879968
-python -m tests.upgrade.surface /tmp/old > tests/upgrade/surface/d879968.json
+git worktree add /tmp/old COMMIT
+python -m tests.upgrade.surface /tmp/old > tests/upgrade/surface/RELEASE.json
 
-Nothing has to be compiled in that checkout.
+Nothing has to be compiled in that checkout. `tests/support/old_release.py` maps releases to commits.
 """
 
 import inspect

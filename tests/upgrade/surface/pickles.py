@@ -161,26 +161,26 @@ ON_ONE_NODE = [
     *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
-NEW_IN_1DC7B4A = ("verify_flags=", "'b', blocking=")
-NEW_IN_9EB689F = ("max_hold=20", "min_other_sentinels=", *NEW_IN_1DC7B4A)
-NEW_IN_09257B4 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_9EB689F)
-NEW_IN_C2E0D75 = (
-    "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_09257B4,
+NEW_IN_0_5_0 = ("verify_flags=", "'b', blocking=")
+NEW_IN_0_4_0 = ("max_hold=20", "min_other_sentinels=", *NEW_IN_0_5_0)
+NEW_IN_0_3_0 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_0_4_0)
+NEW_IN_0_2_0 = (
+    "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_0_3_0,
 )  # fmt: skip
-NEW_IN_691C65A = (
+NEW_IN_0_1_0_4 = (
     "Admission(", "Held(", "OrderEnded(", "OrderMismatch(", "OutcomeUnknown(", "OverLimit(", "RateLimited(",
-    "RateLimiter(", "Stock(", "stock(", *NEW_IN_C2E0D75,
+    "RateLimiter(", "Stock(", "stock(", *NEW_IN_0_2_0,
 )  # fmt: skip
 CANNOT_PICKLE = {
-    "77e3ceb": (
+    "0.1.0-2": (
         "Field(", "FingerprintMismatch(", "Holder(", "Locker(", "Member(", "ResultUnavailable(",
-        "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(", *NEW_IN_691C65A,
+        "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(", *NEW_IN_0_1_0_4,
     ),
-    "d879968": NEW_IN_691C65A,
-    "691c65a": NEW_IN_C2E0D75,
-    "c2e0d75": NEW_IN_09257B4,
-    "09257b4": NEW_IN_9EB689F,
-    "9eb689f": NEW_IN_1DC7B4A,
+    "0.1.0-3": NEW_IN_0_1_0_4,
+    "0.1.0-4": NEW_IN_0_2_0,
+    "0.2.0": NEW_IN_0_3_0,
+    "0.3.0": NEW_IN_0_4_0,
+    "0.4.0": NEW_IN_0_5_0,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 

@@ -131,18 +131,18 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
 @pytest.mark.parametrize(
     ("ours", "theirs", "release"),
     [
-        *(("transaction", theirs, "d879968") for theirs in ("Lock", "transaction", "update")),
-        *((one, one, "d879968") for one in TYPES),
-        ("Lock", "Lock", "691c65a"),
-        ("Lock", "Lock", "c2e0d75"),
-        ("Lock", "Lock", "09257b4"),
-        ("Lock", "Lock", "9eb689f"),
-        ("Lock", "Lock", "1dc7b4a"),
+        *(("transaction", theirs, "0.1.0-3") for theirs in ("Lock", "transaction", "update")),
+        *((one, one, "0.1.0-3") for one in TYPES),
+        ("Lock", "Lock", "0.1.0-4"),
+        ("Lock", "Lock", "0.2.0"),
+        ("Lock", "Lock", "0.3.0"),
+        ("Lock", "Lock", "0.4.0"),
+        ("Lock", "Lock", "0.5.0"),
     ],
 )
 @pytest.mark.every_combination
 def test_an_earlier_release_shares_the_queue(shop, ours, theirs, release):
-    """The transactions of d879968 ask for data with their reservation, and get none. Its writers have no
+    """The transactions of 0.1.0-3 ask for data with their reservation, and get none. Its writers have no
     queue.
     """
     ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment(release))

@@ -20,7 +20,7 @@
 -- Times are in microseconds, unless a name ends in _ms.
 -- A place is "mailbox deadline reserved_ms ": the channel on which the waiter listens, when the place lapses unless it
 -- is confirmed, and for how long the key is reserved for the ticket, or 0. An "s" follows if the key is a number of
--- free permits. The script of d879968 reads places too. A zero before the deadline says that the ticket's leave opens
+-- free permits. The script of 0.1.0-3 reads places too. A zero before the deadline says that the ticket's leave opens
 -- doors, and two that its waiter would also wait at one. Earlier scripts read such a place on their fast path.
 -- The turn is "remaining since ends ticket": how many turns remain until a free one, when the last free one was, when
 -- this one ends, and whose it is.
@@ -219,7 +219,7 @@ local function advance(first, is_strict, place, turn)
     local is_free = is_free_for(place)
     local ends = first == served and tonumber(served_until)
 
-    -- All that serves the waiters of d879968. They do not confirm their places, which have a short number in place of
+    -- All that serves the waiters of 0.1.0-3. They do not confirm their places, which have a short number in place of
     -- a deadline. Once they are first they watch the key, and have no place and so no mailbox.
     local SHORT_NUMBER_DIGITS, STAYS_FIRST = 12, 3000000
     local has_old_format = not deadline or #deadline <= SHORT_NUMBER_DIGITS
