@@ -1,14 +1,14 @@
-"""Leases: one acquisition of a lock, its owner, and the time until which it is valid.
+"""A lease records one acquisition of a lock, with its owner and expiry time.
 
 Rules:
 
-1. A lease changes only in its own methods, and in the native steps (``_core/steps.pxi``), which do the same.
-   `redbolt._holders.any_lease.StoredLease` has the methods that it shares with the other backends.
-2. Its state is derived from its fields, and not stored: the holder, the agent and the clock each change it,
-   without a mutex.
-3. A signal handler may raise before or after any call. So fields that have to change together are assigned
-   with no call in between, and whoever cleans up must allow for a method that was never entered.
-4. Only HELD and OFFERED are valid. So a release leaves HELD before it sends anything.
+1. A lease is modified only by its own methods and their Cython equivalents in ``_core/steps.pxi``.
+   Methods shared with the other backends are in `redbolt._holders.any_lease.StoredLease`.
+2. The state is derived from the fields rather than stored, because the holder, the background thread and the
+   passage of time all change it without a mutex.
+3. A signal handler may raise before or after any call. Fields that must change together are therefore set
+   with no call in between, and cleanup code must not assume that a method was entered.
+4. A lease is valid only while HELD or OFFERED, so a release leaves the HELD state before sending anything.
 
 States and transitions:
 
@@ -17,7 +17,7 @@ States and transitions:
     (new)       a caller begins to acquire it           _prepare            acquiring
     acquiring   a quorum has written its token          _note_grant         HELD
     acquiring   an error or an interrupt                end                 RELEASED
-    HELD        it has expired before the caller saw it _forget_grant       acquiring
+    HELD        it expired before the caller saw it     _forget_grant       acquiring
     HELD        it is renewed or extended               renew               HELD
     HELD        its owner enters or leaves it again     _add_hold,          HELD
                                                         _drop_hold
@@ -38,9 +38,9 @@ States and transitions:
                 says that its token was gone
     any         the process forks; in the child         (none)              LOST
 
-While a lease is acquiring, its ``value`` is empty and only redbolt sees it. A release that gets no answer
-leaves it RELEASING, and may be repeated. `Lease.abandon` changes no state: it stops the renewal, so that the
-lease runs out.
+In the acquiring state, ``value`` is empty and the lease is not visible to user code. If a release gets no
+reply, the lease stays RELEASING and the release can be retried. `Lease.abandon` does not change the state: it
+only stops renewal, so that the lease expires.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ _REASONS = {
     HELD_TOO_LONG: "it was held for as long as max_hold permits",
     RAN_OUT: "it ran out",
 }
-_CHECK_NS = 100_000_000  # how often a thread looks for a loss if the renewal cannot wake it
+_CHECK_NS = 100_000_000  # polling interval for loss detection if the renewal cannot wake the thread
 _INHERITED = "it belongs to the parent of this process"
 
 
@@ -91,19 +91,17 @@ class State(Enum):
     OFFERED = "offered"
     """Handed over, and not yet adopted."""
     RELEASING = "releasing"
-    """The servers have not confirmed its release."""
+    """The release has started, but the servers have not confirmed it."""
     RELEASED = "released"
-    """The servers have confirmed its release."""
+    """The servers confirmed the release."""
     HANDED_OFF = "handed off"
     """Released by passing the lock to a waiter of this process."""
     LOST = "lost"
-    """It expired, or its token is gone; ``lease.lost.reason`` says which."""
+    """The lease expired, or its token is gone from the servers; see ``lease.lost.reason``."""
 
 
 class Terms(NamedTuple):
-    """The lease settings of a lock: length, clock drift, whether the lease is renewed, and the maximum time
-    that the lock may be held.
-    """
+    """A lock's lease settings: duration, clock drift margin, automatic renewal and maximum hold time."""
 
     lease_ms: int
     drift_ns: int
@@ -112,9 +110,14 @@ class Terms(NamedTuple):
 
 
 class Hold(NamedTuple):
-    """One acquisition of a reentrant lock: its terms, the latest time at which it ends, the time until which
-    its holder has extended it, and what is called besides `Lease.on_lost` when the lease is lost. A local
-    hold is counted only in this process (``confirm_reentry=False``).
+    """One nesting level of a reentrant lock.
+
+    Attributes:
+        terms: the lease settings of this acquisition.
+        until_ns: the ``max_hold`` deadline.
+        extended_ns: the time until which the holder extended the lease.
+        on_lost: a loss callback, called in addition to `Lease.on_lost`.
+        is_local: whether the hold is counted only in this process (``confirm_reentry=False``).
     """
 
     terms: Terms
@@ -130,20 +133,21 @@ class Hold(NamedTuple):
 
 
 class TokenGrant(Grant, Protocol):
-    """What a lease takes from the request that has written its token; see `redbolt._engine.Votes`."""
+    """The fields that a lease reads from a granted acquire request; see `redbolt._engine.Votes`."""
 
     @property
     def token(self) -> bytes: ...
 
 
 def _alias(name: str) -> Any:
-    """A property that stands for another attribute."""
+    """Return a property that aliases another attribute."""
     return property(lambda lease: getattr(lease, name), lambda lease, value: setattr(lease, name, value))
 
 
 class Lease(LeaseFields, StoredLease):
-    """One acquisition of one lock, as ``lock.lease`` returns it. Its validity is computed from the local
-    clock, without a request.
+    """One acquisition of a lock, as returned by ``lock.lease``.
+
+    Validity is computed from the local clock, without contacting a server.
 
     Attributes:
         key: the key on the servers.
@@ -151,7 +155,7 @@ class Lease(LeaseFields, StoredLease):
         fence: the fencing number, if the lock was created with ``fence=True``; else None.
     """
 
-    __slots__ = ("__weakref__",)  # a new field goes into `redbolt._holders.fields`
+    __slots__ = ("__weakref__",)  # add new fields to `redbolt._holders.fields`
 
     def __init__(
         self,
@@ -172,15 +176,15 @@ class Lease(LeaseFields, StoredLease):
         return f"<Lease of {self.key!r}, {self.left():.3f} s left>"
 
     def __getstate__(self) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-        """For `copy` and `pickle`, which find only the fields that Python has declared."""
+        """Include the fields declared in Cython, which `copy` and `pickle` would otherwise miss."""
         state: Any = object.__getstate__(self)
         attributes, slots = state if isinstance(state, tuple) else (state, {})
         return attributes, slots | {name: getattr(self, name) for name in LEASE_FIELDS}
 
-    # ---- its acquire ----
+    # ---- acquiring ----
 
     def _prepare(self, lock: RedisLock, caller: Caller, previous: Lease | None, is_of_block: bool) -> None:
-        """Record who begins to acquire it. ``previous`` is the lease that the caller has now."""
+        """Record the caller at the start of an acquire. ``previous`` is the caller's existing lease."""
         self._caller = caller
         self._is_of_block = is_of_block
         self._engine = lock._lock_engine
@@ -192,33 +196,33 @@ class Lease(LeaseFields, StoredLease):
             self._previous_holds = previous.holds
 
     def _note_label(self, label: bytes) -> None:
-        """Record the label for its tokens."""
+        """Record the holder label to include in this lease's tokens."""
         self._label = label
 
     def _begin_attempt(self, votes: Votes) -> None:
-        """An attempt is about to be sent. With its votes, an interrupted acquire can undo a grant."""
+        """Store an attempt's votes before sending it, so that an interrupted acquire can undo the grant."""
         self._votes = votes
 
     def _pop_votes(self) -> Votes | None:
-        """Return the votes of its first attempt, and forget them. None if none was sent."""
+        """Return and clear the votes of the first attempt. Return None if no attempt was sent."""
         votes = self._votes
         self._votes = None
         return votes
 
     def _forget_previous(self) -> None:
-        """Its acquire has succeeded. Without this, leases that are never released would form a chain."""
+        """Unlink the previous lease after an acquire, so that unreleased leases do not form a chain."""
         self._previous = None
         self._previous_holds = None
 
     def _undo_reentry(self) -> None:
-        """Its acquire has failed: take back the hold that it may have added to the caller's lease."""
+        """Remove any hold that a failed acquire added to the caller's existing lease."""
         previous = self._previous
         holds = self._previous_holds
         if previous is not None and holds and previous.count > len(holds):
             previous._restore_holds(len(holds), holds)
 
     def _forget_grant(self) -> None:
-        """Its grant has expired before the caller has seen it. Make the lease ready for another one."""
+        """Reset the lease for another attempt, because the grant expired before the caller received it."""
         self._votes = None
         self.renewal = None
         self.renewal_terms = None
@@ -232,7 +236,7 @@ class Lease(LeaseFields, StoredLease):
         self.value = b""
 
     def _note_grant(self, grant: TokenGrant, length_ms: int) -> None:
-        """Record that the servers have written its token with this TTL."""
+        """Record that the servers stored the token with a TTL of ``length_ms``."""
         self.generation = process.generation
         self._length_ms = length_ms
         self.first_written = grant.maybe_written
@@ -241,33 +245,33 @@ class Lease(LeaseFields, StoredLease):
         self.value = grant.token
 
     def _note_fence(self, fence: int | None, is_agreed: bool) -> None:
-        """Record its fencing number, and whether a quorum has that number."""
+        """Record the fencing number, and whether a quorum of nodes stores that number."""
         self.fence = fence
         self.fence_agreed = is_agreed
 
     def _note_queue(self, queue_key: QueueKey) -> None:
-        """It was handed off to a waiter of this queue, so its release serves that queue."""
+        """Record the queue in which the lock was handed off, so that the release serves its next waiter."""
         self._queue_key = queue_key
 
-    # ---- the holds of a reentrant lock ----
+    # ---- reentrant holds ----
 
     def _note_first_hold(self, hold: Hold) -> None:
-        """Record the hold that has come with its grant."""
+        """Record the outermost hold when the lock is granted."""
         self.holds = [hold]
 
     def _add_hold(self, hold: Hold) -> None:
-        """Its owner enters it again. If that fails, `_restore_holds` has to follow."""
+        """Add a hold for a nested acquire. If the acquire fails, the caller must call `_restore_holds`."""
         self.holds = [*(self.holds or ()), hold]
         self.count += 1
 
     def _restore_holds(self, count: int, holds: list[Hold] | None) -> None:
-        """Return to an earlier count and its holds. A list of holds is never changed in place."""
+        """Roll back to an earlier hold count and hold list. Hold lists are never modified in place."""
         self.count = count
         self.holds = holds
 
     def _drop_hold(self, terms: Terms) -> Hold | None:
-        """Remove and return one of several holds: the latest with these terms, or else the latest of all."""
-        self.count -= 1  # first: an interrupted release counts as done
+        """Remove and return the most recent hold with these terms, or the last hold if none matches."""
+        self.count -= 1  # decrement first, so that an interrupted release still counts
         holds = self.holds or []
         with_terms = [at for at, hold in enumerate(holds) if hold.terms is terms]
         ended = with_terms[-1] if with_terms else len(holds) - 1
@@ -283,7 +287,7 @@ class Lease(LeaseFields, StoredLease):
         return count
 
     def _note_extension(self) -> None:
-        """Its owner has extended it. The extension belongs to the latest hold, if it has holds."""
+        """Record the extended expiry time on the most recent hold, if there is one."""
         if self.holds:
             extended_ns = self.started_ns + self.length_ms * 1_000_000
             self.holds = [*self.holds[:-1], self.holds[-1]._replace(extended_ns=extended_ns)]
@@ -291,34 +295,37 @@ class Lease(LeaseFields, StoredLease):
     # ---- in a transaction ----
 
     def _join_transaction(self) -> None:
-        """From now on, only its transaction may release it."""
+        """Attach the lease to a transaction. Only that transaction may then release it."""
         self.in_transaction = True
 
     def _leave_transaction(self) -> None:
-        """Its transaction ends without a commit. One plain release then ends all its holds."""
+        """Detach the lease from an uncommitted transaction. A single release then ends all holds."""
         self.in_transaction = False
         self.count = 1
 
     def _begin_reading(self) -> None:
-        """Its first attempt also reads data. Others of the process wait for the reply, to join its batch."""
+        """Mark the lease as busy while the first attempt also reads the transaction's data.
+
+        Other callers in this process wait for the reply, so that they can join the batch.
+        """
         self.generation = process.generation
         self._is_busy = True
 
     def _begin_commit(self, is_held: bool) -> None:
-        """The commit that releases it is being sent. A lease that is lost stays so."""
+        """Record that the commit, which also releases the lock, is being sent. A lost lease stays lost."""
         self._is_busy = True
         self.release_unknown = is_held
 
     def _cancel_commit(self) -> None:
-        """The commit was refused, and the lock is still held."""
+        """Record that the server rejected the commit, and the lock is still held."""
         self.release_unknown = False
         self._is_busy = False
 
     def _note_reply(self) -> None:
-        """Its first attempt or its commit is answered or given up, so others need not wait for that."""
+        """Clear the busy flag once the first attempt or the commit gets a reply or is abandoned."""
         self._is_busy = False
 
-    # ---- its token and state ----
+    # ---- token and state ----
 
     @property
     def token(self) -> bytes:
@@ -328,7 +335,7 @@ class Lease(LeaseFields, StoredLease):
 
     @property
     def state(self) -> State:
-        """Whether the lease is held, on its way to another owner or to its release, or how it has ended."""
+        """The current `State` of the lease."""
         if self.lost_reason:
             return State.LOST
         if self.ended:
@@ -337,11 +344,11 @@ class Lease(LeaseFields, StoredLease):
             return State.RELEASING
         return State.OFFERED if self._offers else State.HELD
 
-    # ---- how long it is valid ----
+    # ---- validity ----
 
     @property
     def valid_until_ns(self) -> int:
-        """The end of validity in nanoseconds of the library's clock; 0 after the lease has ended."""
+        """The expiry time on redbolt's clock, in nanoseconds; 0 after the lease has ended."""
         renewal = self.renewal  # read once: another thread may hand the lease off
         until_ns = self._valid_until_ns
         return until_ns if renewal is None or until_ns == 0 else renewal.valid_until_ns
@@ -370,29 +377,29 @@ class Lease(LeaseFields, StoredLease):
 
     @property
     def renewed(self) -> bool:
-        """Whether the agent renews the lease, and does not only monitor it."""
+        """Whether the background thread renews the lease, rather than only monitoring it."""
         return self.renewal_terms is not None and self.renewal_terms.renewed
 
     @property
     def started_ns(self) -> int:
-        """The time just before the command that set the current TTL of the key was sent."""
+        """The time just before sending the command that last set the key's TTL."""
         renewal = self.renewal
         return self._started_ns if renewal is None else renewal.started_ns
 
     @property
     def length_ms(self) -> int:
-        """The TTL that this command set, in milliseconds."""
+        """The TTL that was last set on the key, in milliseconds."""
         renewal = self.renewal
         return self._length_ms if renewal is None else renewal.length_ms
 
     @property
     def maybe_written(self) -> int:
-        """A bit for each node that may hold the token."""
+        """A bitmask of the nodes that may store the token."""
         renewal = self.renewal
         return self.first_written if renewal is None else self.first_written | renewal.maybe_written
 
     def touch(self, nodes: int) -> None:
-        """Add nodes that may hold the token."""
+        """Add the bitmask ``nodes`` to `maybe_written`."""
         self.first_written |= nodes
 
     @property
@@ -402,7 +409,7 @@ class Lease(LeaseFields, StoredLease):
         return self.generation != process.generation
 
     def shorten(self, valid_until_ns: int) -> None:
-        """End the validity at ``valid_until_ns`` if that is earlier."""
+        """Set the expiry time to ``valid_until_ns`` if that shortens the lease."""
         renewal = self.renewal
         if renewal is not None:
             renewal.shorten(valid_until_ns)
@@ -411,7 +418,7 @@ class Lease(LeaseFields, StoredLease):
             self._notify()
 
     def renew(self, started_ns: int, length_ms: int, valid_until_ns: int) -> None:
-        """Record that a quorum has set the TTL of the key again."""
+        """Record that a quorum of nodes reset the key's TTL."""
         renewal = self.renewal
         if renewal is not None:
             renewal.note(started_ns, length_ms, valid_until_ns)
@@ -423,8 +430,9 @@ class Lease(LeaseFields, StoredLease):
         self._valid_until_ns = valid_until_ns
 
     def note_unanswered(self, started_ns: int, valid_until_ns: int) -> None:
-        """Record that a renewal was not answered. A server may still execute it at any time, even after a
-        later and longer renewal, and the key then has the TTL of the unanswered one.
+        """Cap the validity of later renewals after a renewal got no reply.
+
+        A server may still execute the unanswered renewal at any time, and overwrite a newer, longer TTL.
         """
         renewal = self.renewal
         max_validity_ns = valid_until_ns - started_ns
@@ -433,22 +441,22 @@ class Lease(LeaseFields, StoredLease):
         if renewal is not None:
             renewal.note_unanswered(max_validity_ns)
 
-    # ---- its renewal ----
+    # ---- renewal ----
 
     def _start_renewal(
         self, terms: Terms, settings: Settings, grant: Grant, until_ns: int, wake_event: WakeEvent
     ) -> Renewal:
-        """Let the agent renew it, or only monitor it; see `redbolt._engine.Engine.renew`."""
+        """Start renewing or monitoring the lease in the background; see `redbolt._engine.Engine.renew`."""
         self.renewal = self._engine.renew(self.key, self.value, settings, grant, until_ns, wake_event)
         self.renewal_terms = terms
         return self.renewal
 
     def _keep_guards(self, of_lock: object, of_caller: object) -> None:
-        """Keep the weak references whose callbacks stop its renewal when its lock or its caller is gone."""
+        """Store the weak references that stop renewal when the lock or the caller is garbage collected."""
         self._guards = of_lock, of_caller
 
     def _drop_guards(self) -> None:
-        """Its holder has given it up, so the end of its lock or its caller no longer matters."""
+        """Stop watching the lifetime of the lock and the caller, because the holder gave up the lease."""
         self._guards = None
         dropped.forget(self)
 
@@ -463,7 +471,7 @@ class Lease(LeaseFields, StoredLease):
             self._abandoned = True
 
     def stop_renewal(self) -> None:
-        """Stop the agent's work for the lease. The validity of the last renewal remains."""
+        """Stop background renewal and monitoring. The lease keeps the expiry time of its last renewal."""
         renewal = self.renewal
         if renewal is None:
             return
@@ -480,15 +488,15 @@ class Lease(LeaseFields, StoredLease):
         self.renewal_terms = None
         dropped.forget(self)
 
-    # ---- how it ends ----
+    # ---- release and loss ----
 
     def _note_listener(self, on_lost: Callable[[Lease, str], object]) -> None:
-        """Record the callback of its lock for a loss."""
+        """Store the lock's ``on_lost`` callback."""
         self.on_lost = on_lost
 
     @property
     def listeners(self) -> list[Callable[[Lease, str], object]]:
-        """What is called when the lease is lost."""
+        """The callbacks to run when the lease is lost."""
         found = [self.on_lost, *[hold.on_lost for hold in self.holds or ()]]
         return [on_lost for on_lost in found if on_lost is not None]
 
@@ -498,9 +506,10 @@ class Lease(LeaseFields, StoredLease):
         return self._valid_until_ns == 0
 
     def begin_release(self) -> bool:
-        """Stop the renewal for a release that only has to delete the token. Return False, and change nothing,
-        if the lease is held more than once, was lost or inherited, has an unfinished release, belongs to a
-        transaction, or is just being renewed.
+        """Begin a simple release, which only deletes the token, and stop renewal.
+
+        Return False without changing anything if the lease is held more than once, was lost or inherited,
+        belongs to a transaction, or has a release or renewal in progress.
         """
         if self.count > 1 or self.release_unknown or self.in_transaction or self._loss_code:
             return False
@@ -517,15 +526,15 @@ class Lease(LeaseFields, StoredLease):
         return True
 
     def _note_releasing(self) -> None:
-        """A release begins that may do more than delete its token. Its renewal goes on meanwhile."""
+        """Mark the start of a release that may do more than delete the token. Renewal continues."""
         self.release_unknown = True  # until the result is known
 
     def _cancel_release(self) -> None:
-        """Nothing was sent after `begin_release`. Its renewal stays stopped: another release follows."""
+        """Revert `begin_release` if nothing was sent. Renewal stays stopped: another release follows."""
         self.release_unknown = False
 
     def _note_receipt_key(self, key: bytes) -> None:
-        """Record where the server stores the reply to its release."""
+        """Record the key under which the server stores the result of the release."""
         self.receipt_key = key
 
     def end(self, handed_off: bool = False) -> None:
@@ -541,7 +550,7 @@ class Lease(LeaseFields, StoredLease):
             wake_sleepers()
 
     def expect(self) -> None:
-        """Record that a thread waits for the end of the lease, until `redbolt._base.clock.wake_sleepers`."""
+        """Record that a thread is waiting, so that `end` calls `redbolt._base.clock.wake_sleepers`."""
         self._awaited = True
 
     def _notify(self) -> None:
@@ -558,16 +567,16 @@ class Lease(LeaseFields, StoredLease):
         self.end()
 
     def _note_late_loss(self) -> None:
-        """The reply to an unconfirmed release says that its token was gone."""
+        """Mark the lease as lost, because the reply to an unconfirmed release reported a missing token."""
         self._loss_code = GONE
 
     @property
     def found_lost(self) -> str:
-        """The reason if the lease was found lost, other than by its expiry on the local clock; else empty."""
+        """The reason for a detected loss, or an empty string. Does not check the local clock for expiry."""
         renewal = self.renewal
         reason = 0 if renewal is None else renewal.lost
         if reason == GONE and self.in_transaction and self.release_unknown:
-            reason = 0  # the commit may have deleted the token; its reply tells
+            reason = 0  # the commit may have deleted the token, so the commit's reply decides
         reason = reason or self._loss_code
         return _REASONS[reason] if reason else ""
 
@@ -580,7 +589,7 @@ class Lease(LeaseFields, StoredLease):
         until_ns = self._valid_until_ns
         is_claimed = until_ns and not self.release_unknown
         has_run_out = is_claimed and now_ns() >= (until_ns if renewal is None else renewal.valid_until_ns)
-        return self.found_lost or (_REASONS[RAN_OUT] if has_run_out else "")  # last: the agent may know more
+        return self.found_lost or (_REASONS[RAN_OUT] if has_run_out else "")  # prefer the detected cause
 
     @property
     def lost(self) -> Any:
@@ -591,12 +600,12 @@ class Lease(LeaseFields, StoredLease):
     # ---- for observers ----
 
     def _note_acquired(self, acquired_ns: int, end_event: EndEvent | None) -> None:
-        """Observers are told of its acquire, which may have ended well after the grant was requested."""
+        """Record the acquire time reported to observers, which may be well after the request was sent."""
         self.acquired_ns = acquired_ns
         self._end_event = end_event
 
     def _note_end_event(self, end_event: EndEvent | None) -> None:
-        """Record what observers know of its end."""
+        """Record whether observers were already notified of the end of the lease."""
         self._end_event = end_event
 
     # ---- change of owner ----
@@ -615,13 +624,16 @@ class Lease(LeaseFields, StoredLease):
         self._lock = lock
 
     def offer(self, place: object) -> None:
-        """Remove the owner, so that another thread or task can take the lease over at the same place."""
+        """Clear the owner, so that another thread or task can adopt the lease.
+
+        ``place`` identifies the engine and the lock type, which the adopting lock must match.
+        """
         self.owner = 0
         self._offers = [place]
 
     @property
     def offered(self) -> object:
-        """The place at which the lease can be taken over; None if it cannot be taken over."""
+        """The engine and lock type that were passed to `offer`; None if the lease cannot be adopted."""
         return self._offers[0] if self._offers and not self.inherited else None
 
     def take_over(self, owner: int) -> bool:
@@ -631,11 +643,11 @@ class Lease(LeaseFields, StoredLease):
         except IndexError:
             return False
         self.owner = owner
-        self.blocks = 0  # the ``with`` block in which it was acquired no longer owns it
+        self.blocks = 0  # the original ``with`` block no longer owns the lease
         return True
 
     def _adopt(self, lock: RedisLock, caller: Caller) -> None:
-        """After `take_over`: belong to this lock and caller, and forget the listeners of the last holder."""
+        """Bind the lease to a new lock and caller after `take_over`, and clear the old loss callbacks."""
         self._lock = weakref.ref(lock)
         self._caller = caller
         self._is_of_block = False
@@ -645,7 +657,7 @@ class Lease(LeaseFields, StoredLease):
             self.holds = [hold._replace(on_lost=None) for hold in self.holds]
 
     def successor(self, owner: int) -> Lease:
-        """Return a lease for the same acquisition with another owner. The caller must `pass_on` this one."""
+        """Return a copy of the lease for a new owner. The caller must call `pass_on` on the original."""
         successor = copy(self)
         successor.owner = owner
         successor.count = 1
@@ -685,7 +697,7 @@ class Lease(LeaseFields, StoredLease):
         lock._hand_over(self)
         return self
 
-    # ---- names of earlier releases ----
+    # ---- aliases for backward compatibility ----
 
     @property
     def touched(self) -> int:
@@ -699,7 +711,7 @@ class Lease(LeaseFields, StoredLease):
 
     @property
     def name_entry(self) -> Table:
-        """What the process holds or awaits on the servers of the lease."""
+        """The table of locks that this process holds or waits for on the lease's servers."""
         return self._table
 
     @name_entry.setter
@@ -712,12 +724,14 @@ class Lease(LeaseFields, StoredLease):
     latch = _alias("receipt_key")
     surely_ns = _alias("max_validity_ns")
     was_read = _alias("token_exposed")
-    special = property(lambda lease: True, lambda lease, value: None)  # each release makes all checks
+    special = property(lambda lease: True, lambda lease, value: None)  # every release runs all checks
 
 
 class Loss:
-    """Reports whether a lease was lost: before its release it expired, its token was missing on the servers,
-    or it could not be renewed. The object is true only after a loss.
+    """Reports whether a lease was lost. The object is true only after a loss.
+
+    A lease is lost if, before its release, it expires, cannot be renewed, or its token disappears from the
+    servers.
     """
 
     __slots__ = ("_lease",)
@@ -733,7 +747,7 @@ class Loss:
 
     @property
     def reason(self) -> str:
-        """The reason of the loss; empty if the lease is not lost."""
+        """The reason for the loss; empty if the lease is not lost."""
         return "" if self._lease is None else self._lease.lost_reason
 
     def is_set(self) -> bool:
@@ -741,12 +755,12 @@ class Loss:
         return bool(self.reason)
 
     def _expiry_ns(self) -> int | None:
-        """When the lock is lost unless it is renewed; None if it was released."""
+        """Return the time at which the lease expires unless renewed; None if it was released."""
         lease = self._lease
         return lease.valid_until_ns if lease is not None and lease.is_claimed() else None
 
     def _wake_times(self, timeout: Seconds | None) -> Iterator[int]:
-        """Yield the latest time for the next check, until the loss, the release or the timeout."""
+        """Yield the deadline for each check, until the lease is lost or released or the timeout expires."""
         until_ns = NEVER if timeout is None else now_ns() + int(as_seconds(timeout, "timeout") * 1e9)
         while not self.is_set() and (expiry_ns := self._expiry_ns()) is not None and now_ns() < until_ns:
             yield min(until_ns, expiry_ns)

@@ -1,4 +1,13 @@
-"""Locks on plain keys: `Lock` on one node, `RedLock` on a quorum of several."""
+"""Locks on plain keys: `Lock` on one node, `RedLock` on a quorum of nodes.
+
+This module defines the public classes. The algorithm is implemented in:
+
+- Uncontended acquire and release: ``_operations/steps.py`` (native engine: ``_core/steps.pxi``).
+- Sending commands and counting votes: ``_pure/engine.py`` (native engine: ``_core/request.pxi``).
+- Waiting, for both engines: ``_operations/acquire.py`` and ``_waiting/wait_loop.py``.
+
+See ``_lock/redlock.py`` for the Redlock-specific parts, and ``docs/internals/how-it-works.md`` for each step.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +34,10 @@ class Lock(SyncLock):
     The key is exactly ``prefix + name``, and its value is a random token. redis-py, redlock-py, redsync and
     node-redlock use the same layout, so their locks and this one exclude one another.
 
-    You can assign to ``blocking``, ``blocking_timeout``, ``raise_on_release_error`` and ``retry`` later, and
-    add attributes of your own. Assigning to another option, such as ``prefix``, logs a warning; a new
-    ``name``, ``timeout``, ``sleep``, ``thread_local``, ``waiting`` or ``fence`` raises AttributeError. A lock
-    can be pickled while it is not held.
+    You can change ``blocking``, ``blocking_timeout``, ``raise_on_release_error`` and ``retry`` after
+    construction, and add custom attributes. Changing ``name``, ``timeout``, ``sleep``, ``thread_local``,
+    ``waiting`` or ``fence`` raises AttributeError. Assigning to any other option, such as ``prefix``, logs a
+    warning. A lock can be pickled while it is not held.
 
     A ``with`` block is recognized by its stack frame, or in code compiled with Cython by its thread or task.
     If a compiled generator can move to another thread or task inside a block, give that block its own lock
@@ -38,52 +47,51 @@ class Lock(SyncLock):
         client: the node: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``), a
             ``redis.Redis`` or ``valkey.Valkey`` whose settings are copied, or a `Node`.
         name: name of the lock.
-        timeout: length of the lease in seconds, rounded up to whole milliseconds. Such a lease is not renewed
-            unless you pass ``renew=True``. None (the default): a lease of 30 seconds, which is renewed every
-            10 seconds while the holder lives. A lease must be longer than the margin for clock drift.
-        sleep: longest pause in seconds between two attempts of a waiting `acquire`, if the server cannot
-            report a release. Default 0.1.
-        blocking: whether `acquire` waits while the lock is taken. Default True.
+        timeout: lease duration in seconds, rounded up to whole milliseconds. The lease is not renewed unless
+            you pass ``renew=True``. None (the default): a 30-second lease that is renewed every 10 seconds
+            while the holder is alive. The duration must exceed the clock drift margin.
+        sleep: maximum polling interval in seconds for a blocking `acquire`, used if the server cannot send
+            release notifications. Default 0.1.
+        blocking: whether `acquire` waits while another caller holds the lock. Default True.
         blocking_timeout: maximum wait in seconds. None (the default): no limit; 0: one attempt. After
             that time `acquire` returns False, and a ``with`` statement raises `LockTimeout`.
         thread_local: True (the default): a lease belongs to the thread that acquired it, and no other thread
             can release it. False: the object has one current lease, which any thread may release.
         raise_on_release_error: False: the end of a ``with`` block logs a failed release instead of raising
             the error. Default True.
-        confirm_release: False: a release is sent, and the caller does not wait for the reply. A loss that
-            only this reply shows is logged, and reported to ``on_lost`` and to observers. Default True.
+        confirm_release: False: send the release without waiting for the reply. If the reply shows that the
+            lock was lost, the loss is logged and reported to ``on_lost`` and to observers. Default True.
         confirm_reentry: only for reentrant locks; see `ReentrantLock`. Default True.
         prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
             given to `connect`. Default: none.
-        retry: a `Retry` that sets the number of attempts and the pauses between them; replaces ``sleep``.
-        node_timeout: seconds that a node may take to answer. Default: the client's socket timeout, at most 1;
-            up to 3 for a TLS connection that is new or distant.
+        retry: a `Retry` that sets the number of attempts and the backoff; overrides ``sleep``.
+        node_timeout: seconds to wait for a node's reply. Default: the client's socket timeout, capped at 1
+            second, or at up to 3 seconds for a new or high-latency TLS connection.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
-        max_handoffs: how many times in a row the lock is handed off from one waiter of this process to the
-            next. Then it is released, so that other processes can acquire it. Default 16; 0: never hand off.
-        local_queue: True (the default): the waiters of this process form one queue, and only the first of
-            them contacts the servers. False: each waiter tries for itself, and the lock is not handed off.
-        waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a way of waiting. None
-            (the default): the first of these that the server supports. See the property `waiting`.
+        max_handoffs: maximum number of consecutive hand-offs between waiters in this process. The lock is
+            then released, so that other processes can acquire it. Default 16; 0 disables hand-offs.
+        local_queue: True (the default): waiters in this process share a queue, and only the first waiter
+            contacts the servers. False: each waiter retries independently, and hand-offs are disabled.
+        waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a waiting mechanism. None
+            (the default): the first of these that the server supports. See the `waiting` property.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
-            Renewal ends with the release, with the lock object, with the thread that holds the lock (if
-            ``thread_local``), and with the process.
-        max_hold: seconds after which renewal stops and the lease is lost, in case the holder hangs. At least
-            ``timeout``; without one, the lease is shortened to fit. None (the default): no limit.
-        on_lost: called once as ``on_lost(lease, reason)``, in a thread of its own, when a lease is lost while
-            it is held. For a renewed lease, the call comes before the lease runs out; for a fixed lease, when
-            it runs out. Default: none.
-        restart_grace: for servers that lose their data when they restart. For this many seconds after its
-            start, a server can refuse a lock but not grant one. Choose at least the longest lease that any
-            client uses on these servers. Costs one query on each new connection. None (the default): a
-            restarted server can grant locks at once. A value below this lock's lease is invalid. Renewals and
-            extensions are not delayed, because they count only the servers that still have the key.
-        fence: whether `fence` gives each holder a number that is higher than those of all earlier holders.
-            The lock is then not handed off. Default False.
-        replicas: how many replicas of the server have to confirm that the lock is taken, so that the lock
-            survives a failover to one of them. If fewer confirm, the lock is not acquired. They also confirm
-            the data of a transaction. The lock is then not handed off. Default 0.
-        replica_timeout: seconds that the replicas may take to confirm. Default 0.1, with ``replica_fsync`` 2.
+            Renewal stops when the lock is released, the lock object is garbage collected, the holding thread
+            ends (if ``thread_local``), or the process exits.
+        max_hold: seconds after which renewal stops and the lease is lost, in case the holder hangs. Must be
+            at least ``timeout``; the default lease is shortened to fit. None (the default): no limit.
+        on_lost: called once as ``on_lost(lease, reason)``, in a separate thread, when a held lease is lost.
+            The callback runs before a renewed lease expires, or when a fixed lease expires. Default: none.
+        restart_grace: grace period in seconds for servers that lose their data on restart. For this long
+            after startup, a server can refuse a lock but not grant it. Use at least the longest lease of any
+            client of these servers; a value below this lock's lease is invalid. Costs one query per new
+            connection. Renewals and extensions are not delayed, because they count only the servers that
+            still have the key. None (the default): a restarted server can grant locks immediately.
+        fence: whether each holder gets a strictly increasing fencing number; see the `fence` property.
+            Disables hand-offs. Default False.
+        replicas: number of replicas that must acknowledge an acquire, so that the lock survives a failover to
+            one of them. With fewer acknowledgements, the lock is not acquired. The replicas also acknowledge
+            transaction writes. Disables hand-offs. Default 0.
+        replica_timeout: seconds to wait for the replicas. Default 0.1, or 2 with ``replica_fsync``.
         replica_fsync: whether the replicas must also have written the change to disk. Needs Redis or Valkey
             7.2. Default False.
 
@@ -97,22 +105,22 @@ class Lock(SyncLock):
         keep_resume_of_mixin(cls, Lock)
 
     def resume(self, token: str | bytes) -> Resumed[Self]:
-        """Return a context manager that takes over the lock from whoever has acquired it with this token.
+        """Return a context manager that takes over a lock that was acquired elsewhere with ``token``.
 
             with lock.resume(token):
                 ...
 
-        The server exchanges the token for a new one in one step. So the lock is never free in between, and of
-        several callers with the same token only one enters; on a `RedLock`, rivals may all be refused. From
-        then on it is a usual block, with the options of this lock. Nothing waits.
+        The server replaces the token atomically, so the lock is never free in between. If several callers
+        pass the same token, only one succeeds; on a `RedLock`, all of them may be refused. The block then
+        behaves like a normal ``with`` block on this lock. The caller never waits for the lock.
 
         Args:
-            token: from `Locker.acquire` or `RedLock.lock`, or ``local.token`` of a lock of redis-py.
+            token: a token from `Locker.acquire` or `RedLock.lock`, or a redis-py lock's ``local.token``.
 
         Raises:
-            LockNotOwned: the token has expired, was used already, or is wrong. The lock stays as it is,
-                unless rivals have split the servers of a `RedLock`: if all are refused, it may be left free.
-            NodesUnavailable, SetupError: no quorum has answered. If the exchange was executed, the lock is
+            LockNotOwned: the token is expired, already used, or wrong. The lock is unchanged, except that a
+                `RedLock` may be left free if a split vote refuses all contenders.
+            NodesUnavailable, SetupError: no quorum of nodes replied. If the token was replaced, the lock is
                 released; otherwise the token stays valid.
             ValueError, TypeError: the token is empty, or None; nothing was sent.
         """
@@ -127,31 +135,32 @@ class RedLock(QuorumLock, Lock):
         with redbolt.RedLock(["redis://a", "redis://b", "redis://c"], "lock:order:17"):
             print("at least two of the three servers agree")
 
-    A majority grants the lock, so it survives the loss of a minority. The source of the algorithm is
-    https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all nodes at
-    once, and the call returns as soon as a quorum has answered.
+    A majority of the servers must grant the lock, so a minority may fail. The algorithm is described at
+    https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all nodes in
+    parallel, and the call returns as soon as a quorum replies.
 
     There are two ways to use the object. With a name, it works like `Lock`. In the "manager style" it needs
     no name: you pass the name of a resource to each call of `lock`, `unlock` and `extend`.
 
-    An object with a name supports both ways, and their locks exclude one another. Listing a server twice is
-    an error.
+    A named `RedLock` supports both styles, and locks on the same key exclude each other across styles.
+    Listing a server twice is an error.
 
-    ``retry_count`` and ``retry_delay`` are for the manager style. It also follows ``prefix``, ``quorum``,
-    ``node_timeout``, ``engine``, ``clock_drift_factor``, ``restart_grace`` and the options for replicas. The
-    others are for the lock with a name. An option that a style cannot follow causes one warning in the log.
+    ``retry_count`` and ``retry_delay`` apply only to the manager style. ``prefix``, ``quorum``,
+    ``node_timeout``, ``engine``, ``clock_drift_factor``, ``restart_grace`` and the replica options apply to
+    both styles. All other options apply only to a named lock. A warning is logged once for an ignored option.
 
-    Without a ``node_timeout``, a short limit applies to the remaining servers when the answers of a quorum
-    are split, and to the server with the queue of waiters while a majority of the others is available. It is
-    at least 50 ms, and follows from the time that a majority has recently taken to answer:
+    If ``node_timeout`` is not set, a short adaptive timeout applies in two cases: to the remaining servers
+    once a quorum has replied without agreeing, and to the server that stores the wait queue while a majority
+    of the others is available. This timeout is at least 50 ms, and is based on the recent latency of a
+    majority of the servers:
 
-    - The first request of a process, and each renewal, get the maximum.
-    - A request that has to connect, or to check an idle connection, gets 12 times that time plus a quarter of
+    - The first request of a process, and every renewal, use the maximum timeout.
+    - A request that must connect, or check an idle connection, uses 12 times the latency plus a quarter of
       the maximum.
-    - Any other request gets 5 times that time.
+    - Any other request uses 5 times the latency.
 
     The maximum is 1 second. With TLS, Sentinel, a cluster or a custom connection class, it is a quarter of
-    ``timeout``, within 1 to 3 seconds. A limit above a second also applies before a quorum has answered.
+    ``timeout``, clamped to 1 to 3 seconds. A timeout above 1 second also applies before a quorum has replied.
 
     Arguments not listed below are those of `Lock`.
 
@@ -159,11 +168,11 @@ class RedLock(QuorumLock, Lock):
         clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
             best.
         name: name of the lock; None (the default): only the manager style can be used.
-        node_timeout: seconds that a node may take to answer. Default: as for `Lock`, but only 0.05 more
-            once a quorum has answered, if the nodes are near. A node that takes longer is left out until it
-            answers.
+        node_timeout: seconds to wait for a node's reply. Default: as for `Lock`, but on a low-latency network
+            only another 0.05 seconds once a quorum has replied. A node that times out is skipped until it
+            replies.
         quorum: how many nodes must agree; at least a majority, which is the default.
-        retry_count: how many attempts `lock` makes in all. Default 3.
+        retry_count: total number of attempts that `lock` makes. Default 3.
         retry_delay: seconds between two attempts of `lock`. Default 0.2.
         clock_drift_factor: how far the clocks may drift apart, as a fraction of the lease. Default 0.01.
 
@@ -175,7 +184,7 @@ class RedLock(QuorumLock, Lock):
     def lock(self, resource: str | bytes, ttl_ms: int) -> Grant:
         """Acquire the lock on a resource. The object does not store the token: keep it for `unlock`.
 
-        It makes up to ``retry_count`` attempts, but none after a `SetupError`.
+        Makes up to ``retry_count`` attempts. A `SetupError` is not retried.
 
         Args:
             resource: name of the lock.
@@ -215,7 +224,11 @@ class RedLock(QuorumLock, Lock):
     def extend(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool: ...
 
     def extend(self, *args: Any, **kwargs: Any) -> bool:
-        """Extend the lease of this object, as `Lock.extend` does, or in the manager style that of a resource.
+        """Extend this lock's lease like `Lock.extend`, or a resource's lease in the manager style.
+
+        In the manager style, the call also waits for servers that are slower than the quorum, unless the node
+        timeout exceeds half of the new TTL. If a quorum still has the token, the key is restored on available
+        servers that lost it, for example in a restart.
 
         Args:
             additional_time, replace_ttl: as for `Lock.extend`.

@@ -202,7 +202,9 @@ class Locker(Keys):
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining TTL of the lock on a key.
 
-        If a majority of the servers has lost the token, it is removed from the others too.
+        The call also waits for servers that are slower than the majority, unless the node timeout exceeds
+        half of the new TTL. If a majority still has the token, the key is restored on available servers that
+        lost it. If a majority lost the token, it is removed from the other servers too.
 
         Args:
             key: name of the lock.

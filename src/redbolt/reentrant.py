@@ -1,4 +1,13 @@
-"""A reentrant lock that is compatible with Redisson's RLock."""
+"""Reentrant locks that are compatible with Redisson's RLock.
+
+This module defines the public classes. The algorithm is implemented in:
+
+- Outermost acquire and release: ``_operations/steps.py`` (native engine: ``_core/steps.pxi``).
+- Nested acquire and release, for both engines: ``_operations/reenter.py``.
+- Data layout and choice of Lua scripts, for both engines: ``_profile/redisson.py``.
+
+Requests and waiting work as for `Lock`; see ``lock.py`` and ``docs/internals/how-it-works.md``.
+"""
 
 from __future__ import annotations
 
@@ -17,30 +26,32 @@ __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 class ReentrantLock(SyncLock):
     """A reentrant mutual exclusion lock on one Redis or Valkey server.
 
-    The thread that holds the lock can acquire it again, also through another object with the same server and
-    name. The lock is free after the same number of releases. The data on the server is that of Redisson's
-    RLock: a hash whose key is the lock name, with one field that names the owner and holds the count. So this
-    lock and Java services that use Redisson exclude each other.
+    The holding thread can acquire the lock again, even through another lock object with the same server and
+    name. Each acquire needs a matching release. The lock uses the data layout of Redisson's RLock: a hash
+    stored under the lock name, with one field that maps the owner to the hold count. This lock and Redisson
+    locks in Java services therefore exclude each other.
 
-    Two objects have the same server if their address (or cluster, or Sentinel service) and database number
-    are equal; the login does not matter. Addresses are compared as written, so two host names of one server
-    count as different, and so do different nodes of one cluster.
+    Two lock objects use the same server if their address (or cluster, or Sentinel service) and database
+    number are equal; credentials are ignored. Addresses are compared literally, so two host names for one
+    server count as different servers, as do two nodes of one cluster.
 
-    A nested acquisition uses the connections of the outermost one. The longest of the nested leases applies,
-    and it is renewed if any of them asks for that. After a loss, the count starts again at 1. A warning is
-    logged if several tasks or requests are found to share the holding thread.
+    A nested acquisition uses the connections of the outermost acquisition. The longest nested lease applies,
+    and is renewed if any of the nested locks enables renewal. After the lock is lost, the hold count restarts
+    at 1. A warning is logged if several tasks or requests are found to share the holding thread.
 
-    Redisson differs in these ways. Its holder cannot re-enter through another client. It applies the latest
-    of nested leases, and goes on renewing after the holding thread has ended, although nobody can then
-    release the lock. Its waiters listen to the channel, whereas redbolt prefers ``CLIENT TRACKING``, which
-    also reports a ``DEL``.
+    Redisson behaves differently in these ways:
+
+    - A holder cannot re-enter through another client.
+    - The most recent nested lease applies.
+    - Renewal continues after the holding thread ends, although nobody can then release the lock.
+    - Waiters subscribe to a channel. redbolt prefers ``CLIENT TRACKING``, which also reports a ``DEL``.
 
     Arguments not listed below are those of `Lock`, except ``fence``.
 
     Args:
-        timeout: length of the lease in seconds, rounded up to whole milliseconds. The lease restarts whenever
-            the count changes. None (the default) for 30 seconds, renewed every 10 seconds while the thread
-            that holds the lock is alive (in Redisson, while the client is).
+        timeout: lease duration in seconds, rounded up to whole milliseconds. The lease restarts whenever the
+            hold count changes. None (the default): 30 seconds, renewed every 10 seconds while the holding
+            thread is alive (in Redisson, while the client is alive).
         thread_local: must be True; a reentrant lock always belongs to a thread.
         confirm_reentry: False: a nested acquire and its release are counted in this process, and send
             nothing. The lease must be valid by the local clock. Neither the lease nor ``max_hold`` restarts,
@@ -71,11 +82,11 @@ class ReentrantLock(SyncLock):
 
 
 class FencedLock(ReentrantLock):
-    """A `ReentrantLock` whose property `fence` gives each holder a higher number than all holders before it.
+    """A `ReentrantLock` that gives each holder a strictly increasing fencing number in `fence`.
 
-    Pass the number on with each write, and have the recipient refuse a lower one than it has seen. So a
-    holder that was paused for longer than its lease cannot overwrite the next holder's data. A lock that its
-    holder acquires again keeps its number. The data on the server is that of Redisson's RFencedLock.
+    Send the number with each write, and have the recipient reject numbers below the highest it has seen. A
+    holder that was paused for longer than its lease then cannot overwrite the next holder's data. Re-entering
+    the lock does not change the number. The lock uses the data layout of Redisson's RFencedLock.
 
     The arguments and errors are those of `ReentrantLock`.
 
@@ -86,29 +97,31 @@ class FencedLock(ReentrantLock):
 
 
 class FairLock(ReentrantLock):
-    """A `ReentrantLock` that threads and processes get in the order in which they asked for it.
+    """A `ReentrantLock` that is granted to threads and processes in first-come, first-served order.
 
-    The queue is on the server. A waiter that dies delays the others by 3 seconds at most. One that is paused
-    for more than 1.5 seconds may have to rejoin the queue at the back. The data is that of Redisson's
-    RFairLock. The order holds only if all clients of the name use a fair lock.
+    The queue is stored on the server. A crashed waiter delays the others by at most 3 seconds. A waiter that
+    is paused for more than 1.5 seconds may have to rejoin at the back of the queue. The lock uses the data
+    layout of Redisson's RFairLock. The order is guaranteed only if all clients use a fair lock for this name.
 
     The arguments and errors are those of `ReentrantLock`. The lock is never handed off within the process, so
     ``max_handoffs`` and ``local_queue`` have no effect.
 
-    Each waiter is notified on its own channel, or polls if it may not ``SUBSCRIBE``. In each process or event
-    loop only the first two listen, and the places of the others are confirmed together every 1.5 seconds. So
-    the cost of passing the lock on does not depend on the number of waiters. Several waiters that die
-    together cause no longer a delay than one.
+    Each waiter is notified on its own channel, or polls if ``SUBSCRIBE`` is not permitted. Only the first two
+    waiters in each process or event loop subscribe; the other queue entries are refreshed together every 1.5
+    seconds. The cost of passing the lock on is therefore independent of the number of waiters. If several
+    waiters crash together, their delays do not add up.
     """
 
     _layout_type = FairLayout
 
 
 class ReentrantRedLock(QuorumLock, ReentrantLock):
-    """A `ReentrantLock` on a quorum of independent servers: the thread that holds it can acquire it again,
-    and it survives the loss of a minority. On each server the data is that of Redisson's RLock.
+    """A `ReentrantLock` on a quorum of independent servers.
 
-    It has no manager style, so ``retry_count`` and ``retry_delay`` only cause a warning: use ``retry``.
+    The holding thread can acquire the lock again, and a minority of the servers may fail. Each server uses
+    the data layout of Redisson's RLock.
+
+    There is no manager style, so ``retry_count`` and ``retry_delay`` only log a warning; use ``retry``.
 
     Arguments not listed below are those of `RedLock`, except ``fence``. For ``thread_local`` and
     ``confirm_reentry``, see `ReentrantLock`.

@@ -1,1 +1,1 @@
-"""What all types of locks share: options, layouts on the server, holders, and the algorithms over them."""
+"""Base classes and helpers shared by the public lock types."""

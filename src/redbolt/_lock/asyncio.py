@@ -1,7 +1,7 @@
-"""Locks for tasks: each call that sends a request to a server is awaited.
+"""The base class of asyncio locks. Methods that contact a server must be awaited.
 
-A method acts for the task that calls it, even if another task awaits the result. On Python 3.11,
-`asyncio.wait_for` awaits it in a separate task.
+A method acts on behalf of the calling task, even if another task awaits the result. This matters on Python
+3.11, where `asyncio.wait_for` runs the coroutine in a separate task.
 """
 
 from __future__ import annotations
@@ -64,9 +64,11 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     @property
     def lost(self) -> Lost:
-        """Whether the current lease was lost: ``if lock.lost:`` and ``is_set()`` answer at once,
-        ``await wait(timeout)`` waits for the loss, and ``reason`` is its cause. The object always refers to
-        this lease, also in other tasks and after the next acquire.
+        """An object that reports whether the current lease was lost.
+
+        ``if lock.lost:`` and ``is_set()`` return immediately, ``await wait(timeout)`` waits for a loss, and
+        ``reason`` gives the cause. The object stays bound to this lease, even in other tasks and after the
+        next acquire.
 
         Raises:
             LockNotOwned: another task holds the lock. That task must read this property and pass the object
@@ -82,7 +84,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         token: str | bytes | None = None,
         **unknown: Unpack[NoOptions],
     ) -> Coroutine[Any, Any, bool]:
-        """Acquire the lock for the calling task; to be awaited.
+        """Acquire the lock for the calling task. Must be awaited.
 
         If the call is cancelled, the lock is not held, and no token is left on any node that can be reached.
 
@@ -94,16 +96,16 @@ class AsyncLock(LockBase, AsyncTransactions):
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
             token: the value to store in the key; it must be unique to this acquisition. Default: a random
                 value.
-            unknown: no other arguments are accepted; the error names the right one.
+            unknown: any other keyword argument raises TypeError, with a hint at the equivalent option.
 
         Returns:
-            True if the lock was acquired; False if another holder kept it.
+            True if the lock was acquired; False if another client still holds it.
 
         Raises:
             LockError: the calling task already holds the lock, and the lock is not reentrant.
-            NodesUnavailable: no quorum of nodes could be reached. Raised at once without blocking, else at
-                the end of the waiting time; if that is unlimited, after one lease length.
-            SetupError: waiting does not help: wrong credentials, missing permissions, or no such database.
+            NodesUnavailable: no quorum of nodes could be reached. A non-blocking call raises immediately. A
+                blocking call raises after ``blocking_timeout``, or after one lease duration if that is None.
+            SetupError: a configuration error: wrong credentials, missing permissions, or no such database.
             RuntimeError: the thread that renews leases cannot be started. A fixed lease does not need it.
             ValueError, TypeError: an argument is invalid; nothing was sent.
 
@@ -157,11 +159,10 @@ class AsyncLock(LockBase, AsyncTransactions):
         adopt(self, awaiting(self)[0], lease)
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock; to be awaited. From then on the task does not hold it, even after an error.
+        """Release the lock. Must be awaited. The task no longer holds the lock, even if the call fails.
 
-        If the call is cancelled, the release still reaches the nodes that can be reached; it may also be
-        called again. A reentrant lock is free when it was released as often as it was acquired; until then
-        each release restarts its lease.
+        A cancelled release is still sent to all reachable nodes, and is safe to retry. A reentrant lock needs
+        one release per acquire; each release except the last restarts the lease.
 
         Raises:
             LockNotOwned: the calling task does not hold the lock; nothing was sent.
@@ -184,30 +185,31 @@ class AsyncLock(LockBase, AsyncTransactions):
         return await run_async(begin(self, engine, caller, *arguments), engine)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]:
-        """Extend the lease; to be awaited. A task that the holder has started while holding may do so too.
+        """Extend the lease. Must be awaited.
+
+        A task that the holder started while holding the lock may also call this method.
 
         Args:
             additional_time: seconds to add to the remaining time of the lease.
             replace_ttl: True: set the remaining time to ``additional_time`` instead of adding to it. Default
-                False. A renewed lease is not made shorter than each renewal makes it.
+                False. An automatically renewed lease cannot be set below its configured duration.
 
         Returns:
-            True. After an extension that was not answered (`NodesUnavailable`) or was cancelled, the lease is
-            valid for no longer than that extension asked for, since the nodes may still execute it.
-            So a cancelled call leaves the lease with its previous end or the requested one, whichever is
-            sooner.
+            True. If an earlier extension was cancelled or raised `NodesUnavailable`, the validity is capped
+            at the TTL which that extension requested, since the nodes may still execute it. After a cancelled
+            call, the lease expires at the previous or the requested time, whichever is sooner.
 
         Raises:
             LockNotOwned: the calling task does not hold the lock; nothing was sent.
             LockLost: the lease has ended and cannot be extended.
-            NodesUnavailable: no quorum of nodes answered. The lease ends at its previous end or at the
-                requested one, whichever is sooner.
+            NodesUnavailable: no quorum of nodes replied. The lease expires at the previous or the requested
+                time, whichever is sooner.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         return self._run_operation(_as_holder, extend, additional_time, replace_ttl)
 
     def reacquire(self) -> Coroutine[Any, Any, bool]:
-        """Reset the remaining time of the lease to its full length; to be awaited.
+        """Reset the lease to its full duration. Must be awaited.
 
         Returns:
             True.
@@ -232,14 +234,14 @@ class AsyncLock(LockBase, AsyncTransactions):
 
         Raises:
             NodesUnavailable: too few nodes answered to decide.
-            TypeError: several may hold this type of lock, and the servers do not know them.
+            TypeError: this lock type can have several holders, and the servers do not record who they are.
         """
         self._check_named()
         engine = loop_engine(self._lock_engine)
         return await run_async(find_holder(self, engine), engine)
 
     def owned(self) -> Coroutine[Any, Any, bool]:
-        """Ask the servers whether a quorum of them still has the token of the current lease; to be awaited.
+        """Check whether a quorum of servers still stores the current lease's token. Must be awaited.
 
         Raises:
             NodesUnavailable: too few nodes answered to decide.
@@ -260,7 +262,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         """
         return Guard(self)
 
-    # Python 3.14 looks for the exit first.
+    # Python 3.14 looks up __exit__ before __enter__.
     __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
 
     async def __aenter__(self) -> Self:
@@ -304,13 +306,13 @@ class AsyncLock(LockBase, AsyncTransactions):
             self._report_release_error(problem, error)
 
     def _end_interrupted_block(self, block: Block[Lease], count: int) -> None:
-        """Give up the lease of a task that has ended; see `redbolt._holders.statements`."""
+        """Release a lease that a finished task left behind; see `redbolt._holders.statements`."""
         if block.lease is not None and self._has_cut_hold(block, 1):
             forget_block(self, block)
             undo(self, block.lease, block.lease._engine)
 
     async def _exit_block(self, anchor: object, error: BaseException | None) -> None:
-        """End the block of this anchor."""
+        """Exit the ``async with`` block that ``anchor`` identifies."""
         if self._is_task_destroyed(anchor, error):  # nothing can be awaited
             block = block_of_destroyed_task(self, anchor)
             if block is not None:
@@ -327,8 +329,9 @@ class AsyncLock(LockBase, AsyncTransactions):
             self._report_release_error(problem, error)
 
     def _is_task_destroyed(self, anchor: object, error: BaseException | None) -> bool:
-        """Whether a block ends because its task is being destroyed. The garbage collector may do that while
-        any other task runs.
+        """Whether the block is exiting because its task is being destroyed.
+
+        The garbage collector can destroy a task while any other task is running.
         """
         task = running_task()
         if task is None:
@@ -356,7 +359,7 @@ def _as_holder(
     operation: Callable[..., Operation[bool]],
     *arguments: Any,
 ) -> Operation[bool]:
-    """Extend the caller's lease, or that of the task that has started the caller while it held the lock."""
+    """Run an extension on the caller's lease, or on the lease of the holder that started the caller."""
     return operation(lock, engine, helped_holder(lock, caller) or caller, *arguments)
 
 
@@ -370,15 +373,16 @@ def _is_owner(lock: AsyncLock, engine: Sender, caller: Caller) -> Operation[bool
 
 
 def _closes_coroutine(error: GeneratorExit) -> bool:
-    """Whether the error began in a coroutine, which must not await any more. An asynchronous generator that
-    is closed by ``aclose()`` may still await.
+    """Whether the GeneratorExit was raised in a coroutine, which can then no longer await.
+
+    An asynchronous generator that is closed by ``aclose()`` can still await.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return bool(frames and frames[-1].f_code.co_flags & CO_COROUTINE)
 
 
 async def _result(returned: Any) -> Any:
-    """The result of a method that may be replaced. `mock.patch` makes a plain mock for a plain ``def``."""
+    """Await a result if it is awaitable. `mock.patch` replaces a plain ``def`` with a synchronous mock."""
     return await returned if isawaitable(returned) else returned
 
 
@@ -388,7 +392,7 @@ class Guard(BlockGuard[Lease]):
     def __init__(self, lock: AsyncLock) -> None:
         super().__init__()
         self._lock = lock
-        self._anchor = object()  # not the guard itself, which would keep its task alive
+        self._anchor = object()  # using the guard as the anchor would keep its task alive
 
     def _holds(self) -> bool:
         lease = self._lock.lease
@@ -396,7 +400,7 @@ class Guard(BlockGuard[Lease]):
 
     async def _acquire(self) -> None:
         lock = await AsyncLock.__aenter__(self._lock)
-        block = find_block(lock, self._anchor, lock._current_caller(), True)  # the last one of the task
+        block = find_block(lock, self._anchor, lock._current_caller(), True)  # the task's most recent block
         assert block is not None
         block.anchor = self._anchor
 

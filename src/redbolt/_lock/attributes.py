@@ -1,6 +1,4 @@
-"""Constructor arguments and attributes of a lock: hints for names from other libraries, which attributes may
-be changed, and pickling.
-"""
+"""Lock arguments and attributes: hints for unknown keywords, assignment rules, and pickling."""
 
 from __future__ import annotations
 
@@ -59,15 +57,15 @@ _CHANGEABLE: Final = frozenset(("blocking", "blocking_timeout", "raise_on_releas
 
 
 def misspelt(call: str, name: str, known: Iterable[str]) -> TypeError:
-    """The error for an argument that a function does not have, with a known one that resembles it."""
-    from difflib import get_close_matches  # here: only this error needs it
+    """Return a TypeError for an unknown keyword argument, suggesting a similar name if there is one."""
+    from difflib import get_close_matches  # imported lazily: only needed for this error
 
     hints = [f": did you mean {similar}=?" for similar in get_close_matches(name, known, 1, 0.8)]
     return TypeError(f"{call} got an unexpected keyword argument {name!r}{''.join(hints)}")
 
 
 def unexpected(call: str, names: Iterable[str], known: Iterable[str] = ()) -> TypeError:
-    """The error for arguments that a function does not have, with the option of a lock that is meant."""
+    """Return a TypeError for an unknown keyword argument, suggesting the equivalent redbolt option."""
     name = next(iter(names))
     hint = _HINTS.get(name)
     if call.endswith("acquire()"):
@@ -81,7 +79,7 @@ def unexpected(call: str, names: Iterable[str], known: Iterable[str] = ()) -> Ty
 
 
 def given_client(class_name: str, client: Any, name: object, unknown: dict[str, object]) -> Any:
-    """The client of a constructor, which the locks of redis-py and valkey-py call ``redis`` or ``valkey``.
+    """Return the client argument, also accepting redis-py's ``redis=`` and valkey-py's ``valkey=``.
 
     Raises:
         TypeError: an argument is unknown or missing.
@@ -100,7 +98,7 @@ def given_client(class_name: str, client: Any, name: object, unknown: dict[str, 
 
 
 class _Local:
-    """What redis-py's lock has as ``local``, for reading."""
+    """A read-only equivalent of redis-py's ``Lock.local``."""
 
     __slots__ = ("_lock",)
 
@@ -121,7 +119,7 @@ class _Local:
 
 
 class LocalToken:
-    """The attribute ``local``. It has no ``__set__``, so a subclass may assign its own."""
+    """Descriptor for ``lock.local``. It has no ``__set__``, so subclasses can assign the attribute."""
 
     def __get__(self, lock: object, kind: type | None = None) -> Any:
         return self if lock is None else _Local(lock)
@@ -135,7 +133,7 @@ class _Configurable(RedisLock, Protocol):
 
 
 def set_attribute(lock: _Configurable, name: str, value: object) -> None:
-    """Set an attribute of a lock from outside. It may be one of the user's own.
+    """Validate and set a lock attribute. User-defined attributes are allowed.
 
     Raises:
         AttributeError: the attribute cannot be changed.
@@ -151,7 +149,7 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     if name in _FIXED and "_lock_engine" in vars(lock) and value != getattr(lock, name):
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: create another lock")
 
-    if not hasattr(lock, "_lock_engine"):  # a derived class prepares its arguments
+    if not hasattr(lock, "_lock_engine"):  # a subclass is setting attributes before the base constructor runs
         object.__setattr__(lock, name, value)
     elif name in _CHANGEABLE:
         object.__setattr__(lock, name, _checked(lock, name, value))
@@ -160,7 +158,7 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
 
 
 def _checked(lock: _Configurable, name: str, value: Any) -> object:
-    """The value of an attribute that may be changed, in the form that the constructor gives it."""
+    """Validate and normalize a new value for a mutable option, as the constructor does."""
     if name == "retry":
         return retry_of(value, lock.sleep)
     if name == "blocking_timeout":
@@ -169,13 +167,11 @@ def _checked(lock: _Configurable, name: str, value: Any) -> object:
 
 
 class _MissingError(TypeError, AttributeError):
-    """The error that Python raises for a missing method, with a hint. For `hasattr` the method does not
-    exist.
-    """
+    """A TypeError for an unsupported method. Also an AttributeError, so that `hasattr` returns False."""
 
 
 class UnsupportedMethod:
-    """A special method that a class does not support, with a hint why."""
+    """Descriptor for an unsupported special method. Accessing it raises an error with a hint."""
 
     def __init__(self, hint: str) -> None:
         self._hint = hint
@@ -188,10 +184,10 @@ class UnsupportedMethod:
 
 
 def reduced(lock: _Configurable) -> tuple[Any, ...]:
-    """The pickled or copied form of a lock: its constructor arguments and changed attributes.
+    """Implement ``__reduce__``: save the lock's constructor arguments and modified attributes.
 
     Raises:
-        TypeError: the lock is held, and the copy would not be.
+        TypeError: the lock is held. A copy cannot share the lease.
     """
     if is_held_by_anybody(lock):
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
@@ -207,7 +203,7 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
 
 
 def remade(kind: type[_Configurable], given: Mapping[str, Any], changed: dict[str, Any]) -> _Configurable:
-    """A lock created with these arguments and changed attributes."""
+    """Rebuild a pickled or copied lock from its constructor arguments and modified attributes."""
     lock = kind.__new__(kind)
     lock._base_init(**given)
     for name, value in changed.items():

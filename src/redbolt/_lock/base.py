@@ -1,4 +1,4 @@
-"""The common base of the locks for threads and for tasks: settings, and state that is known locally."""
+"""The base class of sync and asyncio locks: configuration and local state."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ OPTIONS = (
     "engine", "max_handoffs", "local_queue", "waiting", "renew", "max_hold", "restart_grace", "fence",
     "replicas", "replica_timeout", "replica_fsync", "confirm_release", "confirm_reentry",
 )  # fmt: skip
-"""The options of a profile, in the order in which the constructor lists them."""
+"""The options stored in a `Profile`, in constructor order."""
 _PREFIX = OPTIONS.index("prefix")
 _log = logging.getLogger("redbolt")
 _NAMELESS = (
@@ -63,19 +63,22 @@ _NAMELESS = (
 
 
 def with_prefix_of(client: Connected, options: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The options of a lock that was given the result of `connect`."""
+    """Return ``options`` with the key prefix to use for a client that `connect` returned."""
     return *options[:_PREFIX], prefix_for(client, options[_PREFIX]), *options[_PREFIX + 1 :]
 
 
 def _steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
-    """The steps for the engine of a profile. Here mypy checks that the Python module fulfils the protocol."""
+    """Return the acquire and release implementation for the profile's engine.
+
+    The return type makes mypy check that the `steps` module implements `LockSteps`.
+    """
     if profile.engine_kind == "native" and fields.ARE_NATIVE:
         return native.steps_for(profile, layout)
     return steps
 
 
 class LockBase(ABC):
-    """A lock with a lease, on one server unless the constructor of a derived class accepts several."""
+    """Base class for lease-based locks. Uses one server, unless a subclass constructor accepts several."""
 
     name: str | bytes | None
     timeout: float | None
@@ -88,7 +91,7 @@ class LockBase(ABC):
     engine_choice: EngineChoice
     _layout_type: ClassVar[type[Layout]] = StringLayout
     _blocks_threads: ClassVar[bool]
-    _base_init: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
+    _base_init: ClassVar[Callable[..., None]]  # redbolt's constructor, even if __init__ is overridden
     _option_names: ClassVar[tuple[str, ...]] = OPTIONS
     # See `redbolt._operations.lock_object.RedisLock`.
     _lock_profile: Profile
@@ -146,13 +149,13 @@ class LockBase(ABC):
             replica_timeout, replica_fsync, confirm_release, confirm_reentry,
         )  # fmt: skip
 
-        # The native constructor sets up a lock whose nodes and options it has seen before.
+        # Fast path: the native constructor initializes the lock if these nodes and options are cached.
         if engine == "pure" or not native.set_up_known(known, self, (client,), name, options):
             if isinstance(client, Connected):
                 self._warn_of_unused(client, options, blocking_timeout, retry, on_lost)
                 options = with_prefix_of(client, options)
                 client = one_server(client)
-            nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
+            nodes = (as_node(client, self._blocks_threads),)  # only Python code can inspect cluster clients
             if engine == "pure" or not native.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)
 
@@ -169,28 +172,28 @@ class LockBase(ABC):
         retry: Retry | None,
         on_lost: OnLost | None,
     ) -> None:
-        """Warn of the defaults of a factory that the lock has not got as arguments too."""
+        """Warn about defaults given to `connect` that were not also passed to this constructor."""
         if client._options:
             given = dict(zip(self._option_names, options, strict=True))
             given.update(blocking_timeout=blocking_timeout, retry=retry, on_lost=on_lost)
             given["expire_idle"] = vars(self).get("_expire_idle", False)
             if self._layout_type is not StringLayout:
-                given["fence"] = True  # the type decides, so there is nothing to pass
+                given["fence"] = True  # fencing depends on the lock type, not on an argument
             if not self._layout_type.is_reentrant:
                 given["confirm_reentry"] = False  # this default is only meant for reentrant locks
             warn_of_unused(client, type(self), given)
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
-        """Check the arguments of the constructor and set up the lock. Sends nothing."""
+        """Validate the constructor arguments and initialize the lock, without contacting a server."""
         key = self._key_of(options[_PREFIX], name)
         profile = latest_profile(type(self), nodes, options)
         if profile is None:
             profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
             if profile.engine_kind == "native" and native.set_up_known(known, self, nodes, name, options):
-                return  # that has made the template too, so the second lock is as cheap as all later ones
+                return  # the call also cached a template, so the very next lock takes the fast path
 
         attributes = vars(self)
-        if "_lock_profile" in attributes:  # the constructor runs again
+        if "_lock_profile" in attributes:  # __init__ was called again on this object
             attributes["_own_queue"] = None
         attributes.update(profile.attributes)
         attributes["_lock_profile"] = profile
@@ -205,7 +208,7 @@ class LockBase(ABC):
             redirect(self)
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
-        """The key on the servers. ``name`` is what the user has passed, and is checked here."""
+        """Validate the user-supplied ``name``, and return the lock's key on the servers."""
         return key_bytes(prefix, name)
 
     @classmethod
@@ -216,7 +219,7 @@ class LockBase(ABC):
         return profile
 
     def _apply_name(self) -> None:
-        """Set up what a profile cannot share; see `Profile.needs_name`."""
+        """Initialize the attributes that depend on the lock name; see `Profile.needs_name`."""
         profile = self._lock_profile
         key = self._server_key
         kind = self._layout_type
@@ -235,7 +238,7 @@ class LockBase(ABC):
             attributes["_reentry_name"] = profile.servers, key, kind.side
 
     def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:
-        """Check and set the options that often differ from call to call, and so are not in the profile."""
+        """Validate and set the options that vary too often to be cached in the shared profile."""
         attributes = vars(self)
         if blocking_timeout is not None:
             attributes["blocking_timeout"] = seconds(blocking_timeout, "blocking_timeout", zero=True)
@@ -247,12 +250,12 @@ class LockBase(ABC):
                 attributes["_lease_terms"] = Terms(*self._lease_terms)
 
     def _init_arguments(self) -> dict[str, Any]:
-        """The arguments with which `_base_init` creates a copy."""
+        """Return the `_base_init` arguments that recreate this lock."""
         profile = self._lock_profile
         return {**profile.given, "client": profile.nodes[0], "name": self.name, "on_lost": self._on_lost}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-        """How the lock is stored."""
+        """Return the `Layout` that defines how the lock is stored on the servers."""
         return self._layout_type(key, nodes)
 
     @classmethod
@@ -262,12 +265,12 @@ class LockBase(ABC):
 
     @property
     def _lock_spec(self) -> LockSpec:
-        """The arguments of its attempts, for the operations."""
+        """The parameters that operations use to build this lock's requests."""
         layout = self._lock_layout
         profile = self._lock_profile
         fence = related_key(layout.fence, self._server_key) if profile.options.fence else b""
         spec = profile.spec
-        return LockSpec(  # by position, since `_replace` takes three times as long
+        return LockSpec(  # positional arguments, because `_replace` takes three times as long
             self._server_key,
             spec.lease_ms,
             spec.quorum,
@@ -291,7 +294,7 @@ class LockBase(ABC):
 
     @property
     def _wait_queue(self) -> Queue:
-        """The waiters for this lock in this process. It lasts as long as an object that has used it."""
+        """This lock's in-process wait queue. The queue lives as long as any lock object that used it."""
         queue = self._own_queue
         if queue is None:
             queue = self._new_queue(self._lock_profile.options.local_queue)
@@ -299,11 +302,11 @@ class LockBase(ABC):
         return queue
 
     def _keep_queue(self, queue: Queue) -> None:
-        """Keep the queue alive for as long as this object. A subclass may refuse to set attributes."""
+        """Keep a reference to the queue. Bypasses ``__setattr__``, which a subclass may restrict."""
         object.__setattr__(self, "_own_queue", queue)
 
     def _new_queue(self, is_shared: bool = False) -> Queue:
-        """The queue of its name, or one for a single waiter."""
+        """Return the shared wait queue for the lock's name if ``is_shared``, or else a private queue."""
         layout = self._lock_layout
         engine = self._lock_engine
         kinds = (WriterQueue, ReaderQueue) if layout.side else (Queue, SharedQueue)
@@ -317,11 +320,11 @@ class LockBase(ABC):
 
     @abstractmethod
     def _current_caller(self) -> Caller:
-        """The thread or task that is running."""
+        """Return the current thread or task."""
 
     @abstractmethod
     def _loss_of(self, lease: Lease | None) -> Loss:
-        """The object that reports the loss of a lease to a thread or a task."""
+        """Return the sync or asyncio `Loss` object for a lease."""
 
     def __setattr__(self, name: str, value: object) -> None:
         set_attribute(self, name, value)
@@ -342,13 +345,11 @@ class LockBase(ABC):
 
     @property
     def lease(self) -> Lease | None:
-        """The current lease (with ``thread_local``, that of the caller), even if it has expired. None if
-        there is none.
-        """
+        """The current lease, even if expired, or None. With ``thread_local``, each caller has its own."""
         return lease_of_caller(self, self._current_caller())
 
     local = LocalToken()
-    """For code that was written for redis-py: ``lock.local.token`` is the token of `lease`, or None."""
+    """For redis-py compatibility: ``lock.local.token`` is the token of `lease`, or None."""
 
     @property
     def fence(self) -> int | None:
@@ -364,22 +365,25 @@ class LockBase(ABC):
 
     @property
     def waiting(self) -> Waiting:
-        """How `acquire` waits while the lock is taken: "queue" (behind other processes, on the server),
-        "tracking" (the server reports changes of the key), "channel" (the release publishes a message) or
-        "polling". The attribute ``reason`` says why.
+        """The mechanism that `acquire` uses to wait for the lock.
+
+        One of "queue" (processes queue on the server), "tracking" (the server reports changes to the key),
+        "channel" (the release publishes a message) or "polling". The value's ``reason`` attribute explains
+        the choice.
 
         The process at the front of the queue also watches the key, so it shows "tracking". Forcing any
         mechanism but "queue" keeps the lock out of that queue. If the server does not permit a forced
         mechanism, an `acquire` that has to wait raises `SetupError`.
 
-        Unless it polls, a process sends at most two requests a second for a lock that stays taken, however
-        many of its threads wait. Each renewal by the holder causes one more, or three for a read-write lock
-        or a semaphore.
+        Except when polling, a process sends at most two requests per second while the lock remains held,
+        regardless of the number of waiting threads. Each renewal by the holder adds one request, or three for
+        a read-write lock or a semaphore.
 
-        In the queue of a `Lock`, the next thread sends its attempt before the release, which saves a round
-        trip, also for a transaction. The lease then counts from before that attempt was sent. If no release
-        comes within about 0.1 seconds, the thread waits for a message as usual. The user needs ``BZPOPMIN``,
-        and the holder must run redbolt 0.5.0 or later. No attempt is sent early:
+        The next thread in a `Lock`'s queue pipelines its acquire: it sends the command before the holder
+        releases. This saves a round trip, including for transactions. The lease is then measured from just
+        before the command was sent. If the lock is not released within about 0.1 seconds, the thread waits
+        for a notification as usual. This requires the ``BZPOPMIN`` permission, and the holder must run
+        redbolt 0.5.0 or later. The acquire is not pipelined:
 
         - by a task, or by a lock with ``fence``, ``replicas`` or ``restart_grace``;
         - with a lease under 3 seconds, or a node timeout under 1 second;
@@ -390,14 +394,12 @@ class LockBase(ABC):
 
     @property
     def held(self) -> bool:
-        """Whether the current lease is valid, according to the local clock. No server is asked."""
+        """Whether the current lease is valid according to the local clock. Does not contact a server."""
         lease = self.lease
         return lease is not None and lease.held
 
     def left(self) -> float:
-        """Seconds for which the current lease is still valid, according to the local clock; 0.0 if the lock
-        is not held.
-        """
+        """Return the lease's remaining seconds by the local clock, or 0.0 if the lock is not held."""
         lease = self.lease
         return 0.0 if lease is None else lease.left()
 
@@ -423,7 +425,7 @@ class LockBase(ABC):
         return lease
 
     def _node_faults(self) -> dict[str, str]:
-        """The addresses of the nodes that do not answer, each with that as its cause."""
+        """Map the address of each unresponsive node to an error description."""
         away = self._lock_engine.unavailable()
         if not away:
             return {}
@@ -433,7 +435,7 @@ class LockBase(ABC):
             if away >> bit & 1
         }
 
-    # ---- helpers of the methods that send commands ----
+    # ---- helpers for methods that send commands ----
 
     def _acquire_options(
         self,
@@ -443,7 +445,7 @@ class LockBase(ABC):
         token: str | bytes | None = None,
         unknown: Mapping[str, object] | None = None,
     ) -> AcquireOptions:
-        """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
+        """Validate the arguments of `acquire`. Omitted arguments default to the lock's settings."""
         if unknown:
             raise unexpected("acquire()", unknown)
         if not self._server_key:
@@ -464,7 +466,7 @@ class LockBase(ABC):
             raise ValueError(_NAMELESS)
 
     def _check_transactions(self) -> None:
-        """Raise TypeError if the lock has no transactions."""
+        """Raise TypeError if this lock type does not support transactions."""
         if not self._lock_layout.has_transactions:
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
@@ -472,7 +474,7 @@ class LockBase(ABC):
         hand_over(self, lease)
 
     def _refused_by_mock(self, acquire: object) -> None:
-        """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
+        """Raise LockTimeout if `acquire` is mocked, to avoid querying a server for the error details."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._server_key
             raise self._lock_errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
@@ -487,7 +489,7 @@ class LockBase(ABC):
 
         Args:
             block: the block that ends.
-            release: the lock's method, which a derived class may extend. It releases the caller's lease.
+            release: the lock's ``release`` method, possibly overridden. Releases the caller's lease.
             give: releases any other lease, such as that of a block that began in another thread or task.
         """
         if block is not None:
@@ -510,7 +512,7 @@ class LockBase(ABC):
             guard_remaining(self, block.caller)
 
     def _has_cut_hold(self, block: Block[Lease], count: int) -> bool:
-        """Whether the hold is still there with which a block began, as one of so many."""
+        """Whether an interrupted block still holds its lease. ``count`` is the hold count at its start."""
         lease = block.lease
         return (
             lease is not None
@@ -520,7 +522,7 @@ class LockBase(ABC):
         )
 
     def _renewed_lease_ns(self) -> int:
-        """The length of its lease if that is renewed, else 0."""
+        """Return the lease duration if automatic renewal is enabled, otherwise 0."""
         terms = self._lease_terms
         return terms.lease_ms * 1_000_000 if terms.renewed else 0
 
@@ -530,7 +532,7 @@ class LockBase(ABC):
         return self._lock_errors.LockLost(message, key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
-        """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""
+        """Report a failed release after a ``with`` block, without masking the block's own ``error``."""
         if error is not None:
             error.add_note(f"and the lock was not released cleanly: {problem}")
         elif self.raise_on_release_error:

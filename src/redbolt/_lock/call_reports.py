@@ -1,4 +1,4 @@
-"""Turns the outcome of a call of a `Stock` or a `RateLimiter` into an event. Used only with observers."""
+"""Reports `Stock` and `RateLimiter` calls as events. Used only when observers are registered."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redbolt._lock.script_base import ScriptBase
 __all__ = ["CallReport"]
 
 _OUTCOMES: Final[dict[type[Exception], Outcome]] = {
-    errors.OverLimit: "over_limit",  # before its base class
+    errors.OverLimit: "over_limit",  # must precede its base class
     errors.OutOfStock: "out_of_stock",
     errors.OrderMismatch: "mismatch",
     errors.OrderEnded: "ended",
@@ -28,10 +28,10 @@ _OUTCOMES: Final[dict[type[Exception], Outcome]] = {
 
 
 class CallReport:
-    """Reports the ``with`` block as one call.
+    """A context manager that reports its block to observers as one call.
 
     Attributes:
-        outcome: what is reported unless the block raises an exception.
+        outcome: the outcome to report if the block raises no exception.
     """
 
     def __init__(self, source: ScriptBase, call: str) -> None:
@@ -55,7 +55,7 @@ class CallReport:
         faults: dict[str, str] = {}
         if outcome in ("failed", "unknown"):
             faults = lock._node_faults() | getattr(error, "causes", {})
-            # The name of this event becomes a label, and the key of a limiter is often that of a user.
+            # Use the type name: event names become metric labels, and limiter keys often identify users.
             events.notify(events.observers, Event("failed", type_name, type_name, seconds, 0, faults, lock))
 
         name = lock._server_key.decode("utf-8", "backslashreplace")

@@ -1,4 +1,4 @@
-"""Latches and plain semaphores, which are only a number on the server: for threads and for tasks."""
+"""Shared sync and asyncio code for latches and plain semaphores, which are stored as counters."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ __all__ = [
 ]  # fmt: skip
 
 _LEASE = 30.0
-"""Nobody holds such a lock, so its lease only limits how long a wait outlasts an outage of the server."""
+"""Counters have no holder, so this lease only limits how long a waiter tolerates a server outage."""
 
 
 class CounterBase(GuardsOptions):
-    """An object that is only a number on the server: its constructor, and the lock that waits for it."""
+    """Base class for server-side counters. An internal lock object implements the waiting."""
 
     _lock_type: type[LockBase]
     _set_up_mark = "_lock"
@@ -66,13 +66,13 @@ class CounterBase(GuardsOptions):
 
 
 def _temporary_lease(lock: LockBase) -> Lease:
-    """A lease for one call. It belongs to a copy of the caller, so the real one holds nothing afterwards."""
+    """Return a lease for one call, owned by a copy of the caller so that the real caller holds nothing."""
     caller = lock._current_caller()
     return new_lease(lock, type(caller)(caller.source, caller.life), True)
 
 
 def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:
-    """Wait until the count is zero. Returns whether it is."""
+    """Wait for the count to reach zero. Return False on timeout."""
     lease = _temporary_lease(latch)
     try:
         return (yield from acquire(Acquisition(latch, engine, lease, options)))
@@ -81,7 +81,7 @@ def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) ->
 
 
 def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
-    """Set the count if there is none. Returns whether it was set."""
+    """Set the count unless it is already set. Return whether this call set it."""
     count = whole(count, "count")
     if not 0 < count < 1 << 63:
         raise ValueError(f"count must be above 0, not {count}")
@@ -89,20 +89,20 @@ def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
 
 
 def count_down(latch: LockBase, engine: Sender) -> Operation[int]:
-    """Lower the count by one. Returns what is left."""
+    """Decrement the count, and return the new value."""
     return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"down", b""))
 
 
 def read_count(latch: LockBase, engine: Sender) -> Operation[int]:
-    """The count."""
+    """Return the current count."""
     return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"get", b""))
 
 
 def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, count: int) -> Operation[bool]:
-    """Take some permits, and wait until there are so many. Returns whether the caller has them."""
+    """Acquire ``count`` permits, waiting until enough are available. Return whether they were acquired."""
     spec = semaphore._lock_spec
     lease = _temporary_lease(semaphore)
-    if count != 1:  # in the server's queue, it would block waiters that need fewer permits
+    if count != 1:  # bypass the server queue, to avoid blocking waiters that need fewer permits
         spec = spec._replace(extra=(b"%d" % check_permits(count),), has_queue=False)
 
     try:
@@ -118,21 +118,21 @@ def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, c
 
 
 def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Operation[bool]:
-    """Set the number of permits if there is none. Returns whether it was set."""
+    """Set the number of permits unless it is already set. Return whether this call set it."""
     number = b"%d" % check_permits(permits)
     return bool((yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"set", number)))
 
 
 def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[int]:
-    """Give permits back, or add new ones. Returns how many are free."""
+    """Release or add permits, and return the number of available permits."""
     number = b"%d" % check_permits(count)
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
-    if free == count:  # there were none, so others may wait. Nobody knows for how long these were held
+    if free == count:  # no permits were available, so there may be waiters; the hold time is unknown
         *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
         count_turns(semaphore, 1, max(ended_ns, now_ns() - STREAK_NS // STREAK_TURNS))
     return free
 
 
 def read_permits(semaphore: LockBase, engine: Sender) -> Operation[int]:
-    """How many permits are free."""
+    """Return the number of available permits."""
     return (yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"get", b""))

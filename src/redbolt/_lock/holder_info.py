@@ -1,4 +1,4 @@
-"""Pickles of earlier versions name this class by this module."""
+"""Re-exports `Holder`, because pickles from earlier versions import it from this module."""
 
 from redbolt._holders.labels import Holder
 

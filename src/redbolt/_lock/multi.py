@@ -1,8 +1,8 @@
-"""Several locks that are acquired together, for threads and for tasks.
+"""The base class of the sync and asyncio `MultiLock`.
 
-Plain locks on one server, in a cluster in one slot, are acquired and released by one command if all of them
-are free. Otherwise they are acquired one after the other, in an order that is the same everywhere, so that
-two callers never wait for each other.
+Plain locks on the same server (or cluster slot) are acquired and released with a single command if all of
+them are free. Otherwise they are acquired one at a time, in a globally consistent order that prevents
+deadlocks.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = ["MultiBase"]
 
 L = TypeVar("L", bound=LockBase)
 
-_FRESH_NS = 100_000_000  # a grant is fresh for this long, but for at most 1 % of its lease
+_FRESH_NS = 100_000_000  # newer grants are not rechecked; capped at 1% of the lease
 _log = logging.getLogger("redbolt")
 _RAISES_FOR_ALL = (
     "raise_on_release_error=False has no effect in a MultiLock unless all of its locks have it: give it to"
@@ -47,10 +47,10 @@ _ONE_NODE_TIMEOUT = (
 
 
 class MultiBase(MultiLockBase[L]):
-    """Several locks on Redis or Valkey as one; see `MultiLockBase`.
+    """Combines several Redis or Valkey locks into one lock; see `MultiLockBase`.
 
     Attributes:
-        groups: the indexes of the locks, those of one server together.
+        groups: the lock indexes, grouped by server.
     """
 
     __slots__ = ("groups",)
@@ -59,8 +59,8 @@ class MultiBase(MultiLockBase[L]):
     _acquire_or_raise: Callable[..., Any]
 
     def _arrange_locks(self, locks: Sequence[L | Iterable[L]]) -> None:
-        # Locks with one profile and one engine are one group, in the order of their keys. That saves the
-        # row "MultiLock of three" of the meter their `_lock_id`.
+        # Fast path: locks that share a profile and an engine form one group, sorted by key. This avoids
+        # calling `_lock_id` (see "MultiLock of three" in the instruction-count benchmark).
         by_key: dict[bytes, L] = {}
         first = None
         for lock in locks:
@@ -106,7 +106,7 @@ class MultiBase(MultiLockBase[L]):
         acquire: Callable[[int, bool | None, float | None], Any],
         release: Callable[[int], Any],
     ) -> Calls:
-        """Acquire locks that one command has not got; see `Operations`."""
+        """Acquire the locks when a single command could not acquire them all; see `Operations`."""
         locks = self.locks
         groups = self.groups
 
@@ -119,7 +119,7 @@ class MultiBase(MultiLockBase[L]):
         return acquire_all(locks, groups, operations, limits)
 
     def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
-        """Release locks that one command has not released."""
+        """Release the locks when a single command could not release them all."""
         groups = self.groups
         at_once = partial(self._at_once, release_at_once, caller) if len(groups) > 1 else None
         return release_all(groups, at_once, release)
@@ -127,7 +127,7 @@ class MultiBase(MultiLockBase[L]):
     def _for_transaction(
         self, blocking: bool | None, timeout: Seconds | None
     ) -> tuple[Any, Callable[[], Any]]:
-        """The locks of a transaction, and what acquires them or raises.
+        """Return the locks for a transaction, and a function that acquires them or raises an error.
 
         Raises:
             TypeError, ValueError: one script cannot commit for all of the locks.
@@ -156,7 +156,7 @@ class MultiBase(MultiLockBase[L]):
         return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))
 
     def _timeout_calls(self, caller: Caller) -> Calls:
-        """Raise the LockTimeout of a ``with`` statement, which says who holds the lock that stayed taken."""
+        """Raise LockTimeout for a ``with`` statement, naming the holder of the unavailable lock."""
         refusal = None
         if (refused := refused_among(self.locks)) is not None:
             engine = caller.sender(refused._lock_engine)
@@ -183,15 +183,16 @@ class MultiBase(MultiLockBase[L]):
 
 
 def _is_kept(lock: LockBase, caller: Caller) -> bool:
-    """Whether the caller has not lost what it has just acquired. A mocked acquire leaves no lease."""
+    """Whether the caller still holds a lock that it just acquired. A mocked acquire creates no lease."""
     lease = lease_of(lock, caller)
-    # Without `thread_local`, another holder may have come and gone.
+    # Without `thread_local`, another caller may have acquired and released the lock in the meantime.
     return lock.thread_local if lease is None else is_held_by(caller, lease)
 
 
 def _refresh(lock: LockBase, engine: Sender, caller: Caller, age_ns: int) -> Operation[bool]:
-    """Have the servers confirm a lock that was granted ``age_ns`` ago, and restart its lease, unless the
-    grant is fresh. Return whether the caller still holds it.
+    """Return whether the caller still holds a lock that was granted ``age_ns`` ago.
+
+    Unless the grant is recent, verify it on the servers and restart a fixed lease.
     """
     lease = lease_of(lock, caller)
     lease_ms = lock._lease_terms.lease_ms

@@ -1,10 +1,11 @@
-"""Acquires and releases the plain locks of a multi-lock by one command, for threads and for tasks.
+"""Acquires and releases a multi-lock's plain locks with a single command, for threads and asyncio.
 
-`take_at_once` and `release_at_once` are the operations. A thread calls their parts itself and sends the
-command in between, which saves it the driver (the row "MultiLock of three" of the meter).
+The entry points are `take_at_once` and `release_at_once`. Sync code calls their helpers and sends the command
+directly, which avoids the generator overhead (see "MultiLock of three" in the instruction-count benchmark).
 
-A sharding proxy, such as twemproxy, may keep the names on different servers, so the keys are read back in the
-same round trip. If one belongs elsewhere, the process stops using the single command with that proxy.
+A sharding proxy, such as twemproxy, may route the keys to different servers, so they are read back in the
+same round trip. If a key belongs to another server, the process stops using the single command with that
+proxy.
 """
 
 from __future__ import annotations
@@ -40,22 +41,22 @@ __all__ = [
 ]  # fmt: skip
 
 Pairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
-"""Locks, each with its lease."""
+"""A sequence of (lock, lease) pairs."""
 
 _LEASE_SETTINGS = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
-# GETRANGE key 0 255, as it is sent. No token is longer; a long value of another program is not read whole.
+# Packed GETRANGE key 0 255. The range covers any token, and avoids reading all of a large unrelated value.
 _READ_TOKEN = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
-_sharded: set[weakref.ref[Engine]] = set()  # their server is a proxy that spreads keys
+_sharded: set[weakref.ref[Engine]] = set()  # engines that are connected to a sharding proxy
 
 
-# ---- taking ----
+# ---- acquiring ----
 
 
 def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
-    """Acquire plain locks with one engine by one command, if all of them are free and nobody waits for them.
+    """Acquire plain locks that share an engine with a single command, if all are uncontended.
 
-    False: that is impossible, one is not free, or the grant has expired before the caller could go on;
-    nothing is held then.
+    Return False, with no lock held, if the locks cannot be combined, one of them is unavailable, or the grant
+    expired before the caller resumed.
     """
     pairs = [(lock, lock._lock_steps.new_lease(lock, caller)) for lock in locks]
     attempt = attempt_for_all(pairs, engine)
@@ -76,12 +77,13 @@ def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> O
 
 
 def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
-    """The arguments of one attempt for these new leases. None unless all are of plain locks with equal
-    settings, which the caller does not hold and nobody awaits. Nothing is changed.
+    """Return the arguments of a single attempt that acquires all leases. Has no side effects.
 
-    A sharding proxy looks like one server, but runs a script where its first key belongs. So the other keys
-    are read back in the same round trip, each by a command of its own, and the grant counts only if all have
-    the token.
+    Return None unless all locks are plain, have equal settings, have no waiters, and are not already held by
+    the caller.
+
+    A sharding proxy looks like one server, but routes a script by its first key. Each of the other keys is
+    therefore read back with a pipelined command, and the grant counts only if all keys contain the token.
     """
     first = pairs[0][0]
     profile = first._lock_profile
@@ -115,14 +117,14 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
 
 
 def _is_alike(profile: Profile, plain: Profile) -> bool:
-    """Whether one command can acquire the locks of a profile together with those of a plain one."""
+    """Whether locks with these two profiles can be acquired with a single command."""
     if not profile.is_plain or profile.options.fence:
         return False
     return _LEASE_SETTINGS(profile.spec) == _LEASE_SETTINGS(plain.spec)
 
 
 def _is_awaited(lock: LockBase, lease: Lease) -> bool:
-    """Whether others wait for a lock, in this process or in the queue on the server."""
+    """Whether the lock has waiters, in this process or in the server-side queue."""
     queue = lock._lock_steps.queue_of(lease)
     return queue is not None and bool(queue.waiters or queue.is_hot(now_ns()))
 
@@ -133,8 +135,9 @@ def _settings_for(lease_ms: int, drift_ns: int, node_timeout_ns: int) -> Setting
 
 
 def hold_all(pairs: Pairs, votes: Votes) -> bool:
-    """Make the leases of a granted attempt their caller's. False if `give_back` has to follow instead,
-    because the grant has expired or the server is a sharding proxy.
+    """Register the leases of a granted attempt as held by the caller.
+
+    Return False if the grant expired or the server is a sharding proxy. The caller must then run `give_back`.
     """
     server = pairs[0][1]._engine
     if server.slot is None:
@@ -154,7 +157,7 @@ def hold_all(pairs: Pairs, votes: Votes) -> bool:
 
 
 def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
-    """Delete the keys of a grant that does not count."""
+    """Delete the keys of a grant that `hold_all` rejected."""
     votes, key, _, settings, others = attempt
     arguments = (votes.token, *others)
     yield Request(
@@ -163,7 +166,7 @@ def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
 
 
 def undo_attempt(pairs: Pairs, attempt: AttemptArguments, sender: Sender) -> None:
-    """Give up what an attempt has obtained, after an error or an interrupt at any point."""
+    """Release anything that an attempt acquired. Safe after an error or an interrupt at any point."""
     votes, key, _, _, others = attempt
     for lock, lease in pairs:
         undo(lock, lease, sender)
@@ -171,11 +174,11 @@ def undo_attempt(pairs: Pairs, attempt: AttemptArguments, sender: Sender) -> Non
         sender.undo(key, votes.token, votes.maybe_written, MULTI_RELEASE, others)
 
 
-# ---- giving back ----
+# ---- releasing ----
 
 
 def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
-    """Release locks that one command has acquired by one command. False: each has to be released alone.
+    """Release jointly acquired locks with a single command. Return False if each needs its own release.
 
     Raises:
         LockLost, ReleaseUnconfirmed: see `go_on_releasing`.
@@ -201,7 +204,10 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
 
 
 def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
-    """The caller's leases, if all are valid, have one token, and belong to no open block. Else none."""
+    """Return the caller's (lock, lease) pairs if they can be released together, or else an empty tuple.
+
+    All leases must be valid, share one token, and not belong to an open ``with`` block.
+    """
     if not 1 < len(locks) <= MAX_AT_ONCE:
         return ()
 
@@ -221,8 +227,10 @@ def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
 
 
 def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RequestFields | None:
-    """Begin the release of all leases, and return the arguments of the request that deletes their keys. If
-    one needs more than that, take it back for the others, and return None. `end_releases` has to follow.
+    """Begin releasing all leases, and return the arguments of the request that deletes their keys.
+
+    If any lease needs more than a simple delete, cancel the releases already begun and return None. The
+    caller must call `end_releases` afterwards.
     """
     profile = pairs[0][0]._lock_profile
     if not profile.options.confirm_release:
@@ -245,7 +253,7 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RequestFields 
 
 
 def end_releases(pairs: Pairs, votes: Votes) -> None:
-    """End the leases if the server has answered that request. Else keep them for another release."""
+    """End the leases if the server confirmed the delete request. Otherwise keep them for a retry."""
     if votes.verdict != GRANTED:
         for lock, lease in pairs:
             interrupt_release(lock, lease)
@@ -260,11 +268,11 @@ def end_releases(pairs: Pairs, votes: Votes) -> None:
 def go_on_releasing(
     pairs: Pairs, engine: Sender, votes: Votes, report: ReleaseReport | None
 ) -> Operation[bool]:
-    """Judge and report the result of that request. False: each lock has to be released alone.
+    """Evaluate and report the delete request's result. Return False if each lock needs its own release.
 
     Raises:
-        LockLost: one of them was lost. All are released.
-        ReleaseUnconfirmed: the command got no answer, and one of them may have been lost or still be there.
+        LockLost: one of the locks was lost. All locks are released.
+        ReleaseUnconfirmed: the command got no reply, and a lock may have been lost or may still be held.
     """
     if votes.verdict != GRANTED:
         if is_only_queued(engine, votes):
@@ -289,7 +297,7 @@ def _lost_error(pairs: Pairs) -> LockLost:
 
 
 def _release_again(pairs: Pairs, engine: Sender) -> Operation[None]:
-    """Release each lock alone after the command for all has failed, and raise the first error."""
+    """Release each lock separately after the combined release failed, and raise the first error."""
     problems: list[LockError] = []
     for lock, lease in reversed(pairs):
         report = ReleaseReport([(lock, lease)]) if events.observers else None

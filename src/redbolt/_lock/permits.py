@@ -1,4 +1,4 @@
-"""What the semaphores for threads and for tasks have in common."""
+"""Code shared by the sync and asyncio semaphores."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ __all__ = ["PermitLock", "check_permits", "count_permits"]
 
 _PERMITS_LIMIT = 1 << 31
 _TOTAL_SCRIPT = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
-# Names that differ only in an id are checked once for all, so that the others stay fast.
+# Names that differ only in an id share one check of the permit total, to avoid a query for each name.
 _ID = re.compile(rb"\d[0-9a-f-]*")
 _log = logging.getLogger("redbolt")
 
 
 def check_permits(permits: int) -> int:
-    """Check how many permits there are to be."""
+    """Validate and return a number of permits."""
     permits = whole(permits, "permits")
     if not 1 <= permits < _PERMITS_LIMIT:
         raise ValueError(f"permits must be from 1 to {_PERMITS_LIMIT - 1}, not {permits}")
@@ -44,7 +44,7 @@ def check_permits(permits: int) -> int:
 
 @lru_cache(maxsize=1024)
 def _totals_seen(host: str, port: int, db: int, key: bytes, permits: int) -> set[int]:
-    """The totals that the server has reported to this process. Callers add to the set."""
+    """Return the cached set of permit totals that the server reported. Callers add to the set."""
     return set()
 
 
@@ -85,7 +85,7 @@ class _CheckedLayout(PermitLayout):
 
 
 class PermitLock(LockBase):
-    """A lock that as many may hold at once as there are permits."""
+    """A lock that allows up to ``permits`` concurrent holders."""
 
     permits: int
     _expire_idle: bool
@@ -110,7 +110,7 @@ class PermitLock(LockBase):
     _base_init = __init__
 
     def _init_arguments(self) -> dict[str, Any]:
-        optional = {"expire_idle": True} if self._expire_idle else {}  # older versions can unpickle the rest
+        optional = {"expire_idle": True} if self._expire_idle else {}  # omit the default, for old versions
         return {**super()._init_arguments(), "permits": self.permits, **optional}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
@@ -120,6 +120,6 @@ class PermitLock(LockBase):
 def count_permits(
     lock: LockBase, engine: Sender, caller: Caller, permits: int | None = None
 ) -> Operation[int]:
-    """Return how many permits are free. If ``permits`` is given, first set the total to that."""
+    """Return the number of available permits, after setting the total to ``permits`` if given."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
     return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))

@@ -1,4 +1,4 @@
-"""The base of the read-write locks for threads and for tasks."""
+"""The base class of the sync and asyncio read-write locks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ W = TypeVar("W", bound=LockBase)
 
 
 class ReadWriteBase(Generic[R, W]):
-    """Creates both sides with the same arguments."""
+    """Creates the read lock and the write lock with the same arguments."""
 
     __slots__ = ("__weakref__", "read", "write")
 

@@ -1,5 +1,15 @@
-"""The base of locks on a quorum of servers: the constructor, and the manager style, in which each call names
-the lock.
+"""The base class of quorum locks: the constructor, and the manager style, where each call names the lock.
+
+The Redlock algorithm is implemented in:
+
+- Quorum and validity rules: ``_redis/quorum.py`` (native engine: ``_core/quorum.pxi``).
+- Writing to all nodes and undoing failed attempts: ``_pure/engine.py`` (native: ``_core/request.pxi``).
+- Release: ``_operations/steps.py`` (native: ``_core/steps.pxi``).
+- Retrying after a split vote, for both engines: ``_waiting/split_vote.py``.
+- Restoring a lost key after an extension, for both engines: ``_operations/restore.py``.
+- Manager-style calls, for both engines: ``_operations/by_key.py``.
+
+``docs/internals/how-it-works.md`` maps each step to its function and test.
 """
 
 from __future__ import annotations
@@ -40,10 +50,10 @@ _RETRY_DELAY: Final[float] = MANAGER_DEFAULTS["retry_delay"]
 class Grant(dict[str, Any]):
     """The result of `RedLock.lock`: a dictionary that is true if the lock was granted.
 
-    Its keys:
+    Keys:
         validity: whether the lock was granted.
         token: the token for `RedLock.unlock` and `RedLock.extend`; None if the lock was not granted.
-        validity_ms: milliseconds for which the lock is valid, less the clock drift; 0 if it was not granted.
+        validity_ms: remaining validity in milliseconds, minus the clock drift margin; 0 if not granted.
         servers: how many servers had granted the lock when the quorum was reached; 0 if it was not granted.
     """
 
@@ -52,7 +62,7 @@ class Grant(dict[str, Any]):
 
 
 def grant(votes: Votes | None) -> Grant:
-    """The result of `RedLock.lock` for the votes that have granted the lock, or for None."""
+    """Build the result of `RedLock.lock`. ``votes`` is None if the lock was not granted."""
     if votes is None:
         return Grant(validity=False, token=None, validity_ms=0, servers=0)
     left_ms = max(0, votes.valid_until_ns - now_ns()) // 1_000_000
@@ -125,7 +135,7 @@ class QuorumLock(LockBase):
             warn_in_named_style(self._lock_profile)
 
     def _base_init(self, **given: Any) -> None:
-        # The pickles of earlier versions have the defaults as if the user had passed them.
+        # Pickles from earlier versions store default values as if the user had passed them.
         QuorumLock.__init__(self, **_without_defaults(given))
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
@@ -159,7 +169,7 @@ class QuorumLock(LockBase):
         return {**arguments, "clients": self._lock_profile.nodes}
 
     def transaction(self, *keys: Any, **options: Any) -> NoReturn:
-        """Raise TypeError: only a lock on one server has transactions."""
+        """Raise TypeError: only single-server locks support transactions."""
         self._check_transactions()
 
     def _check_transactions(self) -> NoReturn:
@@ -169,7 +179,7 @@ class QuorumLock(LockBase):
         )
 
     def _resource_spec(self, resource: str | bytes, ttl_ms: int) -> LockSpec:
-        """Check the arguments of `RedLock.lock`, and warn of the options that it does not follow."""
+        """Validate the arguments of `RedLock.lock`, and warn about options that the method ignores."""
         if (
             self._manager_ignores
             or not (self.blocking and self.raise_on_release_error)
@@ -181,7 +191,7 @@ class QuorumLock(LockBase):
         return self._by_key.spec_for(resource, self._checked_ttl(ttl_ms))
 
     def _warn_of_ignored(self) -> None:
-        """Add the options that may differ within a profile to `_manager_ignores`, and warn of all."""
+        """Warn about options that the manager style ignores: `_manager_ignores` plus per-lock options."""
         may_wait = self._manager_retry.count != 1
         has_both_styles = self.name and self._lock_profile.given["retry_count"] is not _RETRY_COUNT
         is_ignored = {
@@ -218,7 +228,7 @@ def is_resource(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
 
 
 def _without_defaults(arguments: dict[str, Any]) -> dict[str, Any]:
-    """The arguments of a constructor, less those of the manager style that equal their defaults."""
+    """Return the constructor arguments, omitting manager-style options that equal their defaults."""
     return {
         name: value
         for name, value in arguments.items()

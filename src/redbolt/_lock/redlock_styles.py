@@ -1,4 +1,4 @@
-"""Warnings for the options of a lock on a quorum that only one of its two styles can follow."""
+"""Warnings for `RedLock` options that apply only to the manager style, or only to a named lock."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MANAGER_DEFAULTS: Final[Mapping[str, Any]] = {
     "retry_count": DefaultCount(3),
     "retry_delay": DefaultDelay(0.2),
 }
-"""The options that only the manager style has."""
+"""Defaults of the options that apply only to the manager style."""
 
 _ATTEMPTS: Final = "replace it with retry_count= and retry_delay="
 _WITH_NAME: Final = "give the RedLock a name, and use a with statement or acquire()"
@@ -27,9 +27,9 @@ _ADVICE: Final = {
 
 
 def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
-    """The options of a profile that ask for something that the manager style does not do.
+    """Return the options that are set in the profile but ignored by the manager style.
 
-    ``timeout`` is not among them, since each call replaces it by its ``ttl_ms``.
+    ``timeout`` is not included, since each call overrides it with ``ttl_ms``.
     """
     given = profile.given
     options = profile.options
@@ -46,13 +46,13 @@ def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
 
 
 def warn_in_manager_style(names: Iterable[str]) -> None:
-    """Warn that `RedLock.lock` does not follow these options."""
+    """Warn that `RedLock.lock` ignores these options."""
     for name in names:
         warn_once(f"{name} has no effect on RedLock.lock() and unlock(): {_ADVICE.get(name, _WITH_NAME)}")
 
 
 def warn_in_named_style(profile: Profile) -> None:
-    """Warn of the options of the manager style that a lock with a name was given."""
+    """Warn about manager-style options that were passed to a named lock."""
     for name, default in MANAGER_DEFAULTS.items():
         if profile.given[name] is not default:
             warn_once(

@@ -1,4 +1,4 @@
-"""The context manager of `Lock.resume`. Only its start differs from a ``with`` on the lock itself."""
+"""The context manager returned by `Lock.resume`. It differs from ``with lock:`` only on entry."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LockT = TypeVar("LockT", bound=SyncLock)
 
 
 def resume_options(lock: LockBase, token: str | bytes | None) -> ResumeOptions:
-    """Check the argument of ``resume``."""
+    """Validate the token passed to ``resume``, and return the acquire options."""
     if token is None:
         raise TypeError(
             f"cannot resume lock {quoted(lock._server_key)}: the token is None. Locker.acquire() returns that"
@@ -32,20 +32,20 @@ def resume_options(lock: LockBase, token: str | bytes | None) -> ResumeOptions:
 
 
 def keep_resume_of_mixin(subclass: Any, ours: Any) -> None:
-    """Let a subclass keep a ``resume`` that it inherits from a base class behind ``ours``."""
+    """Avoid shadowing the ``resume`` method of a mixin that comes after ``ours`` in the subclass's MRO."""
     first, *others = [base for base in subclass.__mro__ if "resume" in vars(base)]
     if first is ours and others:
         subclass.resume = vars(others[0])["resume"]
 
 
 class Resumed(WarnsIfUnentered, Generic[LockT]):
-    """The block of a thread that takes over a lock. ``as`` gives the lock."""
+    """A context manager that takes over a lock for the current thread, and returns the lock on entry."""
 
     _unentered = "resume", "the token was not checked and the lock is not held", "with lock.resume(token)"
 
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
-        self._when_freed = NO_WARNING  # an invalid token raises instead
+        self._when_freed = NO_WARNING  # suppress the "never entered" warning if validation raises
         self._options = resume_options(lock, token)
         del self._when_freed
 

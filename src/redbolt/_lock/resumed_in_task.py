@@ -1,4 +1,4 @@
-"""The context manager of `resume` for tasks; see `redbolt._lock.resumed`."""
+"""The asyncio context manager returned by `resume`; see `redbolt._lock.resumed`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LockT = TypeVar("LockT", bound=AsyncLock)
 
 
 class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
-    """The block of a task that takes over a lock. ``as`` gives the lock."""
+    """A context manager that takes over a lock for the current task, and returns the lock on entry."""
 
     _unentered = (
         "resume",
@@ -36,7 +36,7 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
 
     def __init__(self, lock: LockT, token: str | bytes) -> None:
         self._lock = lock
-        self._when_freed = NO_WARNING  # an invalid token raises instead
+        self._when_freed = NO_WARNING  # suppress the "never entered" warning if validation raises
         self._options = resume_options(lock, token)
         del self._when_freed
 

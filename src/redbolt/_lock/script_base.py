@@ -1,4 +1,4 @@
-"""The base of `Stock` and `RateLimiter`, whose calls are one script each, and hold no lock."""
+"""The base class of `Stock` and `RateLimiter`. Each call runs one script, without holding a lock."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ __all__ = ["ScriptBase"]
 
 
 class ScriptBase(GuardsOptions):
-    """Keeps the server and the options in a lock that is never acquired. So they are checked, pickled and
-    redirected in tests like those of any lock.
+    """Stores the server and options in an internal lock that is never acquired.
+
+    This reuses the lock's validation, pickling and redirection to test servers.
     """
 
     _lock_type: ClassVar[type[LockBase]]

@@ -1,4 +1,4 @@
-"""Sends a script of a `Stock` or a `RateLimiter` until the server answers, and judges the faults."""
+"""Runs a `Stock` or `RateLimiter` script with retries, and classifies failures."""
 
 from __future__ import annotations
 
@@ -27,25 +27,26 @@ from redbolt.errors import quoted
 __all__ = ["RECEIPT_MS", "ScriptCall", "ask", "unknown_outcome"]
 
 RECEIPT_MS: Final = 600_000
-"""How long the server keeps the receipt of a change."""
+"""How long the server keeps a write's receipt, the stored result that makes retries idempotent."""
 
-_RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
+_RESOLVE_NS: Final = 10_000_000_000  # how long to retry while the outcome is unknown
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
 
-# Before Redis 7.0, the script engine puts its own text before the code. Only a first write gets these errors.
+# Before Redis 7.0, script errors have a prefix before the error code. Only a script's first write can fail
+# with these codes.
 _FIRST_WRITE_REJECTED: Final = r"^ERR Error running script .* -(READONLY|NOREPLICAS|MISCONF) "
 
 
 class ScriptCall(NamedTuple):
-    """A script that may be sent again.
+    """A script call that is safe to retry.
 
     Attributes:
-        command, key, arguments: what is sent.
-        changes: whether its outcome matters also if the answer is lost.
-        reader: packs the command that reads an answer that is too long for a vote. The script says LONG then.
-        heading: how the reply to that begins, if it belongs to this call.
-        is_long: whether the reader is a pipelined command from the start.
+        command, key, arguments: the request to send.
+        changes: whether the outcome must be determined even if the reply is lost.
+        reader: packs the command that fetches a result too long for `Votes`. The script then returns LONG.
+        heading: the prefix that identifies the reader's reply as belonging to this call.
+        is_long: whether to pipeline the reader with the first attempt.
     """
 
     command: Command
@@ -66,18 +67,18 @@ def ask(
     *,
     fails_fast: bool = False,
 ) -> Operation[str]:
-    """Return the answer of a script.
+    """Run a script, retrying if necessary, and return its result.
 
     Args:
-        engine, spec: who sends it, and with which options.
-        name: what errors call the stock or the limiter.
-        call: the script.
-        first: the votes of a copy that was sent already, without the reader.
-        fails_fast: whether an outage is reported at once. A connection that was lost is still tried again.
+        engine, spec: the engine that sends the script, and the request options.
+        name: the name of the stock or limiter, for error messages.
+        call: the script call.
+        first: the votes of an attempt that was already sent, without the reader.
+        fails_fast: whether to report an outage immediately. A dropped connection is still retried.
 
     Raises:
-        NodesUnavailable, SetupError: the script was not executed, or that does not matter.
-        OutcomeUnknown: it may have been executed, or too few replicas have confirmed that it was.
+        NodesUnavailable, SetupError: the script was not executed, or ``call.changes`` is false.
+        OutcomeUnknown: the script may have been executed, or too few replicas acknowledged it.
     """
     command, key, arguments, changes, reader, heading, is_long = call
     waits = changes and bool(spec.confirmation)
@@ -102,7 +103,7 @@ def ask(
             is_long = True
         else:
             copies.add_failed(votes, waits)
-            waits = waits and not copies.shortfall  # that hides the answer, which comes without the replicas
+            waits = waits and not copies.shortfall  # a failed WAIT hides the result, so retry without it
         yield Sleep(copies.next_try_ns(votes))
         votes = None
 
@@ -119,7 +120,10 @@ def unknown_outcome(
 
 
 def _answer_in(votes: Votes, heading: bytes, has_reader: bool) -> str | None:
-    """The answer of this call. Behind a proxy, the reader can run before the script and find an older one."""
+    """Return this call's result, or None if it is not available.
+
+    Behind a proxy, the reader can run before the script and return the result of an earlier call.
+    """
     if votes.verdict != GRANTED:
         return None
     text = votes.outcomes()[0][1]
@@ -133,15 +137,15 @@ def _answer_in(votes: Votes, heading: bytes, has_reader: bool) -> str | None:
 
 
 class _Copies:
-    """What the copies of a call that brought no answer tell about it.
+    """Tracks the failed attempts of a script call, to decide whether the script may have run.
 
-    As for a commit, an error proves that nothing was written only if the server itself has turned down each
-    copy, and there are at least two: the script of the second would have found the receipt of the first.
-    A refusal may come from the middle of the script, from the wait for replicas, or from a proxy. So it
-    leaves the call in doubt until a later copy is refused in the same words.
+    As with a commit, errors prove that nothing was written only if the server itself rejected every attempt,
+    and there were at least two: the second attempt would have found the first attempt's receipt. A single
+    rejection may come from the middle of the script, from the wait for replicas, or from a proxy. The outcome
+    is therefore unknown until a retry fails with the same error message.
 
     Attributes:
-        shortfall: why the replicas have not confirmed the call, or empty.
+        shortfall: the error message if too few replicas acknowledged the call; otherwise empty.
     """
 
     def __init__(
@@ -165,7 +169,7 @@ class _Copies:
         self._pause_ns = _PAUSE_NS
 
     def add_unread(self, votes: Votes, had_reader: bool) -> None:
-        """The script has run, and its long answer was not read."""
+        """Record an attempt in which the script ran, but its long result was not fetched."""
         self._count += 1
         self._may_have_run = True
         reply = votes.replies()[0][0] if had_reader else None
@@ -176,12 +180,12 @@ class _Copies:
             self._refusals += 1
 
     def add_failed(self, votes: Votes, has_waited: bool) -> None:
-        """A copy has ended with a fault. ``has_waited``: it was to be confirmed by replicas."""
+        """Record a failed attempt. ``has_waited`` is true if it required replica acknowledgement."""
         self._count += 1
         self._reader_error = ""
         text = votes.outcomes()[0][1]
         if re.match(REDIRECTION, text):
-            self._count += 1  # the engine of a cluster has sent further copies
+            self._count += 1  # the cluster engine already retried
             discovery = self._engine.nodes[0].discovery
             has_waited_for_slot = discovery is not None and discovery.is_cluster and "CLUSTERDOWN" not in text
             self._patience_ns = 0 if has_waited_for_slot else max(self._patience_ns, MOVE_NS)
@@ -202,7 +206,7 @@ class _Copies:
             self._may_have_run = True
 
     def next_try_ns(self, votes: Votes) -> int:
-        """When to send the next copy. Raises the error of the call if there is to be none."""
+        """Return the time of the next retry, or raise the final error if the call should not be retried."""
         is_in_doubt = self._changes and (self._may_have_run or self._lacks_proof)
         is_full = _lacks_memory(self._last_refusal)
         if self._refusals > 1 and not is_in_doubt and not is_full:
@@ -239,26 +243,28 @@ class _Copies:
 
 
 def _lacks_memory(error: str) -> bool:
-    return error.startswith("OOM ") or " -OOM " in error  # the second in a script, before Redis 7.0
+    return error.startswith("OOM ") or " -OOM " in error  # scripts use the second form before Redis 7.0
 
 
 def _is_final(error: str) -> bool:
-    """Whether the server has refused a script before its first write, and would do so again."""
+    """Whether the server rejected the script before its first write, and would also reject a retry."""
     meaning = meaning_of(error.encode())
     is_of_script = meaning == Meaning.UNKNOWN and "script:" in error
     return is_refusal(error.encode()) or meaning == Meaning.OTHER_TYPE or is_of_script
 
 
 def _may_refuse_wait(error: str) -> bool:
-    """Whether an error may be a refusal of the WAIT behind a script. That needs no memory, and a refusal of
-    EVALSHA concerns the script, whose next copy has to wait for the replicas too.
+    """Whether the error may come from the WAIT that follows the script.
+
+    OOM errors are excluded, because WAIT needs no memory. EVALSHA errors concern the script itself, so the
+    retry must still wait for the replicas.
     """
     return is_refusal(error.encode()) and "OOM " not in error and "evalsha" not in error.lower()
 
 
 def _is_turned_down(error: str, has_waited: bool) -> bool:
-    """Whether the server itself says that it has not run a script, in its present state."""
+    """Whether the error proves that the server did not run the script because of its current state."""
     if has_waited and error.startswith("BUSY"):
-        return False  # it may be the reply to the WAIT
+        return False  # BUSY may be the reply to WAIT rather than to the script
     is_unknown_script = error.startswith("NOSCRIPT")
     return is_unknown_script or rejects(error.encode()) or re.match(_FIRST_WRITE_REJECTED, error) is not None

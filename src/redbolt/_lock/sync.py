@@ -1,4 +1,4 @@
-"""Locks for threads: each call blocks until its result is known."""
+"""The base class of sync locks. Each call blocks the thread until its result is known."""
 
 from __future__ import annotations
 
@@ -47,9 +47,10 @@ class SyncLock(LockBase, SyncTransactions):
 
     @property
     def lost(self) -> Lost:
-        """Whether the current lease was lost: ``if lock.lost:`` and ``is_set()`` answer at once,
-        ``wait(timeout)`` blocks, and ``reason`` says why. The object keeps referring to this lease, also in
-        other threads and after the next acquire.
+        """An object that reports whether the current lease was lost.
+
+        ``if lock.lost:`` and ``is_set()`` return immediately, ``wait(timeout)`` blocks, and ``reason`` gives
+        the cause. The object stays bound to this lease, even in other threads and after the next acquire.
 
         Raises:
             LockNotOwned: another thread holds the lock. Read this property there, and pass the object on.
@@ -66,12 +67,12 @@ class SyncLock(LockBase, SyncTransactions):
     ) -> bool:
         """Acquire the lock.
 
-        A waiting thread receives an exception from another thread, such as a time limit of Dramatiq or RQ,
-        within a second. A request to a frozen server must time out first, which takes up to 3 seconds by
-        default. If the key holds data instead of a lock, the waiter logs a warning.
+        An exception injected by another thread, such as a Dramatiq or RQ job timeout, interrupts the wait
+        within a second. A request to an unresponsive server must time out first, which takes up to 3 seconds
+        by default. If the key contains data instead of a lock, the waiter logs a warning.
 
-        If an outage lasts longer than a second, the logger ``redbolt`` gets a warning with the cause for each
-        server, at most once a minute for each lock.
+        If an outage lasts longer than a second, a warning with each server's error is sent to the ``redbolt``
+        logger, at most once a minute per lock.
 
         Args:
             sleep, blocking, blocking_timeout: as in the constructor, for this call.
@@ -84,9 +85,8 @@ class SyncLock(LockBase, SyncTransactions):
 
         Raises:
             LockError: the caller holds the lock already, and the lock is not reentrant.
-            NodesUnavailable: no quorum of nodes could be reached. A call that does not block raises it at
-                once. A blocking call raises it after ``blocking_timeout``, or after one lease length if it
-                has no time limit.
+            NodesUnavailable: no quorum of nodes could be reached. A non-blocking call raises immediately. A
+                blocking call raises after ``blocking_timeout``, or after one lease duration if that is None.
             SetupError: there is a problem that waiting cannot solve, such as wrong credentials, missing
                 permissions or a database that does not exist.
             RuntimeError: the thread that renews leases cannot be started. A fixed lease does not need it.
@@ -114,7 +114,7 @@ class SyncLock(LockBase, SyncTransactions):
     def adopt(self, lease: Lease) -> None:
         """Become the holder of a lease that another thread or task has handed over (`Lease.hand_over`).
 
-        The lease may come from another lock object, or from the class of the same name for tasks.
+        The lease may come from another lock object, including one of the equivalent asyncio class.
 
         Args:
             lease: a lease of a lock with the same nodes, name and class.
@@ -127,22 +127,21 @@ class SyncLock(LockBase, SyncTransactions):
         adopt(self, calling_thread(), lease)
 
     def release(self) -> None:
-        """Release the lock. It no longer counts as held from the moment of the call, whatever the outcome.
+        """Release the lock. The caller stops holding it immediately, even if the call fails.
 
-        A reentrant lock is free when it was released as often as it was acquired. Until then, each release
-        restarts its lease.
+        A reentrant lock needs one release per acquire. Each release except the last restarts the lease.
 
         With ``confirm_release=False``, the call does not wait for the reply:
 
-        - A failed release is repeated in the background. The reply to a repeated release shows no loss.
-        - A release that is pending at exit is sent first, also in a child of ``multiprocessing``. It is
-          written before the call returns if a connection is idle. Otherwise the key may stay until its lease
-          ends if the process is frozen or calls ``os._exit`` right afterwards.
-        - An acquire in the same process waits for a pending release of its name, for at most
-          ``node_timeout``. Other processes may find the lock taken for one more trip to the server.
-        - The caller still waits in a cluster, where the reply may redirect it. It also waits if it has waited
-          for the lock or others of its process do, for an inner hold of a reentrant lock, for the commit of a
-          transaction, for `once`, and if 1,024 releases are pending.
+        - A failed release is retried in the background. A retry cannot detect that the lock was lost.
+        - Pending releases are sent before the process exits, including in a ``multiprocessing`` child. If a
+          connection is idle, the release is written before the call returns. If none is idle, and the process
+          freezes or calls ``os._exit`` right afterwards, the key may remain until its lease expires.
+        - An acquire in the same process waits up to ``node_timeout`` for a pending release of the same lock.
+          Other processes may see the lock as held until the release reaches the server.
+        - The call still waits in a cluster, where the reply may be a redirect. It also waits if the caller
+          had to wait for the lock, if this process has other waiters, or if 1,024 releases are pending.
+          Nested releases of a reentrant lock, transaction commits and `once` wait too.
 
         Raises:
             LockNotOwned: the caller does not hold the lock; nothing was sent.
@@ -155,16 +154,17 @@ class SyncLock(LockBase, SyncTransactions):
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
 
-        This call and `reacquire` can go beyond ``max_hold``. The lock is then lost at the new end.
+        This method and `reacquire` can extend the lease beyond ``max_hold``. The lock is then lost at the new
+        expiry time.
 
         Args:
             additional_time: seconds to add to the remaining time of the lease.
             replace_ttl: True: set the remaining time to these seconds instead of adding them. Default False.
-                A lease that is renewed cannot be made shorter than its full length.
+                An automatically renewed lease cannot be set below its configured duration.
 
         Returns:
-            True. If an earlier extension raised `NodesUnavailable`, the lease does not become longer than
-            that extension would have made it, since the nodes may still execute it.
+            True. If an earlier extension raised `NodesUnavailable`, the validity is capped at the TTL which
+            that extension requested, since the nodes may still execute it.
 
         Raises:
             LockNotOwned: the caller does not hold the lock; nothing was sent.
@@ -177,7 +177,7 @@ class SyncLock(LockBase, SyncTransactions):
         return run(extend(self, engine, calling_thread(), additional_time, replace_ttl), engine)
 
     def reacquire(self) -> bool:
-        """Set the remaining time of the lease to its full length again.
+        """Reset the lease to its full duration.
 
         Returns:
             True.
@@ -199,8 +199,9 @@ class SyncLock(LockBase, SyncTransactions):
         return run(is_locked(self, engine), engine)
 
     def holder(self) -> Holder | None:
-        """Ask the servers who holds the lock: which process on which host, where in its code, since when and
-        for how much longer. None if it is free.
+        """Ask the servers who holds the lock. Return None if the lock is free.
+
+        The result gives the holder's process, host, code location, acquire time and remaining lease time.
 
         Raises:
             NodesUnavailable: too few nodes answered to decide.
@@ -249,7 +250,7 @@ class SyncLock(LockBase, SyncTransactions):
             guard_remaining(self, calling_thread())
             raise
 
-    # Python 3.14 looks for the exit first.
+    # Python 3.14 looks up __aexit__ before __aenter__.
     __aenter__ = __aexit__ = UnsupportedMethod(
         "this lock blocks its thread; for 'async with', use the class of the same name in redbolt.asyncio"
     )
@@ -259,7 +260,7 @@ class SyncLock(LockBase, SyncTransactions):
         make_calls(self._end_calls(block, self.release, partial(self._lock_steps.release_lease, self)))
 
     def _end_interrupted_block(self, block: Block[Lease], count: int) -> None:
-        """Do what an interrupt has kept ``__exit__`` from; see `redbolt._holders.statements`."""
+        """Finish the cleanup of an interrupted ``__exit__``; see `redbolt._holders.statements`."""
         if (
             block.anchor is not None
             and block in self._open_blocks
@@ -268,7 +269,7 @@ class SyncLock(LockBase, SyncTransactions):
             self._end_block(block)
         elif block.lease is not None and self._has_cut_hold(block, count):
             forget_block(self, block)
-            if block.lease.release_unknown:  # its delete may not have been sent
+            if block.lease.release_unknown:  # the delete command may not have been sent
                 undo(self, block.lease, block.lease._engine)
             else:
                 self._lock_steps.release_lease(self, block.lease)

@@ -1,4 +1,4 @@
-"""The methods ``transaction`` and ``update``, of a lock and of several locks as one."""
+"""Mixins that add ``transaction`` and ``update`` to locks and multi-locks."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ T = TypeVar("T")
 
 @cache
 def _module(name: str) -> Any:
-    """A module of transactions. It is loaded when it is first needed, since most programs do not need it."""
+    """Import a transaction module lazily, since most programs do not use transactions."""
     return import_module(f"redbolt._transaction.{name}")
 
 
 class SyncTransactions:
-    """For threads."""
+    """Transaction methods for sync locks."""
 
     __slots__ = ()
 
@@ -53,7 +53,7 @@ class SyncTransactions:
         blocking_timeout: Seconds | None = None,
         decode: bool | None = None,
     ) -> SyncTransaction:
-        """Return a transaction, in whose ``with`` block you read and write the data that the lock guards.
+        """Return a context manager for reading and writing the data that the lock protects.
 
             with lock.transaction("stock:42") as tx:
                 if (left := int(tx["stock:42"])) > 0:
@@ -64,17 +64,17 @@ class SyncTransactions:
         lock is still held. If the block raises an exception, nothing is written. See `redbolt.Transaction`.
 
         The block begins after the previous holder's commit is confirmed, with a full lease and fresh values.
-        While several processes wait, a third request joins the queue on the server.
+        When several processes are waiting, a third request is needed to join the server-side queue.
 
         With a `ReentrantLock`, the transaction must be the outermost block. The locks of a `MultiLock` must
         be `Lock` or `ReentrantLock` objects.
 
         Args:
-            keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
-                the server of the lock, and in a cluster in its slot.
+            keys: the data to read: keys of string values, or `redbolt.Field` or `redbolt.Member` objects. All
+                keys must be on the lock's server and, in a cluster, in the lock's slot.
             blocking, blocking_timeout: as in the constructor, for this transaction.
-            decode: True: values are read as text in UTF-8. Default: as bytes. If you leave it out with a
-                client that has ``decode_responses=True``, one warning is logged.
+            decode: True: decode values as UTF-8. Default: return bytes. If omitted for a client with
+                ``decode_responses=True``, a warning is logged once.
 
         Raises:
             LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, for the same reasons as
@@ -83,8 +83,8 @@ class SyncTransactions:
             TransactionConflict: the block read and wrote a key, and that key was changed meanwhile; nothing
                 was written.
             TransactionError: the server refused the data; nothing was written.
-            ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
-                or it was written, and fewer replicas than ``replicas`` have confirmed that.
+            ReleaseUnconfirmed: the server did not reply, so the data may or may not have been written; or the
+                data was written, but too few replicas acknowledged it.
             ValueError, TypeError: an argument is invalid, this type of lock has no transactions, or the locks
                 of a `MultiLock` are not on one server or in one slot. Nothing was sent.
         """
@@ -126,27 +126,27 @@ class SyncTransactions:
 
             left = lock.update(sell, "stock:42")
 
-        The holder of the lock runs the functions of the threads that wait in this process, and commits them
-        together; a function that calls ``tx.run`` runs alone. If a key has changed meanwhile, the functions
-        run again with fresh values.
+        The lock holder runs the functions of the waiting threads in this process, and commits them as a
+        batch. A function that calls ``tx.run`` is not batched. If a key changes before the commit, the
+        functions are retried with fresh values.
 
         Up to 128 functions share a commit, in order of arrival. Their locks must have the same options, and
-        their callers must all be threads, or all be tasks of one event loop. A lock with a fence and a
-        `MultiLock` share no commits. The size limits apply to each function separately, and
-        `ReleaseUnconfirmed` is raised only for the callers whose writes were in the unconfirmed commit.
+        their callers must all be threads, or all be tasks of one event loop. Fenced locks and `MultiLock` do
+        not batch commits. The size limits apply to each function separately, and `ReleaseUnconfirmed` is
+        raised only for callers whose writes were in the unconfirmed commit.
 
         Args:
-            function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run
-                more than once, and in another thread. If it raises an exception, none of its changes are
-                written. It can read only ``keys``, and sees its own caller's context variables.
+            function: called with a `redbolt.Transaction`. Must be short and have no other side effects, since
+                it may run more than once, and in another thread. If the function raises an exception, none of
+                its changes are written. It can read only ``keys``, and sees its caller's context variables.
             keys, blocking, blocking_timeout, decode: as for `transaction`.
 
         Returns:
-            The result of the function, after the server has confirmed all that it has read and written.
+            The function's return value, once the server has confirmed the function's reads and writes.
 
         Raises:
-            Exception: what the function has raised, and the errors of `transaction`.
-            TransactionConflict: a key has changed in each of 64 runs.
+            Exception: any exception from the function, and the errors of `transaction`.
+            TransactionConflict: all 64 attempts conflicted with a concurrent change to a key.
             TypeError: the function is a coroutine function.
         """
         module = _module("sync")
@@ -157,7 +157,7 @@ class SyncTransactions:
 
 
 class AsyncTransactions:
-    """For tasks."""
+    """Transaction methods for asyncio locks."""
 
     __slots__ = ()
 
@@ -183,7 +183,7 @@ class AsyncTransactions:
         blocking_timeout: Seconds | None = None,
         decode: bool | None = None,
     ) -> AsyncTransaction:
-        """Return a transaction: data that the lock guards, for an ``async with`` block.
+        """Return an async context manager for reading and writing the data that the lock protects.
 
             async with lock.transaction("stock:42") as tx:
                 if (left := int(tx["stock:42"])) > 0:
@@ -221,8 +221,9 @@ class AsyncTransactions:
         blocking_timeout: Seconds | None = None,
         decode: bool | None = None,
     ) -> Coroutine[Any, Any, T]:
-        """Run a plain function as a transaction, and return its result; to be awaited. The arguments and
-        errors are those of `redbolt.Lock.update`.
+        """Run a non-async function as a transaction, and return its result. Must be awaited.
+
+        The arguments and errors are those of `redbolt.Lock.update`.
 
             left = await lock.update(sell, "stock:42")
         """

@@ -1,4 +1,4 @@
-"""Locks on plain keys for tasks: `Lock` on one node, `RedLock` on a quorum of several."""
+"""Asyncio locks on plain keys: `Lock` on one node, `RedLock` on a quorum of nodes."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ class Lock(AsyncLock):
 
         asyncio.run(main())
 
-    Commands that are issued in the same iteration of the event loop are sent together. While the loop is
-    blocked, leases are still renewed, but after about a second its waiting tasks lose their places to other
-    threads and loops. If a signal handler raises an exception at the very end of a block, the lock is given
-    up when the task ends.
+    Commands issued in the same event loop iteration are sent together. While the loop is blocked, leases are
+    still renewed, but after about a second the loop's waiting tasks lose their queue positions to other
+    threads and loops. If a signal handler raises an exception just as a block exits, the lock is released
+    when the task ends.
 
     Arguments not listed below are those of `redbolt.Lock`.
 
     Args:
-        client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a client of redis-py or valkey-py,
-            for threads or asyncio, whose settings are copied, or a `Node`.
+        client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a sync or asyncio redis-py or
+            valkey-py client whose settings are copied, or a `Node`.
         thread_local: True (the default): a lease belongs to the task that acquired it, and no other task
             can release it. False: the object has one current lease, which any task may release.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
-            Renewal ends with the release, with the lock object, with the task that holds the lock (if
-            ``thread_local``), and with the process.
+            Renewal stops when the lock is released, the lock object is garbage collected, the holding task
+            ends (if ``thread_local``), or the process exits.
         on_lost: called once as ``on_lost(lease, reason)``, in the event loop, when a lease is lost while it
             is held; may be a coroutine function. Default none.
 
@@ -92,7 +92,7 @@ class RedLock(QuorumLock, Lock):
             ttl_ms: length of the lease in milliseconds.
 
         Returns:
-            A mapping that says in ``validity`` whether it was granted; see `Grant`.
+            A dictionary that is true if the lock was granted; see `Grant`.
 
         Raises:
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
@@ -132,7 +132,10 @@ class RedLock(QuorumLock, Lock):
     def extend(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> Coroutine[Any, Any, bool]: ...
 
     def extend(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, bool]:
-        """Extend the lease of this object, as `Lock.extend`, or in the manager style the lease with a token.
+        """Extend this lock's lease like `Lock.extend`, or a resource's lease in the manager style.
+
+        In the manager style, the call waits for slower servers, and restores the key on a minority of servers
+        that lost it; see `redbolt.RedLock.extend`.
 
         Args:
             additional_time, replace_ttl: as for `Lock.extend`.

@@ -75,7 +75,10 @@ class Locker(Keys):
         return await run_async(self._by_key.release(engine, key, token), engine)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
-        """Set the remaining time of the lease on a key.
+        """Set the remaining TTL of the lock on a key.
+
+        Like `redbolt.Locker.extend`, the call waits for slower servers, and restores the key on a minority of
+        servers that lost it.
 
         Args:
             key: name of the lock.

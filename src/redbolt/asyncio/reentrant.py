@@ -1,4 +1,4 @@
-"""A lock that its holder may acquire again, for tasks."""
+"""Reentrant locks for asyncio."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 
 
 class ReentrantLock(AsyncLock):
-    """A mutual exclusion lock on one server. The task that holds it may acquire it again, also with another
-    object of the same server and name. The key has Redisson's layout; see `redbolt.ReentrantLock`.
+    """A reentrant mutual exclusion lock on one server, for asyncio.
+
+    The holding task can acquire the lock again, even through another lock object with the same server and
+    name. The lock uses Redisson's data layout; see `redbolt.ReentrantLock`.
 
     Arguments not listed below are those of `Lock`, except ``fence``.
 
     Args:
-        timeout: length of the lease in seconds, which restarts whenever the hold count changes; rounded up to
-            whole milliseconds. None (the default) for 30 seconds, renewed every third of that while the
-            task that holds it lives.
-        thread_local: only True: a reentrant lock always belongs to a task.
+        timeout: lease duration in seconds, rounded up to whole milliseconds. The lease restarts whenever the
+            hold count changes. None (the default): 30 seconds, renewed every 10 seconds while the holding
+            task is alive.
+        thread_local: must be True; a reentrant lock always belongs to a task.
         confirm_reentry: as for `redbolt.ReentrantLock`.
 
     Raises:
@@ -37,8 +39,9 @@ class ReentrantLock(AsyncLock):
     hold_count = hold_count
 
     def force_unlock(self) -> Coroutine[Any, Any, bool]:
-        """Release the lock, whichever client holds it, and wake its waiters; to be awaited. The holder is not
-        notified.
+        """Release the lock regardless of its holder, and wake the waiters. Must be awaited.
+
+        The holder is not notified.
 
         Returns:
             Whether the lock was held. A key of another type is not changed.
@@ -50,24 +53,22 @@ class ReentrantLock(AsyncLock):
 
 
 class FencedLock(ReentrantLock):
-    """A `ReentrantLock` whose property `fence` gives each holder a higher number than all holders before it;
-    see `redbolt.FencedLock`.
-    """
+    """A `ReentrantLock` that gives each holder an increasing fencing number; see `redbolt.FencedLock`."""
 
     _layout_type = FencedLayout
 
 
 class FairLock(ReentrantLock):
-    """A `ReentrantLock` that tasks and processes get in the order in which they asked for it; see
-    `redbolt.FairLock`.
-    """
+    """A `ReentrantLock` that is granted in first-come, first-served order; see `redbolt.FairLock`."""
 
     _layout_type = FairLayout
 
 
 class ReentrantRedLock(QuorumLock, ReentrantLock):
-    """A `ReentrantLock` on a quorum of independent servers: the task that holds it can acquire it again, and
-    it survives the loss of a minority. On each server the data is that of Redisson's RLock.
+    """A `ReentrantLock` on a quorum of independent servers.
+
+    The holding task can acquire the lock again, and a minority of the servers may fail. Each server uses the
+    data layout of Redisson's RLock.
 
     Arguments not listed below are those of `RedLock`, except ``fence``. For ``thread_local`` and
     ``confirm_reentry``, see `ReentrantLock`.
