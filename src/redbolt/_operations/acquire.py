@@ -1,5 +1,5 @@
-"""Acquires a lock after the first attempt: re-enters it, or waits for it. Refuses a wait that would
-deadlock.
+"""Continues an acquire after the first attempt, by re-entering the lock or waiting for it. Rejects a wait
+that would deadlock.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _SOON: Final = 0.5  # a holder may wait for its own lease if it ends within this
 
 
 class _Start(Enum):
-    """The outcome of the phase of an acquire that comes before any waiting."""
+    """The outcome of an acquire's initial phase, before any waiting."""
 
     ACQUIRED = auto()
     REFUSED = auto()
@@ -55,7 +55,8 @@ class _Start(Enum):
 
 
 def acquire(acquisition: Acquisition) -> Operation[bool]:
-    """Continue an acquire: re-enter the lock, or wait in the queue. With a fence, have a quorum agree on it.
+    """Continue an acquire: re-enter the lock or wait in the queue. If fencing is enabled, also store the
+    fencing number on a quorum.
 
     Returns:
         True if the lock was acquired, and its lease is valid. False if another client still holds it.
@@ -103,9 +104,9 @@ class _Acquire:
         "_write_lease",
     )  # fmt: skip
 
-    # `_start` sets these, each time that the caller needs a grant.
-    _first: Votes | None  # the votes of the attempt before the waiting; None if none was sent
-    _write_lease: Lease | None  # set if the caller holds the write side, and asks for the read side
+    # `_start` sets these attributes each time the caller needs a new grant.
+    _first: Votes | None  # the votes of the initial attempt; None if it was not sent
+    _write_lease: Lease | None  # set if the caller holds the write lock and requests the read lock
     _queue: Queue | None  # the waiters of this process; None if nobody has waited
     _spec: LockSpec
     _new_token: Callable[[], bytes] | None  # makes tokens with the caller's label, if it has one
@@ -124,7 +125,7 @@ class _Acquire:
         self._may_join = blocking and retry.count is None and (timeout is None or timeout > MIN_QUEUE_WAIT)
 
     def run(self) -> Operation[bool]:
-        """Acquire the lock. If the lease expires before it is used, do so again while there is time."""
+        """Acquire the lock. If the lease expires before the caller can use it, retry until the timeout."""
         lock = self._lock
         lease = self._lease
         first = lease._votes
@@ -141,7 +142,7 @@ class _Acquire:
                     return False
                 if start is _Start.MUST_WAIT and not (yield from self._wait()):
                     return False
-            if not lease.value:  # the caller has entered again, with the lease that it had
+            if not lease.value:  # the caller re-entered the lock with its existing lease
                 return True
 
             if not lease.fence_agreed:
@@ -151,19 +152,20 @@ class _Acquire:
 
             give_up(lock, lease, self._engine, self._given_spec)
             if isinstance(lock._lock_layout, OnceLayout) and may_repeat_job:
-                may_repeat_job = False  # other hosts have left the job to this one, so it has a second chance
+                # Retry once, because other hosts skipped the job while this host held the lock.
+                may_repeat_job = False
                 lock._lock_layout.began_ns = now_ns()
             elif not self._has_time() or self._was_run_by_holder():
                 return False
 
     def resume(self) -> Operation[bool]:
-        """Take over the lock that has the token of the options."""
+        """Take over the lock that is held with ``options.token``."""
         token = self._options.token
         assert token is not None
         return (yield from exchange(self._lock, self._engine, self._lease, token)) and (yield from self.run())
 
     def run_from(self, place: QueuePlace) -> Operation[bool]:
-        """Acquire the lock for a caller that has already joined the queues at this place."""
+        """Acquire the lock for a caller that already has the queue entries in ``place``."""
         self._first = None
         self._write_lease = None
         self._queue = self._lock._own_queue
@@ -171,10 +173,10 @@ class _Acquire:
         self._new_token = place.waiter.new_token
         return (yield from self._wait(place)) and (yield from self.run())
 
-    # ---- before the waiting ----
+    # ---- before waiting ----
 
     def _start(self) -> Operation[_Start]:
-        """Try what needs no place in a queue: re-enter the lock, or make one attempt."""
+        """Try to acquire without queueing: re-enter the lock, or make one attempt."""
         lock = self._lock
         lease = self._lease
         options = self._options
@@ -193,7 +195,8 @@ class _Acquire:
         previous = None if holds_many else lock._lock_steps.lease_of(lock, lease._caller)
         self._queue = lock._lock_steps.queue_of(lease)
         self._spec = self._given_spec or lock._lock_spec
-        if write_lease is not None:  # only a token that names the write lease is granted beside it
+        # During a write, a read is granted only if its token names the write lease.
+        if write_lease is not None:
             self._spec = self._spec._replace(new_token=partial(layout.token_beside, write_lease.value))
             self._first = first = None
 
@@ -209,14 +212,15 @@ class _Acquire:
         if first is None:
             if write_lease is None and not self._may_join and not (yield from self._yield_briefly()):
                 return _Start.REFUSED
-            # A writer goes first in any case: the others wait for it to stop writing.
+            # The holder of the write lock always skips the queue, because the other waiters are waiting for
+            # it.
             if (write_lease is not None or self._may_try_at_once()) and (yield from self._attempt()):
                 return _Start.ACQUIRED
 
         return _Start.MUST_WAIT if options.blocking else (yield from self._end_without_waiting())
 
     def _end_without_waiting(self) -> Operation[_Start]:
-        """End a non-blocking acquire whose attempt has failed. After a split vote, retry it first."""
+        """Finish a non-blocking acquire whose attempt failed. Retry first if the vote was split."""
         if self._first is not None and (
             yield from settle_split(self._engine, self._spec, self._first, self._retry, self._options.token)
         ):
@@ -241,7 +245,7 @@ class _Acquire:
         return self._first
 
     def _reenter(self, previous: Lease) -> Operation[bool]:
-        """Add a hold to the lease that the caller has. False if that lease turns out to be lost."""
+        """Add a hold to the caller's existing lease. Return False if the lease turns out to be lost."""
         if not (yield from acquire_again(self._lock, self._engine, previous, self._options)):
             return False
         if not self._lease._is_of_block:
@@ -249,8 +253,8 @@ class _Acquire:
         return True
 
     def _yield_briefly(self) -> Operation[bool]:
-        """After a streak of turns, let other processes go before a caller that joins no queue. Return False
-        if the caller has to give up.
+        """Yield to other processes after a streak of turns, for a caller that does not join the server-side
+        queue. Return False if the caller must give up.
         """
         queue = self._queue
         if queue is None or queue.waiters or not has_yielded(queue, self._started_ns):
@@ -258,7 +262,7 @@ class _Acquire:
         waiting = self._lock._lock_profile.options.waiting
         retry, blocking, timeout, _ = self._options
         if not (yield from let_others_go_first(self._engine, queue, self._spec, waiting)):
-            if not blocking or retry.count is None:  # it has one node timeout in all
+            if not blocking or retry.count is None:  # the yield and the attempt share one node timeout
                 limit_ns = self._spec.node_timeout_ns
                 spent_ns = min(now_ns() - self._started_ns, longest_ns(limit_ns) // 2)
                 self._spec = self._spec._replace(node_timeout_ns=shortened_ns(limit_ns, spent_ns))
@@ -304,10 +308,10 @@ class _Acquire:
             self._queue.clear_contention()
         return True
 
-    # ---- the waiting ----
+    # ---- waiting ----
 
     def _wait(self, place: QueuePlace | None = None) -> Operation[bool]:
-        """Wait for a turn in the queue of this process; for a fair lock, in that on the server."""
+        """Wait in the in-process queue or, for a fair lock, in the server-side queue."""
         lock = self._lock
         lease = self._lease
         caller = lease._caller
@@ -346,7 +350,7 @@ class _Acquire:
 
     def _new_waiter(self) -> Waiter:
         settings = self._lock._lock_profile.options
-        # Neither a fence nor the confirmation of replicas comes with a hand-off.
+        # A hand-off provides neither a fencing number nor replica confirmation.
         needs_more = settings.fence or settings.replicas or self._lock._lock_layout.reads
         accepts_handoff = self._options.token is None and not needs_more
         return Waiter(self._spec, self._engine, accepts_handoff, self._pipelined, self._new_token)
@@ -354,7 +358,7 @@ class _Acquire:
     # ---- after a grant ----
 
     def _agree_on_fence(self) -> Operation[None]:
-        """Get a fence that a quorum knows."""
+        """Ensure that the lease has a fencing number that is stored on a quorum."""
         lock = self._lock
         lease = self._lease
         if is_of_slot(lock._lock_engine):
@@ -363,7 +367,7 @@ class _Acquire:
             yield from agree(self._engine, lock._lock_spec, lease.fence or 0)
 
     def _has_time(self) -> bool:
-        """Whether the acquire may start again. A caller with a limited number of tries has used them up."""
+        """Whether the acquire may restart. A retry limit, if set, counts as exhausted."""
         retry, blocking, timeout, _ = self._options
         if not blocking or retry.count is not None:
             return False
@@ -450,10 +454,10 @@ def _refuse_wait_for_own_transaction(lock: RedisLock, caller: Caller) -> None:
 
 
 def _own_write_lease(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lease | None:
-    """Return the caller's write lease if it now asks for the read side of the same lock, or else None.
+    """Return the caller's write lease if the caller is requesting the matching read lock, or else None.
 
     Raises:
-        LockError: the caller reads, and would wait for itself to write.
+        LockError: the caller holds the read lock, so waiting for the write lock would deadlock.
     """
     servers = lock._lock_profile.servers
     layout = lock._lock_layout

@@ -1,4 +1,4 @@
-"""The arguments of an acquire that continues after its first attempt. A free lock needs no such object."""
+"""The arguments of an acquire that continues after its first attempt. Not needed for an uncontended lock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Acquisition:
         engine: the engine that sends the commands, for a thread or for an event loop.
         lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
         options: the options of this acquire. None for the lock's defaults.
-        pipelined: what a transaction reads in the request that gives it the lock.
+        pipelined: a transaction's reads, which are pipelined with the request that acquires the lock.
         started_ns: when the caller began to wait. 0 for the time of the first attempt.
         spec: the arguments of the attempts. None for the lock's defaults.
     """

@@ -1,4 +1,4 @@
-"""Locks without a lock object, by key and token, for `Locker` and the manager style of `RedLock`."""
+"""Locking by key and token, without a lock object. Used by `Locker` and the manager-style `RedLock` API."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ByKey(NamedTuple):
     Attributes:
         spec: the quorum, the node timeout, the confirmation by replicas and the errors.
         drift_factor: the maximum clock drift, as a fraction of a lease.
-        prefix: the beginning of each key.
+        prefix: the key prefix.
         renaming_nodes: the nodes whose client may change the names of keys.
     """
 
@@ -53,7 +53,7 @@ class ByKey(NamedTuple):
         """Release a lock; False if no node had its token.
 
         Raises:
-            ReleaseUnconfirmed: no quorum of nodes confirmed it in time, or it may have been lost.
+            ReleaseUnconfirmed: no quorum confirmed the release in time, or the lock may have been lost.
         """
         spec = self.spec_for(name)
         token = token_bytes(given)
@@ -86,8 +86,8 @@ class ByKey(NamedTuple):
         token = token_bytes(given)
 
         votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
-        # Any process may release the token, and could overtake a restore in the background. So the slower
-        # nodes are awaited too, unless the timeout for a silent one would use up the lease.
+        # Any process may release the token, and its release could overtake a background restore. So wait for
+        # the slower nodes too, unless the timeout for an unresponsive node would use up the lease.
         votes.awaits_all = longest_ns(spec.node_timeout_ns) <= length_ms * 1_000_000 // 2
         arguments = token, b"%d" % length_ms
         yield Request(votes, EXTEND, spec.key, arguments, spec.quorum, spec.node_timeout_ns)
@@ -137,10 +137,10 @@ def acquire_key(
 def _get_grant(
     engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, until_ns: int | None, attempts: list[Any]
 ) -> Operation[Votes | None]:
-    """Try until an attempt is granted, although its validity may have ended when the caller goes on.
+    """Retry until an attempt is granted. The grant may have expired by the time the caller resumes.
 
-    ``attempts`` only ever gets votes. Its type is open because `WaitLoop` gives a lease to waiters that
-    accept a hand-off, which this one does not.
+    ``attempts`` receives only votes. Its item type is Any because the `WaitLoop` callback can also receive a
+    handed-off lease, although this waiter accepts no hand-offs.
     """
     votes = spec.confirmed(sender) if spec.confirmation else sender.votes()
     attempts.append(votes)
@@ -167,7 +167,7 @@ def acquire_key_in_thread(
 
 
 def _undo(sender: Sender, spec: LockSpec, attempts: list[Votes]) -> None:
-    """Undo the attempts that were granted. May be called again."""
+    """Undo the granted attempts. Idempotent."""
     for votes in attempts:
         if votes.verdict == GRANTED:
             spec.undo(sender, votes.token, votes.maybe_written)

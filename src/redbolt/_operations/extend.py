@@ -30,7 +30,7 @@ def extend(
     lease = required(lock, lease_of_caller(lock, caller), "extend")
 
     def length(now: int) -> int:
-        """The TTL to set at this time, in milliseconds."""
+        """Return the TTL to set at time ``now``, in milliseconds."""
         wanted_ms = length_ms
         if not replace_ttl:
             left_ns = lease.started_ns + lease.length_ms * 1_000_000 - now
@@ -52,7 +52,7 @@ def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool
 def _without_renewals(
     lock: RedisLock, engine: Sender, lease: Lease, what: str, length: Callable[[int], int]
 ) -> Operation[bool]:
-    """Set the TTL of the key while renewal by the agent is paused."""
+    """Set the key's TTL while watchdog renewal is paused."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, _without_renewals, what, length))
 
@@ -76,7 +76,7 @@ def _without_renewals(
 
 
 def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now: int) -> Operation[bool]:
-    """Set the TTL of the key, and give the lease the validity that the replies justify."""
+    """Set the key's TTL, and update the lease's validity from the replies."""
     options = lock._lock_profile.options
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:
@@ -84,7 +84,8 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
             f"{length_ms} ms leave no validity: that is shorter than the allowance for clock drift"
         )
 
-    valid_until_ns = validity_end_ns(now, length_ms, drift)  # a cluster may get the command in parts
+    # Measured from before the request, because a cluster may receive the command in parts.
+    valid_until_ns = validity_end_ns(now, length_ms, drift)
     lease.shorten(valid_until_ns)
     votes = lock._lock_spec.confirmed(engine)
     command, args = lock._lock_layout.extend(lease, length_ms)
@@ -96,7 +97,7 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
 
     if (
         not lease.is_claimed() and not lease.found_lost
-    ):  # a signal handler, or another thread, has released it
+    ):  # a signal handler or another thread released the lease
         if not lease.inherited:
             lock._lock_spec.undo(engine, lease.value, lease.maybe_written | votes.maybe_written)
         raise lock._lock_errors.LockNotOwned(

@@ -1,11 +1,11 @@
-"""Waits for a fair lock, whose order the server keeps.
+"""Waits for a fair lock, whose queue is kept on the server.
 
-Each waiter takes its own place there. Only the first few of a process or event loop are awake: they listen
-and try. The others sleep, and the first sleeper confirms all their places. So a grant costs the same however
-many wait.
+Each waiter has its own queue entry. Only the first few waiters of a process or event loop are awake: they
+listen for notifications and make attempts. The rest sleep, and the first sleeper refreshes all their entries.
+The cost of a grant is therefore independent of the number of waiters.
 
-Places expire while a process stalls. A sleeper that has lost its place takes a new one, at the end of the
-queue on the server and of the queue here, so that both keep the same order.
+Entries expire if a process stalls. A sleeper whose entry expired rejoins at the back of both the server-side
+and the in-process queue, so that the two queues keep the same order.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from redbolt.retry import Retry
 
 __all__ = ["wait_in_server_queue"]
 
-_AWAKE: Final = 2  # the second one listens already when its turn comes
-_MAX_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a call
-_ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
+_AWAKE: Final = 2  # so that the second waiter is already listening when its turn comes
+_MAX_KEPT: Final = 2000  # queue entries per request; Lua limits the number of arguments in a call
+_ARRIVAL_NS: Final = 1_000_000_000  # how long a thread may wait for earlier threads to join the queue
 
 
 class _Slept(Enum):
@@ -52,7 +52,7 @@ class _Tries:
         self.pause_end_ns = NEVER if retry.count is None else 0
 
     def are_used_up(self, now: int) -> bool:
-        """Count a pause that is over. Returns whether no try is left."""
+        """Count an elapsed backoff interval as a try. Return whether the retry limit is reached."""
         if now >= self.pause_end_ns:
             self.count += 1
             self.pause_end_ns = now + int(self._retry.pause(self.count) * 1e9)
@@ -63,16 +63,16 @@ class _FairWaiters:
     """The threads of a process, or the tasks of a loop, that wait for one lock.
 
     Attributes:
-        arriving: threads that are about to take a place. They do so one at a time, since they use different
-            connections, and the order here has to be that on the server.
+        arriving: threads that are about to join the server-side queue. They join one at a time, because they
+            use different connections and the local order must match the server's.
         sleeping: the sleepers, in that order.
         tokens: the tokens of the sleepers.
-        awake: the waiters that listen and try.
-        most_awake: how many waiters may be awake. It grows if a fault has put a sleeper before them on the
-            server.
-        kept_ns: when the places of the sleepers were last confirmed.
-        fault: the votes of that confirmation, if the server did not answer.
-        has_lost: whether a sleeper had lost its place by then.
+        awake: the waiters that listen for notifications and make attempts.
+        most_awake: the maximum number of awake waiters. The limit grows if a failure puts a sleeper ahead of
+            them on the server.
+        kept_ns: when the sleepers' entries were last refreshed.
+        fault: the votes of that refresh, if the server did not reply.
+        has_lost: whether that refresh found a sleeper's entry missing.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -87,7 +87,7 @@ class _FairWaiters:
         self._generation = process.generation
 
     def arrive(self, waiter: Waiter, until_ns: int) -> Operation[None]:
-        """Wait until earlier threads have their places."""
+        """Wait until earlier threads have joined the server-side queue."""
         self.arriving.waiters.append(waiter)
         until_ns = min(until_ns, now_ns() + _ARRIVAL_NS)
         while not self.arriving.is_first(waiter) and now_ns() < until_ns:
@@ -96,11 +96,11 @@ class _FairWaiters:
     def sleep(
         self, engine: Sender, waiter: Waiter, token: bytes, tries: _Tries, until_ns: int
     ) -> Operation[_Slept]:
-        """Sleep until few are ahead, the time is over, or no try is left."""
+        """Sleep until the waiter is near the front, the deadline passes, or the retry limit is reached."""
         slept = _Slept.NOT_AT_ALL
         checked_ns = self.kept_ns
         slice_ns = SLICE_NS if engine is self.sleeping.engine else NEVER
-        found: list[str] = []  # the words of the last replies; see ``fair_keep.lua``
+        found: list[str] = []  # the status words of the latest replies; see ``fair_keep.lua``
 
         while (now := now_ns()) < until_ns and self._generation == process.generation:
             is_first = self.sleeping.is_first(waiter)
@@ -108,13 +108,13 @@ class _FairWaiters:
             may_wake = tries.are_used_up(now) or (is_first and len(self.awake) < self.most_awake)
 
             if is_first and self.has_lost and checked_ns != self.kept_ns and now < keep_ns:
-                # Some sleeper has lost its place: find out whether it is this one.
+                # A sleeper lost its queue entry. Check whether it was this waiter.
                 checked_ns = self.kept_ns
                 own = yield from self._keep(engine, waiter.spec, [token])
                 if "lost" in own:
                     return _Slept.LOST_ITS_PLACE
                 found += own
-            elif "first" in found:  # a sleeper is first on the server, so more have to be awake
+            elif "first" in found:  # a sleeper is first on the server, so wake more waiters
                 found.clear()
                 if len(self.awake) >= self.most_awake:
                     self.most_awake *= 2
@@ -128,23 +128,23 @@ class _FairWaiters:
         return slept
 
     def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Operation[list[str]]:
-        """Confirm the places of all sleepers. Returns the words of the replies."""
+        """Refresh the queue entries of all sleepers. Return the status words of the replies."""
         tokens = list(self.tokens)
         at_once = min(_MAX_KEPT, MAX_KEY // (max(map(len, tokens)) + 1))
         found: list[str] = []
         for start in range(0, len(tokens), at_once):
             if now_ns() >= until_ns:
-                return found  # the next sleeper does it
+                return found  # the next sleeper takes over the refresh
             found += yield from self._keep(engine, spec, tokens[start : start + at_once])
             if self.fault is not None:
                 break
 
-        self.has_lost = "lost" in found  # first: a sleeper reads it when it sees the new time
+        self.has_lost = "lost" in found  # set first: sleepers read this flag when `kept_ns` changes
         self.kept_ns = now_ns()
         return found
 
     def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Operation[list[str]]:
-        """Confirm some places. Returns the words of the reply; see ``fair_keep.lua``."""
+        """Refresh the entries of these tokens. Return the reply's status words; see ``fair_keep.lua``."""
         votes = engine.votes()
         yield Request(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
         self.fault = None if votes.verdict == GRANTED else votes
@@ -168,8 +168,8 @@ process.on_fork(_groups.clear)
 def wait_in_server_queue(
     lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
 ) -> Operation[bool]:
-    """Wait for a fair lock, after a ``first`` attempt that was not granted. A waiter whose attempt is on a
-    lost connection has lost its place to the undo, and takes a new one with a new token.
+    """Wait for a fair lock after the ``first`` attempt failed. If an attempt's connection is lost, the undo
+    removes the waiter's queue entry, so the waiter rejoins with a new token.
     """
     terms = terms._replace(has_other_tokens=terms.token is None)
     while True:
@@ -184,8 +184,8 @@ def wait_in_server_queue(
 def _wait_with_one_token(
     lock: RedisLock, engine: Sender, terms: WaitTerms, first: Votes | None
 ) -> Operation[bool]:
-    """Each waiter makes its own attempts, always with the same token, and has its own channel on which the
-    server announces its turn.
+    """Wait for a fair lock, using the same token for every attempt. Each waiter makes its own attempts, and
+    has its own channel on which the server announces its turn.
     """
     token = terms.token or lock._lock_layout.new_token()
     spec = lock._lock_spec._replace(
@@ -195,7 +195,7 @@ def _wait_with_one_token(
     )
 
     queue = Queue(lock._lock_engine)
-    queue.last_votes = first  # they count if no time is left for another attempt
+    queue.last_votes = first  # used as the result if no time is left for another attempt
     member = Waiter(spec, engine, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
     group = _groups.get(name) or _groups.setdefault(name, _FairWaiters(lock._lock_engine))
@@ -206,7 +206,7 @@ def _wait_with_one_token(
     tries = _Tries(retry)
     acquired = may_have_place = False
     try:
-        # Take a place, and sleep until it is near the front.
+        # Join the queue, and sleep until this waiter is near the front.
         while True:
             if engine is lock._lock_engine:
                 yield from group.arrive(member, until_ns)
@@ -226,7 +226,7 @@ def _wait_with_one_token(
                 break
             group.leave(member, token)
 
-        # After a sleep the votes are out of date, and its pauses count as tries.
+        # After sleeping, the votes are stale, and the elapsed backoff intervals count as tries.
         if slept is _Slept.FOR_A_WHILE or tries.count > 1:
             votes = None
             queue.last_votes = group.fault or queue.last_votes
@@ -236,7 +236,7 @@ def _wait_with_one_token(
         if now_ns() >= until_ns and queue.last_votes is not None and queue.last_votes.verdict == REFUSED:
             return False
 
-        # Stay awake: listen and try.
+        # Stay awake: listen for notifications and make attempts.
         group.awake.add(member)
         group.tokens.discard(token)
         group.sleeping.leave(member)
@@ -247,10 +247,10 @@ def _wait_with_one_token(
     finally:
         try:
             group.leave(member, token)
-        except BaseException:  # an interrupt hits that, too
+        except BaseException:  # the cleanup itself can be interrupted
             group.leave(member, token)
             raise
         finally:
             lock._wait_queue.method = queue.method
             if not acquired and (may_have_place or queue.tries):
-                spec.undo(engine, token, -1)  # that also leaves the queue
+                spec.undo(engine, token, -1)  # the undo also removes the queue entry

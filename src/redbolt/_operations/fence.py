@@ -1,16 +1,15 @@
-"""Fencing numbers: each holder of a lock gets a higher one than all holders before it.
+"""Fencing numbers: each holder of a lock gets a higher number than all previous holders.
 
-Each server has a counter, which every attempt to acquire the lock increments. A lost or refused attempt
-leaves a gap, which does no harm. On a quorum of servers the highest of their numbers counts. It is written
-back to a quorum before the lock counts as acquired, so that the next holder, whose quorum has a server in
-common with this one, gets a higher number.
+Each server has a counter, which every acquire attempt increments. A lost or refused attempt leaves a harmless
+gap. With several servers, the highest number in the quorum is used, and is written back to a quorum before
+the lock counts as acquired. Any two quorums share a server, so the next holder gets a higher number.
 
-Each attempt first raises the counter to the server's time, in microseconds since 1970. So the numbers go on
-rising if a counter is gone or out of date, as after a restart from a snapshot or a failover: attempts take
-too long to count ahead of the clock. Lua, whose numbers are exact up to 2^53, can compare them until 2255.
+Each attempt first raises the counter to the server's Unix time in microseconds. Attempts are too slow for the
+counter to outrun the clock, so the numbers keep increasing even if a counter is lost or stale, as after a
+failover or a restart from a snapshot. Lua numbers are exact up to 2^53, which is enough until the year 2255.
 
-Only that step is a script. Where a server refuses it, the plain commands behind it still count, and a new
-counter begins with the client's time.
+Only the clock step uses a script. If a server rejects the script, the plain commands that follow still
+increment the counter, and a new counter starts at the client's time.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from redbolt.lease import Lease
 
 __all__ = ["agree", "count_again", "counting", "number_of"]
 
-_LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock is not set
-_LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
-# EVAL, since a pipelined command of an attempt cannot be repeated after NOSCRIPT.
+_LEAST: Final = 10**15  # a counter starts with 16 digits, even if the clock is not set
+_LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # a counter's TTL, reset on each use
+# Use EVAL, because a command that is pipelined with an attempt cannot be retried after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
 _KEY: Final = b"<key>"
 _TIME: Final = b"<time>"
@@ -53,18 +52,18 @@ def _format_of(last: tuple[bytes, ...]) -> bytes:
     return packed
 
 
-# To pack the commands each time would cost a sixth of the row "Lock, fence" of the meter.
+# Packing the commands on each call would cost a sixth of the instructions in the "Lock, fence" benchmark.
 _EXPIRING: Final = _format_of((b"PEXPIRE", _KEY, _LIFE_MS))
 _LASTING: Final = _format_of((b"PERSIST", _KEY))
 
 
 def counting(key: bytes, forever: bool) -> bytes:
-    """Pack the `FENCE_COMMANDS` which increment a fence counter. The reply to the first one is 1 if the
-    server's time was used, and that to the third one is the new value.
+    """Pack the `FENCE_COMMANDS` commands that increment a fence counter. The first reply is 1 if the server's
+    time was used. The third reply is the new value.
 
     Args:
         key: the counter.
-        forever: whether it has no end, as Redisson's.
+        forever: whether the counter never expires, as in Redisson.
     """
     now_us = time.time_ns() // 1_000
     digits = b"%d" % (now_us if now_us > _LEAST else _LEAST)
@@ -80,7 +79,8 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     by_node = votes.replies()
     first = by_node[0]
     uses_fast_path = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
-    if uses_fast_path and isinstance(number := first[2], int):  # see the row "Lock, fence" of the meter
+    # See the "Lock, fence" instruction-count benchmark.
+    if uses_fast_path and isinstance(number := first[2], int):
         return number, True
 
     numbers = []
@@ -100,8 +100,8 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
 def count_again(
     engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
 ) -> Operation[None]:
-    """Give a lease in a cluster its fence, after the counter was on another server than the lock. A lease
-    that has expired meanwhile gets none.
+    """Get a fencing number for a cluster lease whose counter and lock key were on different servers during
+    the acquire. A lease that expired in the meantime gets no number.
 
     Raises:
         LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.

@@ -1,7 +1,7 @@
 """Hands a lock directly to the next waiting thread or task of the process, instead of releasing it.
 
-The servers confirm each holder: one compare-and-set exchanges the token for that of the waiter, with a lease
-of full length. If that succeeds, no other client can acquire the lock in between.
+The servers confirm each new holder: one compare-and-set replaces the holder's token with the waiter's and
+sets a full-length lease. If the exchange succeeds, no other client can acquire the lock in between.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from redbolt.lease import Lease
 
 __all__ = ["HandOff", "HandOffResult", "hand_off"]
 
-_MAX_MISSED: Final = 4  # hand-offs in a row that a node may answer late, before the key is written there
+# After this many consecutive late replies to hand-offs, the key is rewritten on that node.
+_MAX_MISSED: Final = 4
 _RENEWAL_WAIT_NS: Final = 5_000_000
 
 
@@ -33,20 +34,20 @@ class HandOff(Enum):
     DECLINED = auto()
     """No waiter accepts the lock. Nothing was sent."""
     REFUSED = auto()
-    """The servers have refused the exchange of the tokens, and none has confirmed it."""
+    """The servers refused the token exchange, and no server confirmed it."""
     UNDONE = auto()
-    """No quorum has confirmed the exchange, so it was undone. That may have removed the old token."""
+    """No quorum confirmed the exchange, so it was undone. The undo may have removed the old token."""
 
 
 class HandOffResult(NamedTuple):
-    """The outcome of a hand-off and, if it has failed, how many nodes had exchanged the token."""
+    """The outcome of a hand-off and, on failure, the number of nodes that exchanged the token."""
 
     outcome: HandOff
     exchanged: int = 0
 
 
 class _Leases(NamedTuple):
-    """The lease that a hand-off ends, and the one that it begins."""
+    """The old and the new lease of a hand-off."""
 
     old: Lease
     successor: Lease
@@ -63,11 +64,11 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
         engine: the engine on which the lease is held.
         holder_spec: the lock settings of the holder.
         queue: the waiters.
-        lease: the lease to hand off; it ends with that.
+        lease: the holder's lease, which the hand-off ends.
     """
     successor: Lease | None = None
     votes: Votes | None = None
-    reserved: list[Waiter] = []  # holds the waiter while an interrupt has to return it to the queue
+    reserved: list[Waiter] = []  # the waiter to requeue after an interrupt
     try:
         waiter = queue.reserve(reserved)
         if waiter is None:
@@ -119,12 +120,13 @@ def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
 def _restore(
     engine: Sender, queue: Queue, spec: LockSpec, holder_spec: LockSpec, votes: Votes, leases: _Leases
 ) -> Operation[None]:
-    """Restore the key on nodes that have lost it; otherwise the quorum has no margin any more.
+    """Restore the key on nodes that lost it, so that the lock can still tolerate a node failure.
 
-    Nodes that are slower than the quorum are not waited for. Such a node may still refuse later, so after
-    several hand-offs in a row without a reply in time the key is written there, too; where it exists, that
-    has no effect. On nodes that have lost the key, or whose state is unknown, any old token is deleted first.
-    The successor has not received its lease yet, so it cannot end the lease before this is done.
+    A hand-off does not wait for nodes that are slower than the quorum. Such a node may still refuse later, so
+    the key is also written there after several consecutive late replies. The write has no effect if the key
+    exists. On nodes that lost the key, or whose state is unknown, any old token is deleted first.
+
+    The successor has not received its lease yet, so it cannot end the lease during the restore.
     """
     old, successor = leases
     lost, late, unknown = _sort_nodes(queue, votes)
@@ -144,8 +146,8 @@ def _restore(
 
 
 def _sort_nodes(queue: Queue, votes: Votes) -> tuple[int, int, int]:
-    """Count the hand-offs that each node has missed in a row. Returns a bit for each node that has lost the
-    key, for each that has been late too often, and for each whose state is unknown.
+    """Update each node's count of consecutive missed hand-offs. Return three bitmasks: nodes that lost the
+    key, nodes that were late too often, and nodes whose state is unknown.
     """
     lost = late = unknown = 0
     missed_handoffs = queue.missed_handoffs
@@ -160,6 +162,6 @@ def _sort_nodes(queue: Queue, votes: Votes) -> tuple[int, int, int]:
             if missed_handoffs[index] >= _MAX_MISSED:
                 missed_handoffs[index] = 0
                 late |= node
-        else:  # it has failed, or nothing was sent because its connection was still being opened
+        else:  # the node failed, or nothing was sent because it was still connecting
             unknown |= node
     return lost, late, unknown

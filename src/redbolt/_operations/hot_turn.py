@@ -1,10 +1,11 @@
-"""The fast path for a lock that other processes wait for: join their queue, and claim the reservation.
+"""The fast path for a lock contended by other processes: join the server-side queue and claim the
+reservation.
 
-Only here does a thread make an attempt ahead; see `redbolt._waiting.doors`.
+Threads send pipelined acquires only on this path; see `redbolt._waiting.doors`.
 
-The fast path is the beginning of `redbolt._waiting.wait_loop.WaitLoop`. The rows "hot Lock" and "hot
-transaction" of the meter need it: a worker wakes with cold caches, so all code that it touches is slow. In
-any other case a `WaitLoop` takes over, with the same waiter and the same ticket.
+The fast path covers the first steps of `redbolt._waiting.wait_loop.WaitLoop` with less code, because a worker
+wakes with cold CPU caches; see the "hot Lock" and "hot transaction" instruction-count benchmarks. In all
+other cases a `WaitLoop` takes over, with the same waiter and ticket.
 """
 
 from __future__ import annotations
@@ -49,16 +50,18 @@ MIN_QUEUE_WAIT: Final = 0.01
 """A caller whose timeout is at most this many seconds makes an attempt instead of joining the queue."""
 
 GeneralPath: TypeAlias = Callable[[Acquisition, QueuePlace | None], Operation[bool]]
-"""Continues an acquire that leaves the fast path. The place is None after a grant that came too late."""
+"""Continues an acquire that leaves the fast path. The `QueuePlace` is None if the grant expired
+before use.
+"""
 
 
 class TicketCache:
-    """The parts of a queue ticket that are the same for every acquire of one lock. The queue keeps them.
+    """The parts of a ticket that are the same for every acquire of one lock. Cached on the queue.
 
     Attributes:
         profile: the profile of the locks for which the cache was made.
         template: the ticket's fixed arguments; None if these locks cannot use the fast path.
-        doors: None unless their waiters can make attempts ahead.
+        doors: the state for pipelined acquires; None if these locks cannot use them.
         new_token: makes tokens with the label of the last caller.
     """
 
@@ -115,7 +118,7 @@ def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operat
 
 
 def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
-    """Whether somebody in this process may hold the lock. The caller might wait for itself then."""
+    """Whether this process may already hold the lock, in which case the caller could wait for itself."""
     key = lease.key
     if lease._previous is not None or key in lease._table.leases:
         return True
@@ -168,7 +171,7 @@ def _wait_in_queues(
     finally:
         try:
             leave_queues(engine, queue, waiter, ticket, listener)
-        except BaseException:  # an interrupt hits that, too
+        except BaseException:  # the cleanup itself can be interrupted
             leave_queues(engine, queue, waiter, ticket, listener)
             raise
 
@@ -190,8 +193,8 @@ def _join_and_try(
     and at ``until_ns``.
 
     Returns:
-        The votes of the request that has failed, if one has; a refused attempt ahead does not count. After a
-        grant, the lease has its value.
+        The votes of the failed request, or None. A refused pipelined acquire does not count as a failure. On
+        success, ``lease.value`` is set.
     """
     engine = acquisition.engine
     now = now_ns()
@@ -202,10 +205,10 @@ def _join_and_try(
     if not ticket.apply_reply(queue, join.votes):
         return join.votes
 
-    # The exchange is prepared before the wait: once the lock is reserved, all processes wait for such work.
+    # Prepare the exchange before waiting, because work done while the lock is reserved delays all processes.
     pipelined = waiter.pipelined
     votes = engine.votes() if pipelined is None else engine.votes(pipelined.commands, pipelined.count)
-    label_expires = int(time()) + 1.0  # a token's label tells in which second the lock was acquired
+    label_expires = int(time()) + 1.0  # a token's label records the acquire time in whole seconds
     attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
 
     door = b""
@@ -243,7 +246,7 @@ def _try(
     attempt: Attempt,
     doors: Doors | None,
 ) -> Operation[Votes | None]:
-    """Make the attempt of `_join_and_try`. With ``doors``, it is an attempt ahead."""
+    """Send the attempt for `_join_and_try`. If ``doors`` is given, the attempt is a pipelined acquire."""
     engine = acquisition.engine
     votes = attempt.votes
     queue.tries += 1
@@ -263,7 +266,7 @@ def _try(
 
     if doors is not None:
         doors.note_refusal(votes.ended_ns)
-        if votes.verdict == REFUSED:  # it keeps its place, and a message will announce its turn
+        if votes.verdict == REFUSED:  # the ticket stays queued, and is notified when its turn comes
             return None
     if ticket.state is FIRST:
         ticket.note_refusal()
@@ -273,16 +276,16 @@ def _try(
 
 
 def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
-    """Apply the listener's next events to the ticket, up to the first advice of the queue's script.
+    """Apply the listener's pending notifications to the ticket, up to the first queue status.
 
     Returns:
-        The number of a door, if the ticket is next and its turn has not come yet; else empty.
+        The number of a wake-up key if the ticket is next and its turn has not come yet; otherwise empty.
     """
     events = listener.events
     door = b""
     while events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
         if words[1] != NEXT:
-            is_reserved = words[1] == b"reserved"  # that needs no clock
+            is_reserved = words[1] == b"reserved"  # this status needs no clock read
             ticket.apply_advice(queue, words[1], words[2], 0 if is_reserved else now_ns())
             return b""
         door = b"1" if words[2] == b"1" else b"0"

@@ -43,13 +43,13 @@ async def acquire_lease(
     options: AcquireOptions | None = None,
     pipelined: PipelinedCommands | None = None,
 ) -> bool:
-    """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
+    """Acquire a lock, and notify the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
         acquired = False
         steps = lock._lock_steps
         needs_token = options is None or options.token is None
-        # This is `try_first` without a coroutine of its own, for the row "Lock, task" of the meter.
+        # `try_first`, inlined to save a coroutine; see the "Lock, task" instruction-count benchmark.
         if needs_token and (attempt := steps.first_attempt(lock, lease, engine, pipelined)):
             try:
                 await engine.attempt(*attempt)
@@ -69,7 +69,7 @@ async def acquire_lease(
 
 
 async def release_lease(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None:
-    """Release a lease, and tell the observers."""
+    """Release a lease, and notify the observers."""
     votes = None
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:

@@ -1,4 +1,4 @@
-"""Discards a grant that has expired before its caller could use it.
+"""Discards a grant that expired before its caller could use it.
 
 That happens if an event loop is blocked, or a process is stopped. Somebody else may hold the lock by then.
 """
@@ -17,7 +17,7 @@ __all__ = ["give_up", "hold_if_valid", "is_late"]
 
 
 def is_late(votes: Votes) -> bool:
-    """Whether an attempt was granted, and its validity has ended since."""
+    """Whether an attempt was granted but has since expired."""
     return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
 
 
@@ -32,7 +32,7 @@ def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
 
 
 def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None) -> None:
-    """Delete the token of a lease that its caller has never seen, and prepare the lease for another grant."""
+    """Delete the token of a lease that was never returned to its caller, and reset the lease for reuse."""
     leases.end_lease(lease)
     leases.undo(lock, lease, sender, spec)
     lease._forget_grant()

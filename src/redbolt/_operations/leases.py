@@ -91,13 +91,13 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
 def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
     """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
-    lease._note_label(label_of(lock, lease._caller, 3))  # here, since the fewest frames are in between
+    lease._note_label(label_of(lock, lease._caller, 3))  # done here, where the stack walk is shortest
     return Block(anchor_of_block(3), lease._caller), lease
 
 
 # Native twin: `queue_of` in _core/steps.pxi.
 def queue_of(lease: Lease) -> Queue | None:
-    """Return the queue of waiters that the release of a lease serves, or None if nobody has waited."""
+    """Return the queue of waiters for a lease's lock, or None if nobody has waited."""
     listed = lease._table.queues.get(lease._queue_key)
     return None if listed is None else listed()
 
@@ -113,7 +113,7 @@ def first_attempt(
     profile = lock._lock_profile
     layout = lock._lock_layout
     if not lease._label:
-        lease._note_label(label_of(lock, lease._caller))  # here, since few frames are in between
+        lease._note_label(label_of(lock, lease._caller))  # done here, where the stack walk is short
     if lease._previous is not None or not key or not layout.is_ready:
         return None
 
@@ -138,7 +138,9 @@ def first_attempt(
 
 
 def label_of(lock: RedisLock, caller: Caller, depth: int = 2) -> bytes:
-    """The label for the tokens of a caller; empty if they have none. For ``depth``, see `place_label`."""
+    """Return the label for a caller's tokens, or empty for unlabeled tokens. For ``depth``, see
+    `place_label`.
+    """
     if not lock._lock_layout.labels_tokens:
         return b""
     return lock._token_label or place_label(caller.name, depth)
@@ -153,7 +155,7 @@ def votes_for(lock: RedisLock, sender: Sender, pipelined: PipelinedCommands | No
     if layout.reads:
         return lock._lock_spec.votes(sender, commands, count)
 
-    if profile.options.fence:  # as the lock's own spec would, which is expensive to build
+    if profile.options.fence:  # same result as using the lock's own spec, which is expensive to build
         commands = counting(related_key(layout.fence, lock._server_key), layout.has_fence) + commands
         count += FENCE_COMMANDS
     return profile.spec.votes(sender, commands, count)
@@ -190,7 +192,7 @@ def after_attempt(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | 
 
 
 def _end_busy(lease: Lease) -> None:
-    """Wake the waiters that have held back while this lease's first attempt was under way."""
+    """Wake the waiters that delayed their attempts while this lease's first attempt was in flight."""
     lease._note_reply()
     _unlist(lease)
     if (queue := queue_of(lease)) is not None:
@@ -223,7 +225,7 @@ def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns:
     if layout.is_reentrant:
         lease._note_first_hold(Hold(terms, until_ns))
     if options.fence:
-        assert not isinstance(grant, Lease)  # such a lock is never handed off
+        assert not isinstance(grant, Lease)  # a lock with fencing is never handed off
         lease._note_fence(*number_of(grant, options.quorum))
     if options.replicas and terms.renewed:  # the last renewal may not have reached the replicas yet
         lease.note_unanswered(0, terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns)
@@ -235,7 +237,7 @@ def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns:
 
 
 def renew(lease: Lease, terms: Terms, settings: Settings, grant: Grant, until_ns: int) -> Renewal:
-    """Let the agent renew a lease, or only monitor it."""
+    """Register a lease with the watchdog, for renewal or only for monitoring."""
     wake_event = losses_of(lease._engine).wake_event  # the next holder may have an on_lost callback
     return lease._start_renewal(terms, settings, grant, until_ns, wake_event)
 
@@ -263,8 +265,8 @@ def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
 
 
 def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
-    """Without ``thread_local``, keep the previous lease for its holder, who can still release it and must not
-    release the next one instead. ``owner`` is the next holder.
+    """With ``thread_local=False``, keep the previous lease for its holder, so that a late release by that
+    holder does not release the new lease. ``owner`` is the new holder.
     """
     if lock._lock_layout.is_shared:
         _keep_permit(lock, before)
@@ -312,7 +314,7 @@ def guard_renewal(lock: RedisLock, lease: Lease) -> None:
 
 
 def is_lost(renewal: Any) -> bool:
-    """Whether a renewal has ended with a loss, of which its holder is told in other ways."""
+    """Whether renewal ended because the lease was lost. The loss is reported to the holder separately."""
     return bool(renewal.lost)
 
 
@@ -324,18 +326,19 @@ def guard_remaining(lock: RedisLock, caller: Caller) -> None:
 
 
 def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
-    """Stop renewing a lease whose lock object or caller is gone. The lease stays in its lock, because a
-    release on behalf of an ended task may follow.
+    """Stop renewing a lease whose lock object or caller is gone. The lease stays stored in its lock object,
+    because it may still be released on behalf of a finished task.
     """
     lease = known()
-    if lease is None or lease.blocks or RenewalGuard.over:  # a block may go on in a generator
+    if lease is None or lease.blocks or RenewalGuard.over:  # a block may continue in a generator
         return
     if lease._caller.life() is None and not lease._abandoned and not lease.ended:
         dropped.warn(lease, f"the {lease._caller.noun} that holds it has ended")
     lease.abandon()
 
     lock = lease.lock
-    if lock is not None and lease._is_of_block and lease.release_unknown:  # nobody can repeat that release
+    # Nobody is left to retry the release.
+    if lock is not None and lease._is_of_block and lease.release_unknown:
         remove_lease(lock, lease)
     if lock is not None and len(lock._own_leases) > _MAX_EXPIRED_HOLDERS:
         _drop_expired_orphans(lock)
@@ -348,19 +351,19 @@ def _drop_expired_orphans(lock: RedisLock) -> None:
 
 
 def listen(lease: Lease, on_lost: OnLost) -> None:
-    """Have the ``on_lost`` of its lock called when a lease is lost."""
-    # The agent must not refer to the callback: the lock could then never be garbage-collected.
+    """Register the lock's ``on_lost`` callback for a lease."""
+    # The watchdog must not reference the callback, or the lock could never be garbage-collected.
     lease._note_listener(lease._caller.listener(on_lost))
     report_loss(lease)
 
 
 def report_loss(lease: Lease) -> None:
-    """Have the listeners of a lease called when it is lost."""
+    """Arrange for a lease's listeners to be called if the lease is lost."""
     losses_of(lease._engine).listen(lease, call_listeners)
 
 
 def call_listeners(lease: Lease, reason: str) -> None:
-    """Call the ``on_lost`` callbacks of a lease, all of them even if one fails."""
+    """Call every ``on_lost`` callback of a lease, even if a callback raises."""
     with ExitStack() as calls:
         for on_lost in reversed(lease.listeners):
             calls.callback(on_lost, lease, reason)
@@ -387,7 +390,7 @@ def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = 
 def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None:
     votes = lease._votes
     lease._undo_reentry()
-    lease.end()  # first, so that it is not renewed during the undo
+    lease.end()  # end the lease first, so that it is not renewed during the undo
     if lease._is_busy:
         _end_busy(lease)
 
@@ -484,15 +487,15 @@ def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -
 def note_release(lease: Lease) -> None:
     """Count the turn, and tell the waiters, if there are any, that the lock was released to the servers."""
     queue = queue_of(lease) if lease._table.queues else None
-    if queue is None or queue.ticket is None:  # else the queue on the server sees to the turns of others
+    if queue is None or queue.ticket is None:  # otherwise the server-side queue ensures fairness
         count_turns(lease.lock, 1 if queue is None else 1 + queue.handoffs, lease.acquired_ns)
     if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
         queue.note_release()
 
 
 def count_turns(lock: RedisLock | None, turns: int, began_ns: int) -> None:
-    """Add turns to this process's streak on a lock; the last of them began at ``began_ns``. After a long
-    streak, the process yields to others. Overlapping turns, which a semaphore may have, are no streak.
+    """Add turns to this process's streak on a lock. ``began_ns`` is the start of the last turn. After a long
+    streak, the process yields to other processes. Overlapping turns, as on a semaphore, reset the streak.
     """
     if lock is None:
         return
@@ -506,7 +509,7 @@ def count_turns(lock: RedisLock | None, turns: int, began_ns: int) -> None:
 
     if turns < STREAK_TURNS or held_ns < STREAK_NS:
         table.note_streak(lock._server_key, (turns, held_ns, now))
-    elif lock._lock_layout.has_queue:  # others are shared, or have an order of their own
+    elif lock._lock_layout.has_queue:  # other lock types are shared, or have their own ordering
         lock._wait_queue.yield_turn(held_ns // turns)
 
 
@@ -522,7 +525,7 @@ def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:
 
 # Native twin: `end_lease` in _core/steps.pxi.
 def end_lease(lease: Lease, handed_off: bool = False) -> None:
-    """End a lease, its renewal, and the watch for its loss."""
+    """End a lease, and stop renewing and monitoring it."""
     lease.end(handed_off)
     if lease.on_lost is not None:
         losses_of(lease._engine).forget(lease)
@@ -530,8 +533,8 @@ def end_lease(lease: Lease, handed_off: bool = False) -> None:
 
 # Native twin: `forget` in _core/steps.pxi.
 def forget(lock: RedisLock, lease: Lease) -> None:
-    """Remove a lease from where `record` has stored it. This precedes the release, because another thread may
-    acquire the lock through the same object as soon as it is free.
+    """Undo `record`. Called before the release, because another thread may acquire the lock through the same
+    object as soon as the lock is free.
     """
     remove_lease(lock, lease)
     if lease._guards is not None:
@@ -548,7 +551,7 @@ def _unlist(lease: Lease) -> None:
 
 
 def interrupt_release(lock: RedisLock, lease: Lease) -> None:
-    """Restore the holder's lease if a release has begun and not ended, so that it can be retried."""
+    """Give the lease back to its holder after an unfinished release, so that the release can be retried."""
     if lease.release_unknown and not lease.ended and not lease.in_transaction and not lease.inherited:
         lease.abandon()
         keep_for_retry(lock, lease)
@@ -556,7 +559,7 @@ def interrupt_release(lock: RedisLock, lease: Lease) -> None:
 
 
 def keep_for_retry(lock: RedisLock, lease: Lease) -> None:
-    """Have the next release by the holder of this lease repeat the one that has failed."""
+    """Keep the lease, so that its holder's next release retries the failed release."""
     current = lease_of(lock, lease._caller)
     if current is None:
         store_lease(lock, lease._caller, lease)

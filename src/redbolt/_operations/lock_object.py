@@ -26,8 +26,8 @@ class RedisLock(Owned, Protocol):
     """A lock on Redis, for threads or for tasks.
 
     Attributes:
-        _lease_terms: the lease length and renewal of the profile. The holds of a reentrant lock tell lock
-            objects apart by this object, so a lock with ``on_lost`` has its own copy.
+        _lease_terms: the profile's lease length and renewal settings. Reentrant holds use this object's
+            identity to distinguish lock objects, so a lock with ``on_lost`` has its own copy.
         _token_label: a label that replaces the caller's name and line of code in tokens; empty for none.
     """
 

@@ -24,10 +24,10 @@ AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, Settings, tuple
 
 
 class LockSteps(Protocol):
-    """The functions of `redbolt._operations.steps`, which document each method.
+    """The interface of `redbolt._operations.steps`, where each function is documented.
 
-    mypy checks that module against this protocol, and `test_the_native_steps_fulfil_the_protocol` checks the
-    native twin.
+    mypy checks that module against this protocol. `test_the_native_steps_fulfil_the_protocol` checks the
+    Cython implementation.
     """
 
     # ---- callers ----

@@ -1,4 +1,4 @@
-"""The layout and the acquire of the lock for a job that runs once in each period."""
+"""The key layout and acquire logic for a job that runs once per period."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from redbolt.retry import jitter
 __all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key", "record_run"]
 
 _log = logging.getLogger("redbolt")
-_PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
+_PAUSES: Final = (0.05, 0.1, 0.2)  # the maximum backoff before each retry, in seconds
 _OUTAGE_PAUSE: Final = 0.5
 _RECORD_PAUSE: Final = 0.2
 _LONGEST_RECORD_PAUSE: Final = 2.0
 
 
 class Period(NamedTuple):
-    """How often a job runs, all in milliseconds.
+    """How often a job runs. All values are in milliseconds.
 
     Attributes:
         every: the period. For a cron schedule, the time until the run after the next one.
-        least: for how long it does not run again after a run has begun, even if that has failed.
-        early: by how much a run may come before it is due, since neither clocks nor schedulers are exact.
-        due: for a cron schedule, the time of the next run since 1970; otherwise 0.
+        least: the minimum time between the starts of two runs, even if the first run failed.
+        early: how early a run may start, to allow for inexact clocks and schedulers.
+        due: for a cron schedule, the Unix time of the next run; otherwise 0.
     """
 
     every: int
@@ -48,7 +48,7 @@ class Period(NamedTuple):
     due: int = 0
 
     def period_at(self, now_ms: int) -> Period:
-        """Return this period, which is the same at all times. So a `Period` is also a `Schedule`."""
+        """Return this period, which never varies. This method lets a `Period` act as a `Schedule`."""
         return self
 
     def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
@@ -59,25 +59,25 @@ class Schedule(Protocol):
     """The times at which a job runs."""
 
     def period_at(self, now_ms: int) -> Period:
-        """The rules for a run that begins at this time of the servers, in milliseconds since 1970."""
+        """Return the period for a run that starts at ``now_ms``, the servers' Unix time in milliseconds."""
 
     def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
-        """Log a call at this time if it is far from each scheduled time."""
+        """Log a warning if ``now_ms`` is far from every scheduled time."""
 
 
 def record_key(key: bytes) -> bytes:
-    """The key that remembers the last run of a job."""
+    """Return the key that records a job's last run."""
     return related_key("redbolt_once", key)
 
 
 class OnceLayout(StringLayout):
-    """A string key with a token, and a second key that remembers the last run.
+    """A string key that holds the token, and a second key that records the last run.
 
     Attributes:
         schedule: when the job runs.
         wait_ns: how long an acquire waits for another run to end.
-        began_ns: when the run has begun.
-        done: whether it has succeeded.
+        began_ns: when the run started.
+        done: whether the run succeeded.
     """
 
     acquire = ONCE_ACQUIRE
@@ -100,10 +100,10 @@ class OnceLayout(StringLayout):
         self._all_nodes = (1 << len(nodes)) - 1
 
     def note_grant(self, lease: Lease, votes: Votes) -> None:
-        lease.touch(self._all_nodes)  # they all record the run, even those that were not asked
+        lease.touch(self._all_nodes)  # every node records the run, even if the acquire did not contact it
 
     def set_period(self, period: Period, time: bytes = b"") -> None:
-        """Set the rules of this run, and the time by which all servers judge it instead of their own."""
+        """Set this run's period, and the timestamp that all servers use instead of their own clocks."""
         self._period = period
         self.extra = (self._memory, b"%d" % max(period.every, period.least), time)
 
@@ -125,7 +125,7 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender, is_first: b
 
     times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
     now_ms = times[(len(times) - 1) // 2]
-    if is_first:  # the time that a call has waited is not its scheduler's fault
+    if is_first:  # later delays are caused by waiting, not by the scheduler
         layout.schedule.warn_if_far(spec.key, now_ms)
     layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
 
@@ -133,7 +133,7 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender, is_first: b
 def acquire_run(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
 ) -> Operation[bool]:
-    """Acquire the lock for one run of a job. Wait for another run only as long as the layout says."""
+    """Acquire the lock for one run of a job. Wait at most ``layout.wait_ns`` for another run to end."""
     deadline_ns = now_ns() + layout.wait_ns
     if (yield from _try_despite_outage(lock, layout, engine, acquire, is_first=True)):
         return True
@@ -151,9 +151,9 @@ def _wait_for_run(
     acquire: Callable[[], Operation[bool]],
     deadline_ns: int,
 ) -> Operation[bool]:
-    """Try again until the lock is acquired, the job needs no run, or the time is up.
+    """Retry until the lock is acquired, the job is no longer due, or the deadline passes.
 
-    It polls, because the release of a job wakes nobody, and the queues of waiters know nothing of its record.
+    This function polls, because a job's release wakes no waiters, and the queues ignore the run record.
     """
     retry = lock._acquire_options().retry
     tries = 1
@@ -177,7 +177,9 @@ def _try_despite_outage(
     *,
     is_first: bool,
 ) -> Operation[bool]:
-    """Ask for the run that is due now. Wait up to one lease length for servers that are unavailable."""
+    """Try to acquire the lock for the run that is due. Wait up to one lease length for unavailable
+    servers.
+    """
     spec = lock._lock_spec
     is_chosen = layout.is_ready
     has_failed = False
@@ -203,8 +205,8 @@ def _try_despite_outage(
 def _contend(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
 ) -> Operation[bool]:
-    """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
-    undone: its host got only some of the servers, or got no answer in time.
+    """Retry a few times, unless a quorum has a record of the run. A refusal may be caused by a token that is
+    about to be undone, because its host won only some of the servers or timed out.
     """
     options = lock._lock_profile.options
 
@@ -214,7 +216,7 @@ def _contend(
             if (yield from acquire()):
                 return True
         except NodesUnavailable:
-            if options.quorum == 1:  # of several servers, it may be a split vote
+            if options.quorum == 1:  # with several servers, the cause may be a split vote
                 raise
 
         if (yield from _rests(lock, layout, engine)):
@@ -234,7 +236,7 @@ def _contend(
 
 
 def _rests(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[bool]:
-    """Whether a quorum remembers a run that rules out another one now."""
+    """Whether a quorum has recorded a run that prevents the job from running now."""
     record = layout.extra[0]
     rules = layout.extra[1:]
     options = lock._lock_profile.options
@@ -245,9 +247,9 @@ def _rests(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[boo
 
 
 def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> Operation[Votes]:
-    """Repeat the unconfirmed release of a successful run while its lease lasts. Returns the latest votes.
+    """Retry the unconfirmed release of a successful run until its lease expires. Return the latest votes.
 
-    The engine's own repeats are not enough: they end with the process, which often exits after its job.
+    The engine's own retries are not enough: they stop when the process exits, often right after the job.
     """
     spec = lock._lock_spec
     pause = _RECORD_PAUSE
@@ -258,7 +260,7 @@ def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> O
 
         yield Sleep(min(now_ns() + int(pause * 1e9), lease.valid_until_ns))
 
-        # Each failed write would stay queued in the engine, and delay the next one.
+        # Probe with a read first: each failed write would stay queued in the engine and delay the next write.
         probe = engine.votes()
         yield Request(probe, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
         if len(engine.nodes) - len(causes(engine, probe)) < spec.quorum:
@@ -274,5 +276,5 @@ def record_run(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> O
 
 
 def _pause(longest: float) -> Sleep:
-    """A pause of random length, so that hosts do not try at the same time again."""
+    """Return a random backoff, so that hosts do not retry at the same time."""
     return Sleep(now_ns() + int((0.2 + jitter(0.8)) * longest * 1e9))

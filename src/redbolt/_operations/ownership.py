@@ -39,8 +39,8 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
 
 
 def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
-    """Return the permit that a caller releases without ``thread_local``: its latest one, or else the oldest
-    one that no block owns.
+    """Return the permit to release when ``thread_local=False``: the caller's latest permit, or else the
+    oldest permit that no ``with`` block owns.
     """
     permits = sorted(lock._own_leases.copy().values(), key=lambda lease: lease.acquired_ns)
     own = [lease for lease in permits if lease.owner == caller.owner]
@@ -53,8 +53,8 @@ def is_held_by(caller: Caller, lease: Lease) -> bool:
 
 
 def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
-    """Return a lease that another thread or task has acquired with this object and not released, unless
-    several may hold the lock.
+    """Return an unreleased lease that another thread or task acquired through this object. Always return None
+    for a shared lock.
     """
     if lock._lock_layout.is_shared:
         return None
@@ -113,8 +113,8 @@ def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
 def through_engine_of(
     lock: RedisLock, lease: Lease, operation: Callable[..., Operation[T]], *arguments: object
 ) -> Operation[T]:
-    """Run ``operation(lock, sender, lease, *arguments)`` with the engine of a foreign lease. Only one engine
-    keeps the commands for a token in order, and the bits of a lease follow its order of nodes.
+    """Run ``operation(lock, sender, lease, *arguments)`` on the engine that acquired the lease. A token's
+    commands are ordered only within one engine, and the lease's bitmasks use that engine's node order.
     """
     sender = lease._caller.sender(lease._engine)
     result: T = yield Through(sender, operation(lock, sender, lease, *arguments))

@@ -23,11 +23,11 @@ from redbolt.errors import quoted
 
 __all__ = ["ask_number", "find_holder", "is_locked", "is_owner"]
 
-_NO_KEY = -2  # the reply of PTTL
+_NO_KEY = -2  # PTTL's reply for a missing key
 
 
 def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: bytes) -> Operation[int]:
-    """Send a command to the one node of a lock, and return the number that it replies.
+    """Send a command to a lock's only node, and return the integer reply.
 
     Raises:
         NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
@@ -47,10 +47,11 @@ def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: byt
 
 
 def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
-    """Query the nodes whether the lock is held by any client."""
+    """Ask the nodes whether any client holds the lock."""
     votes = engine.votes()
     options = lock._lock_profile.options
-    enough = len(engine.nodes) - options.quorum + 1  # so many keys leave no quorum for anybody else
+    # With the key on this many nodes, no other client can reach a quorum.
+    enough = len(engine.nodes) - options.quorum + 1
     command, args = lock._lock_layout.is_locked
     yield from wait_for_releases(lock._server_key)
     yield Request(votes, command, lock._server_key, args, enough, options.node_timeout_ns)
@@ -60,7 +61,7 @@ def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
 
 
 def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
-    """Query the nodes whether a quorum has the token of the caller's lease."""
+    """Ask the nodes whether a quorum has the token of the caller's lease."""
     lease = lease_of_caller(lock, caller)
     if lease is None or not lease.held:
         return False
@@ -82,7 +83,7 @@ def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
 
     Raises:
         NodesUnavailable, SetupError: too few nodes answered to decide.
-        TypeError: several may hold this lock at once, and the servers do not know them.
+        TypeError: the lock is shared, and the servers do not record its holders.
     """
     query = lock._lock_layout.holder_query
     if query is None:
@@ -98,7 +99,7 @@ def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
         raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
 
     found = _tokens_and_ttls(votes)
-    if not found:  # it was released between the two commands
+    if not found:  # the lock was released between the two commands
         return None
 
     token = Counter(token for token, _ in found).most_common(1)[0][0]

@@ -47,9 +47,9 @@ def _keeping_extensions(spec: LockSpec, lease: Lease) -> LockSpec:
 def _set_count(
     lock: RedisLock, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
 ) -> Operation[Votes]:
-    """Set the hold count and the TTL on the server to the count of the lease and the lease length of
-    ``spec``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
-    has the agent renew the lease accordingly.
+    """Write the lease's hold count to the server, and set the TTL to the lease length of ``spec``. An
+    extension made by a remaining hold is never shortened. On success, call ``start_renewal`` to update the
+    watchdog.
     """
     renewal = lease.renewal
     spec = _keeping_extensions(spec, lease)
@@ -61,7 +61,7 @@ def _set_count(
             yield from wait_for_renewal(lease, begun_ns + longest_ns(spec.node_timeout_ns))
             spec = spec._replace(node_timeout_ns=shortened_ns(spec.node_timeout_ns, now_ns() - begun_ns))
 
-        started_ns = now_ns()  # a cluster may get the command in parts
+        started_ns = now_ns()  # read the clock here, because a cluster may receive the command in parts
         valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
         lease.shorten(valid_until_ns)
         votes = engine.votes()
@@ -83,7 +83,7 @@ def _set_count(
 def _reenter(
     lock: RedisLock, engine: Sender, lease: Lease, retry: Retry, deadline_ns: int | None
 ) -> Operation[bool]:
-    """Have the server count the hold that was just added to a lease.
+    """Update the server's hold count after a hold was added to a lease.
 
     Returns:
         True if the hold was added; False if the lock was not held any more, or if its validity ended first.
@@ -91,7 +91,7 @@ def _reenter(
     Raises:
         NodesUnavailable: the server could not be reached before the deadline, or within the allowed number of
             attempts.
-        SetupError: the server does not permit it, and waiting cannot help.
+        SetupError: the server rejects the command, and retrying cannot help.
     """
     spec, start_renewal = _wanted(lock, lease)
     tries = 0
@@ -162,8 +162,8 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
 
 
 def _hold(lock: RedisLock, lease: Lease) -> Hold:
-    """Create a further hold of the lease. It carries the lock's ``on_lost``, unless the lease already calls
-    that.
+    """Create another hold on the lease. The hold carries the lock's ``on_lost`` callback, unless the callback
+    is already registered.
     """
     hold = Hold.of(lock._lease_terms)
     on_lost = lock._on_lost
@@ -195,13 +195,13 @@ def _local_if_covered(hold: Hold, lease: Lease) -> Hold:
 
 
 def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
-    """Release one of several holds: the one that was acquired on the terms of this lock.
+    """Release one of several holds: the hold that was acquired with this lock object's settings.
 
     The server receives the total count, not a decrement, so it does not matter if this command is lost.
     """
     hold = lease._drop_hold(lock._lease_terms)
     if lease.held:
-        # After releases out of order, a local hold may be the one that determines the lease.
+        # After out-of-order releases, a local hold may determine the lease's length and renewal.
         if hold is not None and hold.is_local and _covering_hold(lease, hold.terms) is not None:
             return
 
@@ -254,7 +254,9 @@ def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]
 
 
 def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None:
-    """Let the agent renew a lease on other terms than it was granted on, or only monitor it."""
+    """Register a lease with the watchdog, for renewal or only for monitoring, with terms that differ from
+    those of its grant.
+    """
     options = lock._lock_profile.options
     started_ns = lease.started_ns
     length_ms = lease.length_ms

@@ -1,4 +1,4 @@
-"""Releases a lease: hands it off, or deletes its token until a quorum has confirmed that."""
+"""Releases a lease, either by handing it off or by deleting its token on a quorum."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ __all__ = [
     "repeat_delete",
 ]  # fmt: skip
 
-_BEHIND: Final = "queued behind"  # the engine's cause for a node whose reply another thread will read
+_BEHIND: Final = "queued behind"  # the cause that the engine reports if another thread will read the reply
 _CLOSED: Final = "the server closed the connection"
 _SHORTEST_PAUSE_NS: Final = 1_000_000
 
 
 def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
-    """Return the delete as a script if a node has closed the connection on a release, or else None. Proxies
-    close the connection on a native delete command that they do not know.
+    """Return a scripted delete if a node closed the connection during a release, or else None. Proxies close
+    the connection when they receive a native delete command that they do not support.
     """
     command, arguments = call
     if command is RELEASE and _hung_up(votes):
@@ -47,16 +47,17 @@ def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
 
 
 def _hung_up(votes: Votes) -> set[int]:
-    """The indexes of the nodes that have closed the connection instead of answering."""
+    """Return the indexes of the nodes that closed the connection instead of replying."""
     return {index for index, (_, text) in enumerate(votes.outcomes()) if text == _CLOSED}
 
 
 def hangs_up_again(
     engine: Sender, key: bytes, token: bytes, release: Votes, timeout_ns: int
 ) -> Operation[bool]:
-    """Whether each node that has hung up on a release is a proxy that does so on every native delete.
+    """Whether every node that disconnected during a release is a proxy that disconnects on all native
+    deletes.
 
-    Then no fault has delayed the release: the engine has deleted the token by a script a moment later.
+    If so, no outage delayed the release: the engine deleted the token with a script immediately afterwards.
     """
     suspects = _hung_up(release)
     if not suspects:
@@ -68,7 +69,9 @@ def hangs_up_again(
 
 
 def is_only_queued(engine: Sender, votes: Votes) -> bool:
-    """Whether no node has failed: a delete has only followed a write whose reply another thread reads."""
+    """Whether no node failed, and the delete was only queued behind a write whose reply another
+    thread reads.
+    """
     reasons = causes(engine, votes).values()
     return bool(reasons) and all(text.startswith(_BEHIND) for text in reasons)
 
@@ -81,7 +84,7 @@ def judge_delete(
     evidence: ReleaseEvidence,
     started_ns: int,
 ) -> Operation[Outcome]:
-    """Decide the outcome of a release with `judge_release`, and ask the nodes if that leaves a doubt.
+    """Determine the outcome of a release with `judge_release`, and query the nodes if it is inconclusive.
 
     The nodes are asked whether somebody else has the key, and then whether they are proxies, all within the
     node timeout of the release that began at ``started_ns``. ``first`` holds the votes of the first request
@@ -93,7 +96,8 @@ def judge_delete(
         return outcome
 
     votes = engine.votes()
-    enough = len(engine.nodes) - spec.quorum + 1  # so many keys leave no quorum for anybody else
+    # With the key on this many nodes, no other client can reach a quorum.
+    enough = len(engine.nodes) - spec.quorum + 1
     yield Request(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
     is_undisputed = votes.verdict == REFUSED
 
@@ -119,16 +123,16 @@ def repeat_delete(
     votes: Votes,
     started_ns: int,
 ) -> Operation[Votes]:
-    """Repeat a delete that no quorum has confirmed.
+    """Retry a delete that no quorum confirmed.
 
-    Only nodes whose reply another thread will read are asked again at once: that reply arrives in a moment.
-    So are proxies, see `after_hang_up`. All other nodes have had their full time.
+    The delete is retried only if another thread is about to read a node's reply, or if a proxy closed the
+    connection (see `after_hang_up`). All other nodes have already had their full timeout.
 
     Returns:
         The votes of the confirmed delete.
 
     Raises:
-        ReleaseUnconfirmed: the node timeout is over.
+        ReleaseUnconfirmed: the node timeout expired, or a retry cannot help.
     """
     while True:
         reasons = causes(engine, votes)
@@ -148,7 +152,7 @@ def repeat_delete(
                 reasons,
             )
 
-        pause_ns = max(_SHORTEST_PAUSE_NS, spent_ns // 8)  # each repeat queues another copy
+        pause_ns = max(_SHORTEST_PAUSE_NS, spent_ns // 8)  # back off: each retry queues another delete
         yield Sleep(now_ns() + min(pause_ns, left_ns))
         votes = engine.votes()
         command, args = call
@@ -177,7 +181,7 @@ def release(
         engine: sends the commands.
         given: the lease.
         votes: the votes of the delete, if it was sent after `begin_release`. Default None.
-        is_repeat: whether the same call has sent a delete for several locks, which got no answer.
+        is_repeat: whether the same call already sent a multi-lock delete that got no reply.
     """
     lease = given if votes is not None and given is not None else required(lock, given, "release")
     if is_foreign(lock, lease, engine):
@@ -252,22 +256,22 @@ class _Release:
 
         options = lock._lock_profile.options
         self.began_ns = 0
-        self._node_timeout_ns = options.node_timeout_ns  # what is left of it for the delete
+        self._node_timeout_ns = options.node_timeout_ns  # the time remaining for the delete
         self.may_hand_off = (
             queue is not None and bool(queue.waiters) and queue.handoffs < options.max_handoffs and lease.held
         )
         self.known_loss = "" if begun else lease.found_lost
 
-        is_retry = lease.release_unknown and not begun and not is_repeat  # of a call that has failed
+        is_retry = lease.release_unknown and not begun and not is_repeat  # an earlier release call failed
         self._evidence = ReleaseEvidence(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
         self._call = lock._lock_layout.release(lease)
 
     def note_failed_hand_off(self, result: HandOffResult) -> None:
-        """Record the time that a hand-off has taken, and that it may have removed the token."""
+        """Record how long a failed hand-off took, and whether it may have removed the token."""
         if result.outcome is HandOff.DECLINED:
             return
 
-        was_there = result.exchanged > 0  # as for a delete, one node that has had the token is enough
+        was_there = result.exchanged > 0  # as with a delete, finding the token on one node is enough
         self._evidence = ReleaseEvidence(was_there, is_repeat=result.outcome is HandOff.UNDONE)
         self._node_timeout_ns = shortened_ns(self._node_timeout_ns, now_ns() - self.began_ns)
 
@@ -296,10 +300,10 @@ class _Release:
         return votes
 
     def confirm(self, votes: Votes) -> Operation[Outcome]:
-        """Repeat the delete until a quorum has confirmed it, and decide whether the lock was still held.
+        """Retry the delete until a quorum confirms it, and determine whether the lock was still held.
 
         Raises:
-            ReleaseUnconfirmed: no quorum has confirmed it in time, or the lock may have been lost.
+            ReleaseUnconfirmed: no quorum confirmed the delete in time, or the lock may have been lost.
         """
         lock = self._lock
         engine = self._engine
@@ -335,17 +339,19 @@ class _Release:
         return outcome
 
     def interrupt(self) -> None:
-        """Clean up after an exception: have the token deleted, and let the holder repeat the release."""
+        """Clean up after an exception: schedule the token's deletion, and let the holder retry the
+        release.
+        """
         lease = self._lease
-        lease._note_releasing()  # the interrupt may have come before the first call
-        if not self._has_sent_delete and not lease.ended:  # the engine has no delete that it could repeat
+        lease._note_releasing()  # the interrupt may have come before `release` called this method
+        if not self._has_sent_delete and not lease.ended:  # the engine has no delete to retry
             lease.abandon()
             self._lock._lock_spec.undo(self._engine, lease.value, lease.maybe_written)
         leases.interrupt_release(self._lock, lease)
 
 
 def _forget_lost(lock: RedisLock, lease: Lease, queue: Queue | None) -> None:
-    """Remove what is left of a lease that has ended with its loss."""
+    """Clean up the remaining state of a lost lease."""
     if queue is not None and queue.ticket and queue.lease is lease:
         queue.ticket.leave(queue)
     if not lock._is_per_caller and lease._holder_key != ANYBODY:

@@ -1,4 +1,4 @@
-"""Restores a token after a granted extension, on the servers that have lost it, for example in a restart.
+"""After a successful extension, restores the token on servers that lost it, for example in a restart.
 
 Otherwise the lock has no server to spare, and the next restart allows a second holder. The engines do the
 same after a renewal; see rule 12 of `redbolt._engine.contract`.
@@ -24,7 +24,7 @@ __all__ = ["restore", "restore_lease"]
 def restore_lease(
     lock: RedisLock, engine: Sender, lease: Lease, votes: Votes, length_ms: int
 ) -> Operation[None]:
-    """Call `restore` for a lease. Its release uses the same engine, which keeps both in order."""
+    """Call `restore` for a lease. The restore and the release use the same engine, so they stay in order."""
     layout = lock._lock_layout
     if layout.restore is None or votes.yes == len(engine.nodes):
         return
@@ -37,7 +37,8 @@ def restore_lease(
     try:
         yield from restore(engine, spec, votes, layout.restore, layout.extend(lease, length_ms), may_write)
     finally:
-        if not lease.is_claimed() and not lease.inherited:  # another thread or task has released it meanwhile
+        # Another thread or task released the lease in the meantime.
+        if not lease.is_claimed() and not lease.inherited:
             spec.undo(engine, lease.value, lease.maybe_written)
 
 
@@ -60,10 +61,10 @@ def restore(
         votes: the result of the extension.
         command: sets the key unless it exists.
         extension: the command of the extension, with its arguments.
-        may_write: is asked before each write, with the server's bit.
+        may_write: called with the server's bit before each write; returns whether to proceed.
 
     Returns:
-        A bit for each server that is known to have got the token back.
+        A bitmask of the servers on which the token is known to be restored.
     """
     extend, arguments = extension
     token = arguments[0]
@@ -81,16 +82,17 @@ def restore(
         spent_ns = now_ns() - votes.started_ns + excess_ns
         if not is_only_slow and spent_ns < longest_ns(spec.node_timeout_ns):
             written = engine.votes()
-            # A fixed timeout, since the adaptive one follows the nearer servers.
+            # Use a fixed timeout, because the adaptive timeout reflects the latency of the nearer servers.
             timeout_ns = longest_ns(shortened_ns(spec.node_timeout_ns, spent_ns))
             settings = Settings(spec.lease_ms, 1, 0, timeout_ns, command)
             if (yield Attempt(written, (spec.key, token, settings, ()), node)):
                 restored |= node
-            elif written.no and vote != NO and may_write(node):  # it has the key, but missed the extension
+            # The node has the key, but missed the extension.
+            elif written.no and vote != NO and may_write(node):
                 engine.post(extend, spec.key, arguments, node)
             if written.yes or written.no or engine.unavailable() & node or not may_write(node):
                 continue
 
-        # This also serves a server within its restart_grace, where the attempt above is undone.
+        # This write also covers a server within its restart_grace, where the attempt above is undone.
         engine.post(command, spec.key, (token, b"%d" % spec.lease_ms), node)
     return restored

@@ -1,4 +1,4 @@
-"""Takes over a lock from whoever has passed on its token, by exchanging that token for a new one."""
+"""Takes over a lock by exchanging the token that its holder passed on for a new token."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ __all__ = ["ResumeOptions", "exchange", "raise_not_resumed"]
 
 
 class ResumeOptions(AcquireOptions):
-    """The options of an acquire whose ``token`` is the one to replace. It does not block."""
+    """Options for a non-blocking acquire in which ``token`` is the token to replace."""
 
     __slots__ = ()
 
 
 def exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Operation[bool]:
-    """Replace the token by that of a new lease. Return False if the servers do not have it."""
+    """Replace ``token`` with a new lease's token. Return False if the servers do not have ``token``."""
     previous = lock._lock_steps.lease_of(lock, lease._caller)
     if previous is not None and is_held_by(lease._caller, previous):
         return False
@@ -54,12 +54,12 @@ def exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Ope
 
 
 def _missed_nodes(votes: Votes) -> int:
-    """A bit for each node that may keep the old token: it has failed, or has not answered yet."""
+    """Return a bitmask of the nodes that may still have the old token: they failed or have not replied."""
     return sum(1 << index for index, (vote, _) in enumerate(votes.outcomes()) if vote in (FAULT, OPEN))
 
 
 def raise_not_resumed(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:
-    """Raise the error for a token that the servers do not have, with the state of the lock."""
+    """Raise LockNotOwned for a token that the servers do not have. The message includes the lock's state."""
     try:
         holder = yield from find_holder(lock, engine)
         state = "The lock is free" if holder is None else f"The lock is held: {holder}"

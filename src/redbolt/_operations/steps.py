@@ -82,7 +82,7 @@ __all__ = [
 
 # Native twin: `is_held` in _core/steps.pxi.
 def is_held(lease: Lease) -> bool:
-    """Return `Lease.held`. The native twin of this function needs no Python call."""
+    """Return `Lease.held`. The Cython implementation of this function avoids a Python call."""
     return lease.held
 
 
@@ -134,7 +134,7 @@ def acquire_lease(
     options: AcquireOptions | None = None,
     pipelined: PipelinedCommands | None = None,
 ) -> bool:
-    """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
+    """Acquire a lock, and notify the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
         has_own_token = options is not None and options.token is not None
@@ -156,7 +156,7 @@ def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None
     arguments = first_attempt(lock, lease, lock._lock_engine, pipelined)
     if arguments is None:
         return False
-    votes, key, token, settings, extra = arguments  # a call with a star takes longer
+    votes, key, token, settings, extra = arguments  # faster than a call with *arguments
     lock._lock_engine.attempt(votes, key, token, settings, extra)
     return after_attempt(lock, lease, pipelined)
 
@@ -164,14 +164,14 @@ def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None
 def continue_acquire(
     lock: RedisLock, lease: Lease, options: AcquireOptions | None, pipelined: PipelinedCommands | None
 ) -> bool:
-    """Run the general `acquire`, after a first attempt that has failed or was not made."""
+    """Run the general `acquire`, after the first attempt failed or was skipped."""
     engine = lock._lock_engine
     return run(acquire(Acquisition(lock, engine, lease, options, pipelined)), engine)
 
 
 # Native twin: `release_lease` in _core/steps.pxi.
 def release_lease(lock: RedisLock, lease: Lease | None) -> None:
-    """Release a lease, and tell the observers."""
+    """Release a lease, and notify the observers."""
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:
         if lease is None:
@@ -192,7 +192,7 @@ def release_lease(lock: RedisLock, lease: Lease | None) -> None:
 
 # Native twin: `delete` in _core/steps.pxi.
 def delete(lock: RedisLock, lease: Lease) -> None:
-    """Release a lease by deleting its token, without telling the observers."""
+    """Release a lease by deleting its token, without notifying the observers."""
     engine = lock._lock_engine
     try:
         if not lock._lock_profile.options.confirm_release and send_release(lock, engine, lease):
@@ -211,5 +211,5 @@ def delete(lock: RedisLock, lease: Lease) -> None:
 
 
 def continue_release(lock: RedisLock, lease: Lease | None, votes: Votes | None) -> None:
-    """Run the general `release`, after a delete that has failed or was not sent."""
+    """Run the general `release`, after the delete failed or was skipped."""
     run(release(lock, lock._lock_engine, lease, votes), lock._lock_engine)

@@ -40,7 +40,7 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
 
 
 def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
-    """The caller becomes the holder of a lease that was handed over."""
+    """Make the caller the holder of a lease that was handed over."""
     key = lock._server_key
     errors = lock._lock_errors
     previous = lease_of(lock, caller)
@@ -62,7 +62,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
         lease._adopt(lock, caller)
         if lease.held:
             _apply_terms(lock, lease)
-            # Somebody may have taken the key away, so that it has another holder.
+            # If the key was deleted externally, the lock may have another holder by now.
             others = lock._lock_profile.table.leases_of(key)
             leases.record(lock, lease, not any(other.held for other in others))
             if lock._on_lost is not None:
@@ -78,7 +78,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
 
 
 def _apply_terms(lock: RedisLock, lease: Lease) -> None:
-    """Have the agent renew or monitor an adopted lease as its new lock wants."""
+    """Apply the new lock's renewal and monitoring settings to an adopted lease."""
     terms = lock._lease_terms
     until_ns = Hold.of(terms).until_ns
     if terms.renewed and lease.holds:  # after a nested block, the lease returns to the terms of these holds

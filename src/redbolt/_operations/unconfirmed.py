@@ -1,8 +1,8 @@
-"""Releases whose replies nobody waits for (``confirm_release=False``).
+"""Releases that do not wait for a reply (``confirm_release=False``).
 
-Such a release is an undo of the engine, which keeps it in order, repeats it after a fault, and sends it
-before the process exits. This module only lists the releases that may be unanswered: to bound their number,
-to let an acquire wait for them, and to report a loss that a reply shows.
+An unconfirmed release is sent as an engine undo. The engine keeps it in order, retries it after a failure,
+and flushes it before the process exits. This module only tracks the pending releases, in order to limit their
+number, let an acquire wait for them, and report a lost lock that a reply reveals.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ __all__ = ["may_have_met", "send_release", "wait_for_releases", "was_used"]
 
 _log = logging.getLogger("redbolt")
 MAX_PENDING: Final = 1024
-_PAUSE_S: Final = 0.05  # between two looks at the replies
-_POLL_NS: Final = 200_000  # the same for a caller that waits
-_EXIT_NS: Final = 500_000_000  # the longest that the end of a child process waits for replies
-_MINORITY_NS: Final = 50_000_000  # for so long an acquire waits for all of several nodes
+_PAUSE_S: Final = 0.05  # the background thread's polling interval for replies
+_POLL_NS: Final = 200_000  # the polling interval of a waiting caller
+_EXIT_NS: Final = 500_000_000  # how long an exiting child process may wait for replies
+_MINORITY_NS: Final = 50_000_000  # with several nodes, how long an acquire waits for all of them to reply
 
 
 @dataclass(slots=True, eq=False)
@@ -54,12 +54,12 @@ class _Pending:
     @property
     def is_unanswered(self) -> bool:
         if not self.is_with_engine:
-            return now_ns() < self.limit_ns  # else an interrupt has come in between
+            return now_ns() < self.limit_ns  # after the limit, assume that an interrupt prevented the send
         return self.lease._engine.pending(self.lease.value)
 
     @property
     def is_over(self) -> bool:
-        """Whether no reply matters any more: the key has expired, or only a minority can be missing."""
+        """Whether further replies are irrelevant: the key expired, or only a minority can be outstanding."""
         if len(self.lease._engine.nodes) > 1:
             return now_ns() >= self.limit_ns
         return now_ns() >= self.sent_ns + self.lease.length_ms * 1_000_000
@@ -89,7 +89,7 @@ class _State:
 
 _state = _State()
 was_used = False
-"""Whether this process has ever sent such a release. If not, an acquire saves its checks."""
+"""Whether this process has ever sent an unconfirmed release. If not, acquires skip the related checks."""
 
 
 # ---- releasing ----
@@ -133,7 +133,7 @@ def send_release(lock: RedisLock, engine: Sender, lease: Lease) -> bool:
 
 
 def _start_thread(state: _State) -> None:
-    with suppress(RuntimeError):  # without a thread, callers do its work at the bound
+    with suppress(RuntimeError):  # if no thread can start, callers process the replies at MAX_PENDING
         if not state.has_exit_hook:
             _add_exit_hook()
             state.has_exit_hook = True
@@ -141,12 +141,12 @@ def _start_thread(state: _State) -> None:
 
 
 def _add_exit_hook() -> None:
-    """Have a child of `multiprocessing` wait for its releases when it ends. It calls `os._exit`, which skips
-    the `atexit` hooks in which the engines send what is pending.
+    """Make a `multiprocessing` child wait for its releases on exit. The child calls `os._exit`, which skips
+    the `atexit` hooks that flush the engines' pending commands.
     """
     processes = sys.modules.get("multiprocessing.process")
     if processes is not None and processes.parent_process() is not None:
-        from multiprocessing.util import Finalize  # here: only such a child needs it
+        from multiprocessing.util import Finalize  # imported lazily: only a child process needs it
 
         Finalize(None, _wait_at_exit, exitpriority=0)
 
@@ -162,10 +162,11 @@ def _wait_at_exit() -> None:
 
 
 def may_have_met(key: bytes, sent_ns: int) -> bool:
-    """Whether a request that was sent at that time may have overtaken a release of this process."""
+    """Whether a request sent at ``sent_ns`` may have overtaken one of this process's releases."""
     state = _state
     is_listed = bool(state.pending) and any(one.lease.key == key for one in snapshot(state.pending))
-    return is_listed or state.settled_ns >= sent_ns  # last, since it is set before the list changes
+    # Read `settled_ns` last, because it is set before the list changes.
+    return is_listed or state.settled_ns >= sent_ns
 
 
 def wait_for_releases(key: bytes) -> Operation[None]:
@@ -191,7 +192,7 @@ def _look_at_replies(state: _State) -> None:
 
 
 def _settle(state: _State, oldest_only: bool = False) -> None:
-    """Take the releases off the list that are answered, and find those whose lock was lost."""
+    """Remove answered releases from the pending list, and collect those whose lock was lost."""
     if not state.settling.acquire(blocking=False):
         return
     try:
@@ -219,7 +220,8 @@ def _note_misses(listed: list[_Pending]) -> None:
     """Ask the engines which nodes did not have the token."""
     for engine in {one.lease._engine for one in listed}:
         for key_id, token_id, index, sent_ns in engine.missed_undos():
-            for one in reversed(listed + snapshot(_state.pending)):  # a reentrant lock uses its token again
+            # Newest first, because a reentrant lock reuses its token.
+            for one in reversed(listed + snapshot(_state.pending)):
                 lease = one.lease
                 if one.sent_ns <= sent_ns and (engine.key_id(lease.key), engine.key_id(lease.value)) == (
                     key_id,

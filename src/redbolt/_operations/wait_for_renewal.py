@@ -1,6 +1,6 @@
-"""Waits for a renewal that is under way, before the holder itself writes the token.
+"""Waits for an in-flight renewal before the holder writes the token.
 
-Otherwise the holder's write would be queued behind the renewal, and the agent would read its reply.
+Otherwise the holder's write would be queued behind the renewal, and the watchdog would read its reply.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ _PAUSE_NS: Final = 100_000
 
 
 def wait_for_renewal(lease: Lease, until_ns: int) -> Operation[None]:
-    """Wait until no renewal of the lease is under way that a quorum has still to answer, but not beyond
-    ``until_ns``. The caller has stopped or paused renewal before.
+    """Wait until a quorum has replied to any in-flight renewal of the lease, or until ``until_ns``. The
+    caller must stop or pause renewal first.
     """
     renewal = lease.renewal
     while renewal is not None and renewal.awaits_quorum and (now := now_ns()) < until_ns:

@@ -4,9 +4,6 @@ not at all.
 After a streak of turns, a blocking caller leaves the lock free briefly, then joins the back of the queue. A
 non-blocking caller pauses in the same way, then checks the queue for other waiters. The pause lasts half a
 turn, up to 110 ms. For a non-blocking caller, the pause is shortened to fit within the node timeout.
-
-The pause lasts half a turn and at most 110 ms. For a caller that does not wait, it is shortened to fit into
-the node timeout.
 """
 
 from __future__ import annotations
