@@ -1,48 +1,49 @@
-# The agent: one C thread per process that never needs the GIL. It reads the replies that requests did not wait for,
-# detects unresponsive nodes, reconnects to them, renews leases, and finishes retired connections. It sleeps while it
-# has no work, ends after one second without work, and is started again when it is needed.
+# The agent: a background C thread, one per process, that never needs the GIL. It reads the replies that requests did
+# not wait for, detects unresponsive nodes, reconnects to them, renews leases, and drains retired connections. The
+# thread sleeps while idle, exits after one idle second, and is restarted on demand.
 
-cdef pthread_mutex_t agent_mutex    # the list of engines, and the retired connections
+cdef pthread_mutex_t agent_mutex    # protects the engine list and the retired connections
 cdef pthread_mutex_t renewal_mutex  # see data.pxd
-cdef pthread_mutex_t start_mutex    # starting, stopping and waking; no other mutex is locked while it is held
+cdef pthread_mutex_t start_mutex    # protects start, stop and wake-up; no other mutex is locked while it is held
 cdef Engine_* agent_engines = NULL
 cdef RetiredConnection* agent_retired = NULL  # the connections that `take_retired` took over
 cdef pthread_t agent_thread
 cdef int agent_runs = 0
 cdef int agent_stops = 0
-cdef int agent_id = 0               # the system's id of its thread
-cdef int agent_asked = 0            # `agent_due` was called since it last checked whether it may end
-cdef int agent_woken = 0            # it was woken, and has to run once more before it ends (start_mutex)
-cdef int agent_hurries = 0          # it ends as soon as it has no work
-cdef int agent_stays = 0            # it was asked to end, but has work
-cdef int64_t agent_rests_ns = 0     # when it ends if no work arrives
-cdef int64_t agent_ends_ns          # when it ends at the latest, once agent_stops is set
+cdef int agent_id = 0               # OS thread id of the agent
+cdef int agent_asked = 0            # `agent_due` was called since the agent last checked whether to exit
+cdef int agent_woken = 0            # the agent was woken and must run once more before exiting (start_mutex)
+cdef int agent_hurries = 0          # the agent exits as soon as it is idle
+cdef int agent_stays = 0            # the agent was asked to exit but still has work
+cdef int64_t agent_rests_ns = 0     # exit time if no work arrives
+cdef int64_t agent_ends_ns          # exit deadline, once agent_stops is set
 cdef int[2] agent_pipe
-cdef int64_t agent_wakes_ns = MAX_NS # when it next runs without being woken
-cdef int agent_timer = -1           # ends its sleep at that time, also if the machine is suspended meanwhile
+cdef int64_t agent_wakes_ns = MAX_NS # time of the next scheduled wake-up
+cdef int agent_timer = -1           # timer for that wake-up; keeps counting during a system suspend
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
-cdef int64_t IDLE_NS = 60_000_000_000       # surplus connection sets idle for longer are closed
-cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # the same for the connections of renewals
-cdef int64_t REST_NS = 1_000_000_000        # the agent ends after so long without work, once those are closed
-cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits for the agent to end
-cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer, and for its timeout, is replaced
-cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
+cdef int64_t IDLE_NS = 60_000_000_000       # idle timeout of surplus connection sets
+cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # idle timeout of renewal connections
+cdef int64_t REST_NS = 1_000_000_000        # idle time before the agent exits, once surplus connections are closed
+cdef int64_t FORK_NS = 100_000_000          # maximum time that a fork waits for the agent to exit
+cdef int64_t SILENT_NS = 1_000_000_000      # a connection is replaced after both this and its timeout pass in silence
+cdef int64_t CARES_NS = 5_000_000_000       # stop reconnecting to an engine's nodes after this much idle time
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
-cdef int64_t NAP_NS = 1_000_000_000         # its longest sleep: without a timer, the time of a suspend does not count
-cdef int64_t FAREWELL_NS = 100_000_000      # at exit, the process waits at most so long to send its last deletes
+cdef int64_t NAP_NS = 1_000_000_000         # maximum sleep, because poll() alone does not count time spent suspended
+cdef int64_t FAREWELL_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
 
 
 cdef int agent_due(int64_t due) noexcept nogil:
-    """Make sure that the agent runs no later than ``due``. Costs nothing if it does so anyway. Returns 0, or an errno
-    if the agent does not run and its thread cannot be started.
+    """Schedule the agent to run no later than ``due``.
+
+    This is cheap if the agent is already due by then. Return 0, or an errno if its thread cannot be started.
     """
     rb_store(&agent_asked, 1)
     return 0 if due >= rb_load64(&agent_wakes_ns) else agent_wake()
 
 
 cdef int agent_wake() noexcept nogil:
-    """Make the agent run now. Returns 0 or an errno, as `agent_due`."""
+    """Wake the agent now. Return 0 or an errno, like `agent_due`."""
     cdef int error = 0
     pthread_mutex_lock(&start_mutex)
     if agent_runs:
@@ -54,7 +55,10 @@ cdef int agent_wake() noexcept nogil:
 
 
 cdef void wake() noexcept nogil:
-    """start_mutex is held. If the program has closed the pipe, the agent has noticed that and runs anyway."""
+    """Write to the agent's wake-up pipe.
+
+    If the application closed the pipe, that already woke the agent. The caller holds start_mutex.
+    """
     global agent_woken
     agent_woken = 1
     if rb_is_ours(agent_pipe[1]) and write(agent_pipe[1], b"!", 1) < 0:
@@ -62,7 +66,7 @@ cdef void wake() noexcept nogil:
 
 
 cdef int agent_start() noexcept nogil:
-    """start_mutex is held."""
+    """Start the agent thread, and return 0 or an errno. The caller holds start_mutex."""
     cdef int error
     global agent_asked, agent_hurries
     if rb_pipe(agent_pipe) != 0:
@@ -78,7 +82,7 @@ cdef int agent_start() noexcept nogil:
 
 
 cdef void check_pipe() noexcept nogil:
-    """Open the pipe again if the program has closed its descriptors."""
+    """Reopen the wake-up pipe if the application closed either end."""
     global agent_woken
     pthread_mutex_lock(&start_mutex)
     agent_woken = 0
@@ -89,7 +93,10 @@ cdef void check_pipe() noexcept nogil:
 
 
 cdef bint set_timer(int64_t due) noexcept nogil:
-    """Set the timer; False if there is none. It is opened at first, and again if the program has closed it."""
+    """Arm the wake-up timer, or return False if no timer is available.
+
+    The timer is opened on first use, and reopened if the application closed it.
+    """
     global agent_timer
     if not rb_is_ours(agent_timer):
         close_timer()
@@ -104,7 +111,7 @@ cdef void close_timer() noexcept nogil:
 
 
 cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
-    """Whether the agent has had no work for long enough. Only unused connections are left to close."""
+    """Whether the agent has been idle long enough to exit. Called when only unused connections are left to close."""
     cdef int64_t now = rb_now_ns()
     global agent_rests_ns
     if asked or agent_rests_ns > now + REST_NS:  # the clock was moved
@@ -118,7 +125,7 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
 
 
 cdef bint agent_ends() noexcept nogil:
-    """End the agent, unless it was woken since this turn began."""
+    """Mark the agent as stopped and return True, unless it was woken during this iteration or is being joined."""
     cdef bint ends
     pthread_mutex_lock(&start_mutex)
     ends = not agent_woken and not agent_stops
@@ -132,7 +139,7 @@ cdef bint agent_ends() noexcept nogil:
 
 
 cdef void hurry_agent() noexcept nogil:
-    """Make the agent end as soon as it has no work."""
+    """Make the agent exit as soon as it is idle."""
     pthread_mutex_lock(&start_mutex)
     if agent_runs:
         rb_store(&agent_hurries, 1)
@@ -141,7 +148,7 @@ cdef void hurry_agent() noexcept nogil:
 
 
 cdef void end_before_fork() noexcept nogil:
-    """End the agent if it has no work, since Python warns of forks in programs with threads."""
+    """Stop the agent if it is idle, because Python warns when a multithreaded process forks."""
     cdef int64_t until_ns = rb_now_ns() + FORK_NS
     rb_store(&agent_stays, 0)
     hurry_agent()
@@ -152,7 +159,7 @@ cdef void end_before_fork() noexcept nogil:
 
 
 cdef void* agent_body(void* nothing) noexcept nogil:
-    cdef Text fds  # what it polls
+    cdef Text fds  # the pollfd array
     cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef Engine_* e
@@ -198,7 +205,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         pthread_mutex_unlock(&agent_mutex)
         if ends:
             break
-        if asked:  # what is queued by the next requests is then due later, and need not wake the agent
+        if asked:  # run again soon, so that upcoming requests can queue work without waking the agent
             due = min(due, rb_now_ns() + HELD_NS)
         now = rb_now_ns()
         due = min(due, idle_due, now + NAP_NS)
@@ -213,7 +220,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
 
 
 cdef bint has_more_to_send() noexcept nogil:
-    """Whether a delete will still be sent to a node that may reply. agent_mutex is held."""
+    """Whether a delete remains to be sent to a node that may reply. The caller holds agent_mutex."""
     cdef Engine_* e = agent_engines
     cdef RetiredConnection* one
     cdef ConnectionSet* cs
@@ -240,7 +247,7 @@ cdef bint has_more_to_send() noexcept nogil:
 
 
 cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
-    """Whether a connection has something to send, or is silent and about to leave an undo to another."""
+    """Whether the connection has unsent output or, on an unresponsive node, unanswered writes to undo."""
     cdef bint found
     pthread_mutex_lock(&conn.mutex)
     found = late_tags(conn) != 0 if node.unresponsive else conn.out.length != 0
@@ -249,13 +256,13 @@ cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
 
 
 cdef inline void watch(Text* fds, int fd, short events) noexcept nogil:
-    """Add a descriptor to the agent's next poll. Without memory, it is looked at when that has ended."""
+    """Add a descriptor to the agent's next poll(). If out of memory, it is only checked after poll() returns."""
     cdef pollfd one = pollfd(fd=fd, events=events, revents=0)
     text_add(fds, <char*>&one, sizeof(one))
 
 
 cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
-    """Service the idle connection sets of one engine. No other thread can take one of them meanwhile."""
+    """Service an engine's idle connection sets. No other thread can check one out during this call."""
     cdef ConnectionSet* cs
     cdef bint first = True
     cdef bint others
@@ -268,7 +275,7 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
     if e.idle == NULL and (others or e.used_at == e.closings):
         have_an_idle_set(e, now)
     elif not others and e.used_at != e.closings:
-        close_idle_sets(e)  # opened after the engine was closed, and not needed any more
+        close_idle_sets(e)  # opened after the engine was closed, and no longer needed
     cs = e.idle
     while cs != NULL:
         service_set(e, cs, first, fds, now, due)
@@ -292,8 +299,10 @@ cdef bint has_pending_undos(Engine_* e) noexcept nogil:
 
 
 cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
-    """Create an idle connection set if some node has to be probed or has pending undos, and if the only other
-    connection sets are those of key trackers, event loops and renewals. The engine's mutex is held.
+    """Create an idle connection set if a node needs a health check or has pending undos.
+
+    Do so only if all existing sets belong to key trackers, event loops or renewals. The caller holds the engine's
+    mutex.
     """
     cdef ConnectionSet* cs = e.all
     cdef int i
@@ -349,7 +358,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     elif conn.state != CLOSED:
         conn_advance(e, NULL, conn, stirring(conn))
     if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
-        if is_doubtful(node, conn) or not node.no_ping:  # all at once, or each one that is lost would cost a timeout
+        if is_doubtful(node, conn) or not node.no_ping:  # check all now, or each dead connection costs a timeout
             conn_probe(e, NULL, conn, now, SILENT_NS)
     if conn.step_ns:
         conn_next_step(e, NULL, conn)
@@ -365,7 +374,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
             if conn.state < HANDSHAKE and conn.fd < 0:
                 due[0] = min(due[0], now + MS)
     if conn.state == READY and first and node.pending_undos:
-        conn_read(e, NULL, conn)  # it may have ended since it was last read
+        conn_read(e, NULL, conn)  # the server may have closed the connection since the last read
         if conn.state == READY:
             send_pending_undos(node, conn, now, now + SILENT_NS)
     if conn.state == READY and first and node.unresponsive and not conn.slots and is_cared_for(e, now):
@@ -385,10 +394,12 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
 
 
 cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
-    """If the oldest reply is overdue, the node is unresponsive, and the connection is replaced. That of an event loop
-    gets more time, since its later requests may still be answered; but not for a primary that may have been replaced,
-    whose address is asked for when the connection ends. ``cs`` is that of an event loop, or NULL in the agent. The mutex
-    is held.
+    """If the oldest reply is overdue, mark the node as unresponsive and replace the connection.
+
+    An event loop's connection gets extra time, because its later requests may still be answered. The exception is a
+    primary that may have failed over: closing the connection triggers the lookup of its new address.
+
+    ``cs`` is an event loop's connection set, or NULL in the agent. The caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* oldest = slot_at(conn, 0)
@@ -415,8 +426,10 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
 
 
 cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept nogil:
-    """Probe a node that became unresponsive on another connection, for example that of a key tracker. This
-    connection has no pending reply, so without a PING it cannot show that the node replies. Its mutex is held.
+    """Ping a node that became unresponsive on another connection, such as a key tracker's.
+
+    This connection has no pending reply, so only a PING can show that the node has recovered. The caller holds the
+    connection's mutex.
     """
     cdef PendingReply reply_slot
     if e.node[conn.node].no_ping:
@@ -430,7 +443,7 @@ cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept 
 
 
 cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns, int64_t due_ns) noexcept nogil:
-    """Send the node's pending undos on a connection that is ready. They count as sent at ``sent_ns``."""
+    """Send the node's pending undos on a ready connection, recording ``sent_ns`` as their send time."""
     cdef int i, left = 0
     pthread_mutex_lock(&node.mutex)
     node_expire_undos(node, rb_now_ns())
@@ -446,7 +459,7 @@ cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns,
 
 
 cdef void tidy() noexcept nogil:
-    """Close connections that were not used recently, since the agent is about to end. agent_mutex is held."""
+    """Close idle connections before the agent exits. The caller holds agent_mutex."""
     cdef Engine_* e = agent_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
@@ -462,7 +475,10 @@ cdef void tidy() noexcept nogil:
 
 
 cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) noexcept nogil:
-    """Close the idle connection sets but the first that were not used for ``idle_ns``. The engine's mutex is held."""
+    """Close connection sets that have been idle for ``idle_ns``, always keeping the first.
+
+    The caller holds the engine's mutex.
+    """
     cdef ConnectionSet** link = &e.idle if e.idle == NULL else &e.idle.next_idle
     cdef ConnectionSet* cs
     cdef int i
@@ -480,7 +496,7 @@ cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) 
 
 
 cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Remove it from the engine's list of all connection sets. The engine's mutex is held."""
+    """Remove ``cs`` from the engine's list of connection sets. The caller holds the engine's mutex."""
     cdef ConnectionSet** link = &e.all
     while link[0] != cs:
         link = &link[0].next
@@ -502,7 +518,10 @@ cdef void take_retired() noexcept nogil:
 
 
 cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
-    """Send the rest, shut down our side, and read until the server closes. Then the undos may be sent elsewhere."""
+    """Drain the retired connections: flush the output, half-close, and read until EOF.
+
+    Their undos can then be sent on other connections.
+    """
     cdef RetiredConnection** link = &agent_retired
     cdef RetiredConnection* one
     cdef int64_t now = rb_now_ns()
@@ -511,7 +530,7 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
         one = link[0]
         if alive >= MAX_RETIRED or now >= one.until_ns:
             if one.pending_undos:
-                rb_reset_on_close(one.fd)  # or the system could still deliver its commands much later
+                rb_reset_on_close(one.fd)  # otherwise the kernel could deliver the commands much later
         elif not retired_ended(one):
             alive += 1
             if 0 < one.repeat_ns <= now:
@@ -528,7 +547,7 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
 
 
 cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
-    """Have other connections send its undos. The second time, leave out those of deletes."""
+    """Queue a retired connection's undos for other connections. The second time, skip unanswered deletes."""
     cdef int i
     pthread_mutex_lock(&one.node.mutex)
     for i in range(one.pending_undos):
@@ -585,7 +604,7 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
 
 
 cdef void in_child() noexcept nogil:
-    """After a fork: no agent, no engines, fresh mutexes. The parent's data is left as it is."""
+    """Reset the agent, the engine list and the mutexes in a forked child. Inherited data is left untouched."""
     global agent_runs, agent_engines, agent_retired, agent_timer, agent_id, retired_new
     rb_mutex_init(&agent_mutex)
     rb_mutex_init(&renewal_mutex)
@@ -600,9 +619,7 @@ cdef void in_child() noexcept nogil:
 
 
 def stop_agent():
-    """Stop and join the agent at the exit of the interpreter, after it has sent the pending undos. It does not
-    start again.
-    """
+    """Stop and join the agent at interpreter exit, after it sends the pending undos. It is never restarted."""
     cdef int runs
     global agent_ends_ns
     with nogil:
@@ -619,7 +636,7 @@ def stop_agent():
 
 
 def before_fork():
-    """End the agent if it has no work."""
+    """Stop the agent if it is idle."""
     with nogil:
         end_before_fork()
 

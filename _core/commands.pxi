@@ -14,7 +14,7 @@ cdef enum:
     TTL = 5
 
 cdef enum:
-    LENGTH_LINE = 24    # room for a line such as "$17"
+    LENGTH_LINE = 24    # buffer size for a length prefix such as "$17"
 
 cdef int ACQUIRE = commands.ACQUIRE.index
 cdef int RELEASE = commands.RELEASE.index
@@ -70,7 +70,7 @@ load_commands()
 
 
 cdef inline char* write_length(char* at, char kind, size_t length) noexcept nogil:
-    """Write a line such as "$17", and return its end."""
+    """Write a length prefix such as "$17", and return a pointer past its end."""
     at[0] = kind
     at += 1 + rb_digits(at + 1, length)
     return write_bytes(at, b"\r\n", 2)
@@ -83,7 +83,7 @@ cdef inline char* write_bytes(char* at, const char* bytes, size_t length) noexce
 
 
 cdef size_t packed_room(int command, int variant, const Bytes* arg) noexcept nogil:
-    """How many bytes `write_command` writes at most."""
+    """Return the maximum number of bytes that `write_command` writes."""
     cdef const Variant* f = &prepared[command].variant[variant]
     cdef size_t room = LENGTH_LINE
     cdef int i
@@ -98,7 +98,7 @@ cdef size_t packed_room(int command, int variant, const Bytes* arg) noexcept nog
 
 
 cdef size_t write_command(char* start, int command, int variant, const Bytes* arg) noexcept nogil:
-    """Write one command, with the length line of each argument, and return its length."""
+    """Serialize one command as RESP, and return its length."""
     cdef const Variant* f = &prepared[command].variant[variant]
     cdef const Bytes* packed = &arg[prepared[command].packed_argument]
     cdef const Chunk* chunk
@@ -122,7 +122,7 @@ cdef size_t write_command(char* start, int command, int variant, const Bytes* ar
 
 
 cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept nogil:
-    """Append one command to ``text``; False if memory is short."""
+    """Append one command to ``text``. Return False if out of memory."""
     if not text_reserve(text, packed_room(command, variant, arg)):
         return False
     text.length += write_command(text.bytes + text.length, command, variant, arg)
@@ -130,7 +130,7 @@ cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept 
 
 
 cdef PackedCommand* pack_undo(int command, const Bytes* arg, uint64_t tag, int64_t expires_ns) noexcept nogil:
-    """Pack a command in the variant that works on every node, to be kept."""
+    """Pack a command for later use, in the variant that every node supports."""
     cdef int variant = prepared[command].variants - 1
     cdef PackedCommand* packed = <PackedCommand*>malloc(sizeof(PackedCommand) + packed_room(command, variant, arg))
     if packed == NULL:

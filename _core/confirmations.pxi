@@ -1,16 +1,16 @@
-# Shared confirmations. WAIT and WAITAOF block their connection, and cover all earlier writes on it. So the writes
-# that an event loop sends together are followed by one such command for each number of replicas and time limit.
-# All functions here that take a connection are called with its mutex held.
+# Shared replication confirmations. WAIT and WAITAOF block their connection and cover all earlier writes on it. An event
+# loop therefore follows each batch of writes with just one such command per combination of replica count and timeout.
+# Callers hold the mutex of any connection that they pass to these functions.
 
 cdef inline bint can_share_confirmation(const Request* r, const Connection* conn) noexcept nogil:
-    """Whether the request ends with a WAIT, and what is written now stays in the output until the next flush."""
+    """Whether the request ends with a WAIT and the connection buffers its output until the next flush."""
     if not r.least or r.loop_request == NULL or not conn.gathers:
         return False
     return conn.tls == NULL or rb_tls_is_open(conn.tls)
 
 
 cdef Bytes confirmation_of(const Request* r) noexcept nogil:
-    """The last pipelined command: a WAIT or WAITAOF, which has an asterisk only as its first byte."""
+    """Return the last pipelined command, a WAIT or WAITAOF. Its only asterisk is its first byte."""
     cdef size_t start = r.pipelined.length - 1
     cdef Bytes command
     while start and r.pipelined.bytes[start] != c'*':
@@ -22,7 +22,7 @@ cdef Bytes confirmation_of(const Request* r) noexcept nogil:
 
 
 cdef bint defer_confirmation(Connection* conn, const PendingReply* reply_slot) noexcept nogil:
-    """Keep the pending reply to the WAIT of a loop request until the next flush; False if memory is short."""
+    """Defer a loop request's WAIT until the next flush. Return False if out of memory."""
     if not text_add(&conn.unconfirmed, <const char*>reply_slot, sizeof(PendingReply)):
         return False
     reply_slot.loop_request.refs += 1
@@ -30,7 +30,7 @@ cdef bint defer_confirmation(Connection* conn, const PendingReply* reply_slot) n
 
 
 cdef void queue_confirmations(Connection* conn) noexcept nogil:
-    """Queue the deferred WAITs, equal ones only once. If memory is short, the rest stays deferred."""
+    """Queue the deferred WAITs without duplicates. If memory runs out, the rest stay deferred."""
     while conn.unconfirmed.length:
         if not queue_first_confirmation(conn):
             return
@@ -38,7 +38,7 @@ cdef void queue_confirmations(Connection* conn) noexcept nogil:
 
 
 cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
-    """Queue the first deferred WAIT for all requests that have the same one; False if memory is short."""
+    """Queue the first deferred WAIT once for all requests that share it. Return False if out of memory."""
     cdef PendingReply* deferred = <PendingReply*>conn.unconfirmed.bytes
     cdef size_t i, left = 0, count = conn.unconfirmed.length // sizeof(PendingReply)
     cdef Bytes command = confirmation_of(&deferred[0].loop_request.request)
@@ -50,7 +50,7 @@ cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
     for i in range(count):
         other = confirmation_of(&deferred[i].loop_request.request)
         deferred[i].shares = other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
-        deferred[i].due_ns = deferred[i].loop_request.due_ns  # a long iteration of the loop has extended it
+        deferred[i].due_ns = deferred[i].loop_request.due_ns  # a slow loop iteration may have moved the deadline
         if deferred[i].shares and not conn_push(conn, &deferred[i]):
             conn.slots = slots
             return False
@@ -66,7 +66,7 @@ cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
 
 
 cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* text) noexcept nogil:
-    """Give the reply to a WAIT to the other requests that it was sent for."""
+    """Deliver a WAIT reply to the other requests that share the command."""
     cdef PendingReply reply_slot
     cdef bint shares = True
     while shares:
@@ -80,7 +80,7 @@ cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* te
 
 
 cdef void drop_confirmations(Connection* conn) noexcept nogil:
-    """Forget the deferred WAITs of a connection that ends: on another one, they would not cover its writes."""
+    """Discard a closing connection's deferred WAITs, since a WAIT only covers writes on its own connection."""
     cdef PendingReply* deferred = <PendingReply*>conn.unconfirmed.bytes
     cdef size_t i
     for i in range(conn.unconfirmed.length // sizeof(PendingReply)):

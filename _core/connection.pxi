@@ -1,26 +1,26 @@
-# One connection: opened without blocking, written under its mutex, read by its owner, closed without losing what
-# was sent.
+# A connection to one node. Connecting never blocks, writers hold the mutex, only the owner reads, and closing loses no
+# command that was already sent.
 
 cdef enum:
     CHUNK = 16_384
     MAX_BACKLOG = 262_144      # bytes of unanswered commands
     MAX_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
-    FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
-    REQUEST_WEIGHT = 1024       # what each loop request adds to it, since the node needs time for short ones, too
-    REPLY_WEIGHT = 8192         # what the replies to its pipelined commands add: they may be long
+    FULL_BACKLOG = 2_097_152    # loop requests wait above this backlog; the rest is for commands that cannot wait
+    REQUEST_WEIGHT = 1024       # backlog charged per loop request, since even short commands take server time
+    REPLY_WEIGHT = 8192         # backlog charged for a request's pipelined replies, which may be large
     MAX_FED = 1_048_576        # bytes of one reply; redbolt._engine.contract.MAX_REPLY
     MOST_VALUE = 1_015_808      # redbolt._engine.contract.MAX_VALUE
-    MAX_CHUNKS_READ = 8        # before other connections are read
+    MAX_CHUNKS_READ = 8        # maximum reads before moving on to other connections
     MAX_RETIRED = 32
-    HANDSHAKE_LOGIN = -1        # an error ends the connection
+    HANDSHAKE_LOGIN = -1        # an error closes the connection
     HANDSHAKE_PING = -2         # any reply will do
-    HANDSHAKE_HELLO = -3        # an error ends the connection, and the next one does not use HELLO
+    HANDSHAKE_HELLO = -3        # an error closes the connection, and the next connection omits HELLO
     HANDSHAKE_NAME = -4         # an error is remembered
-    HANDSHAKE_TRACKING = -5     # an error is remembered, and ends the connection
+    HANDSHAKE_TRACKING = -5     # an error is remembered, and closes the connection
     SUBSCRIPTION = -6           # answered by a push, or by an error
-    HANDSHAKE_UPTIME = -7       # the reply is a number of seconds; any other reply ends the connection
+    HANDSHAKE_UPTIME = -7       # expects the uptime in seconds; any other reply closes the connection
     PIPELINED = -8              # a pipelined command of a request; any reply will do
-    TLS_ROOM = 4096             # for what TLS adds to a command, and for its handshake
+    TLS_ROOM = 4096             # buffer space for TLS record overhead and the handshake
 
 cdef int64_t HELD_NS = 50_000_000
 cdef int64_t RETIRE_NS = 1_000_000_000
@@ -52,7 +52,7 @@ cdef inline PendingReply* slot_at(Connection* conn, uint32_t i) noexcept nogil:
 
 
 cdef bint conn_has_tag(Connection* conn, uint64_t tag) noexcept nogil:
-    """Whether a write of this token is unanswered here. The mutex is held."""
+    """Whether the connection has an unanswered write of this token. The caller holds the connection's mutex."""
     cdef uint32_t i
     for i in range(conn.slots):
         if slot_at(conn, i).tag == tag:
@@ -61,7 +61,7 @@ cdef bint conn_has_tag(Connection* conn, uint64_t tag) noexcept nogil:
 
 
 cdef bint conn_promises(Connection* conn, uint64_t tag) noexcept nogil:
-    """Whether a write of this token other than a delete is unanswered here. The mutex is held."""
+    """Like `conn_has_tag`, but ignore deletes. The caller holds the connection's mutex."""
     cdef uint32_t i
     for i in range(conn.slots):
         if slot_at(conn, i).tag == tag and promises(slot_at(conn, i).command):
@@ -70,7 +70,7 @@ cdef bint conn_promises(Connection* conn, uint64_t tag) noexcept nogil:
 
 
 cdef bint conn_writes(Connection* conn, uint64_t tag) noexcept nogil:
-    """Whether a write of this token, or one that replaces it, is unanswered here. The mutex is held."""
+    """Like `conn_has_tag`, but include writes that replace the token. The caller holds the connection's mutex."""
     cdef uint32_t i
     for i in range(conn.slots):
         if slot_at(conn, i).tag == tag or slot_at(conn, i).replaces == tag:
@@ -100,9 +100,9 @@ cdef bint conn_push(Connection* conn, const PendingReply* reply_slot) noexcept n
 
 
 cdef bint conn_put(Connection* conn, const char* bytes, size_t length, PendingReply* reply_slot) noexcept nogil:
-    """Queue a whole command and its pending reply, and send what the socket accepts. The mutex is held.
+    """Queue a command and its pending reply, and send as much as the socket accepts.
 
-    If it returns False, nothing was queued.
+    Return False if nothing was queued. The caller holds the connection's mutex.
     """
     if not conn_add(conn, length, reply_slot):
         return False
@@ -111,13 +111,13 @@ cdef bint conn_put(Connection* conn, const char* bytes, size_t length, PendingRe
 
 
 cdef void conn_write(Connection* conn, const char* bytes, size_t length) noexcept nogil:
-    """Send whole commands whose pending replies are recorded, as far as the socket accepts them. The mutex is held.
+    """Send commands whose pending replies are already recorded, buffering what the socket does not accept.
 
-    A send error is ignored here: the thread that reads from the socket gets the same error.
+    Send errors are ignored, because the reading thread gets the same error. The caller holds the connection's mutex.
     """
     if conn.tls != NULL:
         rb_tls_seal(conn.tls, &bytes, &length)
-        if length == 0:  # it waits for the end of the TLS handshake
+        if length == 0:  # buffered until the TLS handshake completes
             return
     if conn.gathers:
         text_add(&conn.out, bytes, length)
@@ -128,7 +128,7 @@ cdef void conn_write(Connection* conn, const char* bytes, size_t length) noexcep
 
 
 cdef void conn_send(Connection* conn, const char* bytes, size_t length) noexcept nogil:
-    """Send bytes as they are, behind those that are queued. The mutex is held."""
+    """Send raw bytes after any queued output. The caller holds the connection's mutex."""
     cdef ssize_t sent
     if conn.out.length == 0:
         sent = send(conn.fd, bytes, length, MSG_NOSIGNAL | MSG_DONTWAIT)
@@ -142,7 +142,7 @@ cdef void conn_send(Connection* conn, const char* bytes, size_t length) noexcept
 
 
 cdef bint conn_hold(Connection* conn, const char* bytes, size_t length, PendingReply* reply_slot) noexcept nogil:
-    """Queue a whole command and its pending reply. It is sent with the next command, or later by the agent."""
+    """Queue a command and its pending reply, to be sent with the next command or later by the agent."""
     if not conn_add(conn, length, reply_slot):
         return False
     if conn.out.length == 0:
@@ -152,8 +152,10 @@ cdef bint conn_hold(Connection* conn, const char* bytes, size_t length, PendingR
 
 
 cdef inline void conn_end_hold(Connection* conn) noexcept nogil:
-    """Note that held commands are sent now. If that is late, as after a blocked event loop, their time limits start
-    again. The mutex is held.
+    """Record that the deferred commands are being sent.
+
+    If they are late, for example because the event loop was blocked, restart their timeouts. The caller holds the
+    connection's mutex.
     """
     cdef PendingReply* reply_slot
     cdef int64_t now
@@ -171,15 +173,17 @@ cdef inline void conn_end_hold(Connection* conn) noexcept nogil:
 
 
 cdef void conn_queue(Connection* conn, const char* bytes, size_t length) noexcept nogil:
-    """Add a whole command to the output, whose pending reply is recorded, without sending it. The mutex is held."""
+    """Buffer a command whose pending reply is already recorded. The caller holds the connection's mutex."""
     if conn.tls != NULL:
         rb_tls_seal(conn.tls, &bytes, &length)
     text_add(&conn.out, bytes, length)
 
 
 cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) noexcept nogil:
-    """Record a pending reply and reserve room for its command; False if the backlog is full or memory is short.
-    A loop request has waited for its room.
+    """Record a pending reply and reserve buffer space for its command.
+
+    Return False if the backlog is full or memory runs out. Loop requests skip the backlog check, because they already
+    waited for capacity.
     """
     if conn.backlog > conn.most_backlog and reply_slot.loop_request == NULL:
         return False
@@ -191,7 +195,7 @@ cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) no
 
 
 cdef void conn_flush(Connection* conn) noexcept nogil:
-    """Send the queued output, as far as the socket accepts it. The mutex is held."""
+    """Send as much queued output as the socket accepts. The caller holds the connection's mutex."""
     cdef ssize_t sent
     if conn.unconfirmed.length:
         queue_confirmations(conn)
@@ -204,7 +208,7 @@ cdef void conn_flush(Connection* conn) noexcept nogil:
 
 
 cdef void conn_reset(Connection* conn) noexcept nogil:
-    """Reset all fields but the mutex and the node. The descriptor was closed or handed over before."""
+    """Reset the connection, keeping its mutex and node. The descriptor must already be closed or handed over."""
     if conn.reader != NULL:
         redisReaderFree(conn.reader)
     conn.reader = NULL
@@ -227,7 +231,10 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
 
 
 cdef void distrust_form(NodeState* node, int command, int variant) noexcept nogil:
-    """Use the next variant, as the node does not seem to know this plain command. The node's mutex is held."""
+    """Fall back to the next variant, because the node appears not to support this plain command.
+
+    The caller holds the node's mutex.
+    """
     if variant < prepared[command].native and variant + 1 < prepared[command].variants and node.variant[command] == variant:
         node.variant[command] = <uint8_t>(variant + 1)
         note_lack(node)
@@ -238,11 +245,14 @@ cdef inline bint is_same_command(const PackedCommand* one, const PackedCommand* 
 
 
 cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause, bint gone) noexcept nogil:
-    """Give up a connection; its node's vote in the running requests becomes a fault. The mutex is held.
+    """Abandon a connection, and record a fault for its node in the running requests.
 
-    ``gone``: the other side has ended the connection, so no more replies arrive. Otherwise the connection is
-    retired. Its deletes are sent on another connection when they are overdue, since it may be lost and never end.
-    When it does end, only its writes are undone once more, since a paused server may yet execute them.
+    ``gone`` means that the peer closed the connection, so no more replies will arrive. Otherwise the connection is
+    retired. A retired connection may be dead and never reach EOF, so its overdue deletes are resent on another
+    connection. When it does close, only its non-delete writes are undone again, because a paused server may still
+    execute them.
+
+    The caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* reply_slot
@@ -259,7 +269,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef char[CAUSE] refusal
     if state == CLOSED:
         return
-    if conn.looked_ns:  # it has only waited for a socket
+    if conn.looked_ns:  # the connection was still waiting for a spare socket
         conn.unneeded = 1
         cause = refusal_of(node, ALL_IN_USE, refusal)
         stop_waiting(node, conn)
@@ -267,7 +277,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         cause = refusal_of(node, b"", refusal)
     uncount_socket(node, conn)
     rb_set_node(conn.fd, NULL)
-    if conn.is_probed:  # the node may be reachable, whatever happened to the connection while it was idle
+    if conn.is_probed:  # losing an idle connection does not mean that the node is unreachable
         conn.degraded = 1
     waited = cs != NULL and is_waited_for(cs, conn.node)
     if not gone and state >= HANDSHAKE and (conn.slots or conn.out.length):  # else nothing can be lost
@@ -308,7 +318,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         if reply_slot.undo.expires_ns <= now or not prepared[reply_slot.undo.command].deletes:
             packed_free(reply_slot.undo)
         elif retired != NULL and retired.pending_undo != NULL:
-            # The undo of an attempt may follow it on the connection, and need not be sent twice.
+            # An attempt's undo may already be queued right after it; avoid sending a duplicate.
             is_copy = pending_undos and is_same_command(retired.pending_undo[pending_undos - 1], reply_slot.undo)
             if is_overdue and not is_copy:
                 node_add_undo(node, packed_keep(reply_slot.undo))
@@ -324,7 +334,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         pass
     elif conn.degraded or conn.alone or (state == READY and (conn.has_replied or conn.trusted)):
         copy_cause(node.cause, cause, strlen(cause))
-        at_once = conn.degraded and not conn.is_probed  # many may fail their checks together
+        at_once = conn.degraded and not conn.is_probed  # many health checks may fail at the same time
         if not node.unconfirmed or at_once:
             node.next_ns = now
         if at_once:
@@ -340,7 +350,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             node_pass_over(node, conn.place)
         if state != READY:
             node.unreachable = 1
-        else:  # accepted and ended without a reply, as by a server that is shutting down
+        else:  # accepted, then closed without a reply, as during a server shutdown
             node.no_push = node.no_tracking = 0
     if drains:
         node.unreachable = 1
@@ -371,19 +381,19 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     conn.wanted = again and wanted
     if again and drains and cs.of_loop:
         conn.reopens = 1
-    elif again:  # at once, without the feature that the node lacks
+    elif again:  # reconnect immediately, without the unsupported feature
         conn_open(e, cs, conn, conn.node_timeout_ns)
 
 
 cdef void conn_close(Engine_* e, Connection* conn) noexcept nogil:
-    """Retire a connection that is not needed any more. The mutex is held."""
+    """Retire a connection that is no longer needed. The caller holds the connection's mutex."""
     conn.unneeded = 1
     conn_fail(e, NULL, conn, b"closed", False)
     conn.unneeded = 0
 
 
 cdef void conn_leave(Connection* conn, RetiredConnection* retired) noexcept nogil:
-    """Retire or close the descriptor. If an event loop listens to it, the loop has to stop that first."""
+    """Retire or close the descriptor. If an event loop watches it, defer this until the loop unregisters it."""
     if conn.listened:
         conn.listened = 0
         conn.leaves = 1
@@ -396,8 +406,9 @@ cdef void conn_leave(Connection* conn, RetiredConnection* retired) noexcept nogi
 
 
 cdef void do_without(NodeState* node, Connection* conn, int command) noexcept nogil:
-    """Record that the node does not know or permit a handshake command. If the command is optional, later
-    connections leave it out.
+    """Record that the node does not support or permit a handshake command.
+
+    Later connections omit the command if it is optional.
     """
     if command == HANDSHAKE_HELLO and conn.kind:
         node.no_push = 1
@@ -416,7 +427,7 @@ cdef void do_without(NodeState* node, Connection* conn, int command) noexcept no
 # ---- opening ----
 
 cdef void conn_open(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t node_timeout_ns) noexcept nogil:
-    """Begin to connect, with the address that is next in turn. The mutex is held."""
+    """Start connecting to the node's next address. The caller holds the connection's mutex."""
     conn.address = conn.reopens = 0
     conn.opened_ns = conn.born_ns = rb_now_ns()
     conn.age = e.node[conn.node].age
@@ -425,7 +436,10 @@ cdef void conn_open(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t nod
 
 
 cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Connect, or wait while another connection finds out whether the node is reachable. The mutex is held."""
+    """Connect, or wait while another connection checks whether the node is reachable.
+
+    The caller holds the connection's mutex.
+    """
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t now = rb_now_ns()
     cdef char[CAUSE] cause
@@ -443,7 +457,7 @@ cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
         return
     conn.state = CONNECTING
     conn.again_ns = now + MS
-    if is_backing_off(node, now):  # the other connection has failed: that does not count as a second failure
+    if is_backing_off(node, now):  # the other connection failed; do not count the failure twice
         pthread_mutex_lock(&node.mutex)
         copy_cause(cause, node.cause, strlen(node.cause))
         pthread_mutex_unlock(&node.mutex)
@@ -452,7 +466,7 @@ cdef void conn_begin(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
 
 
 cdef inline bint awaits_lookup(NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
-    """Whether a connect waits for a running lookup. A host name needs only one, however many follow it."""
+    """Whether connecting must wait for a running address lookup. For a host name, wait for one lookup at most."""
     if now >= node.renames_ns or not rb_load(&node.resolving):
         return False
     return node.discovery != NULL or conn.lookups == rb_load(&node.lookups)
@@ -503,7 +517,7 @@ cdef void conn_try_address(Engine_* e, ConnectionSet* cs, Connection* conn) noex
     error = errno
     if error == EINPROGRESS or error == EINTR:
         return
-    if error == EAGAIN and node.is_unix:  # the backlog of the listening socket is full; not connecting
+    if error == EAGAIN and node.is_unix:  # the listen backlog is full, so no connect is in progress
         rb_close(conn.fd)
         conn.fd = -1
         conn.again_ns = rb_now_ns() + MS
@@ -526,7 +540,7 @@ cdef void conn_next_address(Engine_* e, ConnectionSet* cs, Connection* conn, int
 
 
 cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """The socket is connected: send the handshake, or become ready at once if there is none."""
+    """Send the handshake on a newly connected socket, or mark it ready if no handshake is needed."""
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply reply_slot
     cdef char[CAUSE] cause
@@ -588,7 +602,7 @@ cdef inline int handshake_form(const NodeState* node, int kind) noexcept nogil:
 
 
 cdef int8_t handshake_step(const NodeState* node, const Connection* conn, int i) noexcept nogil:
-    """Which step of the handshake the reply to its command number ``i`` belongs to."""
+    """Return the handshake step that reply number ``i`` belongs to."""
     cdef int last = conn.shaking - 1
     if i == 0 and (conn.kind or (node.says_hello and not node.no_hello)):
         return HANDSHAKE_HELLO
@@ -604,7 +618,7 @@ cdef int8_t handshake_step(const NodeState* node, const Connection* conn, int i)
 
 
 cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Mark the connection as ready, and send the node its pending undos first, unless it is a key tracker's."""
+    """Mark the connection as ready and, except on a key tracker, send the node's pending undos first."""
     cdef NodeState* node = e.node[conn.node]
     conn.state = READY
     node.has_tls = conn.tls != NULL
@@ -615,18 +629,18 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
     conn.step_ns = conn.tests_until_ns = 0
     pthread_mutex_lock(&node.mutex)
     node.unresponsive = 0
-    if conn.has_replied:  # else it counts as reachable after its first reply
+    if conn.has_replied:  # otherwise the first reply marks the node as reachable
         note_accepted(node, conn)
         node_is_there(node)
     conn.trusted = not node.unconfirmed
     if conn.kind and not node.no_tracking:
         node.hang_ups = 0
-    if node.unreachable:  # it may be another server by now
+    if node.unreachable:  # the server may have been replaced during the outage
         node.unreachable = node.no_trials = 0
         memset(node.answered, 0, sizeof(node.answered))
         node_knows_all(node)
     pthread_mutex_unlock(&node.mutex)
-    if not conn.kind:  # they may be the reason why the connection was made
+    if not conn.kind:  # the connection may have been opened just for these undos
         send_pending_undos(node, conn, conn.born_ns, rb_now_ns() + conn.node_timeout_ns)
     if conn.wanted and cs != NULL:
         notify(cs, NODE_READY, conn.node, 0, 0)
@@ -634,7 +648,7 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
 
 
 cdef bint conn_put_undo(Connection* conn, PackedCommand* packed, int64_t due_ns) noexcept nogil:
-    """Queue a packed command whose reply no caller waits for. The mutex is held."""
+    """Queue a packed command whose reply no caller waits for. The caller holds the connection's mutex."""
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.tag = packed.tag
@@ -649,24 +663,25 @@ cdef bint conn_put_undo(Connection* conn, PackedCommand* packed, int64_t due_ns)
 # ---- checks before use ----
 
 cdef inline int64_t probe_ns(int64_t node_timeout_ns) noexcept nogil:
-    """How long to wait for a check that costs a new connection if it fails, given the request's node timeout."""
+    """Derive the health check timeout from the node timeout. A failed check costs a reconnect."""
     return max(SHORTEST_PROBE_NS, min(node_timeout_ns // 4, LONGEST_PROBE_NS))
 
 
 cdef inline bint is_doubtful(const NodeState* node, const Connection* conn) noexcept nogil:
-    """Whether a ready connection may lead to another server than a new one would."""
+    """Whether a ready connection may point to a different server than a new connection would."""
     return conn.age != node.age or conn.drains
 
 
 cdef inline bint is_fresh(const NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
-    """Whether a ready connection has worked recently, and no other one has failed since."""
+    """Whether a ready connection worked recently, and no other connection to its node has failed since."""
     return now - conn.replied_ns <= TRUSTED_NS and conn.faults == node.faults
 
 
 cdef void conn_probe(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t node_timeout_ns) noexcept nogil:
-    """Check a ready connection before a request uses it: that it leads to the right server, and that it still
-    works, since a firewall or proxy may have dropped it while it was idle. If the connection is not ready
-    afterwards, it is being checked or it is closed. The mutex is held.
+    """Check before use that a ready connection points to the right server and is still alive.
+
+    A firewall or proxy may have dropped it while idle. On return, the connection is ready, awaiting a PING reply, or
+    closed. The caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply reply_slot
@@ -697,8 +712,9 @@ cdef void conn_probe(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t no
 
 
 cdef void conn_next_step(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """If the current step takes too long, go on to the next one: another address, or a new connection. The mutex
-    is held.
+    """If the current connect step timed out, try the next address or a new connection.
+
+    The caller holds the connection's mutex.
     """
     cdef char[CAUSE] cause
     if not conn.step_ns or rb_now_ns() < conn.step_ns:
@@ -720,7 +736,7 @@ cdef void conn_next_step(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
 
 
 cdef void conn_check_descriptor(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Give up the connection if the program closed its descriptor. The mutex is held."""
+    """Abandon the connection if the application closed its descriptor. The caller holds the connection's mutex."""
     if conn.fd >= 0 and conn.state >= CONNECTING and not rb_is_ours(conn.fd):
         conn.stolen = conn.degraded = 1
         conn_fail(e, cs, conn, b"the program has closed its descriptor", True)
@@ -738,7 +754,10 @@ cdef inline short conn_interest(Connection* conn) noexcept nogil:
 
 
 cdef void conn_advance(Engine_* e, ConnectionSet* cs, Connection* conn, short events) noexcept nogil:
-    """Do what is possible without blocking: connect again, finish connecting, send, read. The mutex is held."""
+    """Make progress without blocking: retry or finish the connect, send, and read.
+
+    The caller holds the connection's mutex.
+    """
     cdef int error
     if conn.state == RESOLVING:
         if e.node[conn.node].addresses or not rb_load(&e.node[conn.node].resolving):
@@ -768,9 +787,10 @@ cdef void conn_advance(Engine_* e, ConnectionSet* cs, Connection* conn, short ev
 
 
 cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Read what has arrived and process every complete reply. The mutex is held.
+    """Read the available data and process every complete reply.
 
-    The number of reads is limited, so that a node that sends without end does not delay the check of deadlines.
+    The number of reads is limited, so that an endless stream cannot delay the deadline checks. The caller holds the
+    connection's mutex.
     """
     cdef char[CHUNK] chunk
     cdef ssize_t size
@@ -788,17 +808,18 @@ cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept no
 
 
 cdef ssize_t conn_await(Connection* conn, char* chunk) noexcept nogil:
-    """Wait for one slice in recv(), which saves the system call of poll(). Returns how many bytes have arrived, at
-    most CHUNK, or a negative errno. The mutex is not held.
+    """Block in recv() for up to SLICE_NS, which saves a poll() call.
+
+    Return the number of bytes received (at most CHUNK), or a negative errno. Called without the connection's mutex.
     """
     cdef ssize_t size = recv(conn.fd, chunk, CHUNK, 0)
-    if size < 0 and errno == EINTR:  # also after the process was stopped, and then the reply may be there
+    if size < 0 and errno == EINTR:  # also happens after SIGSTOP, when the reply may already be available
         size = recv(conn.fd, chunk, CHUNK, MSG_DONTWAIT)
     return -errno if size < 0 else size
 
 
 cdef void conn_take(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
-    """Process the result of one recv(): bytes, the end of the stream, or a negative errno. The mutex is held."""
+    """Process the result of one recv(): data, EOF or a negative errno. The caller holds the connection's mutex."""
     if size < 0:
         conn_ended(e, cs, conn, <int>-size)
     elif size == 0:
@@ -810,8 +831,10 @@ cdef void conn_take(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
 
 
 cdef void conn_ended(Engine_* e, ConnectionSet* cs, Connection* conn, int error) noexcept nogil:
-    """The other side has closed the connection, or it has failed with an errno. The node's other connections may be
-    gone too, unless a server has only closed an idle one. The mutex is held.
+    """Handle EOF or a socket error.
+
+    The node's other connections may be dead too, unless the server merely closed an idle connection. The caller holds
+    the connection's mutex.
     """
     if (error or conn.slots) and (conn.state == READY or conn.is_probed):
         rb_add(&e.node[conn.node].faults, 1)
@@ -824,17 +847,17 @@ cdef void conn_ended(Engine_* e, ConnectionSet* cs, Connection* conn, int error)
 
 
 cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
-    """Process bytes that have arrived over TLS. The mutex is held."""
+    """Decrypt and process incoming TLS data. The caller holds the connection's mutex."""
     cdef char[CHUNK] plain
     cdef char[CAUSE] cause
     cdef int64_t born_ns = conn.born_ns
     cdef const char* output = NULL
     cdef size_t length
     rb_tls_feed(conn.tls, chunk, size)
-    while conn.tls != NULL and conn.born_ns == born_ns:  # else it has ended, and may have been opened again
+    while conn.tls != NULL and conn.born_ns == born_ns:  # stop if the connection was closed or reopened
         size = rb_tls_read(conn.tls, plain, sizeof(plain))
         length = rb_tls_output(conn.tls, &output)
-        if length:  # what TLS itself has to say
+        if length:  # TLS protocol messages, such as the handshake
             conn_send(conn, output, length)
         if size == 0:
             return
@@ -850,7 +873,7 @@ cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const c
 cdef void conn_take_replies(
     Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size
 ) noexcept nogil:
-    """Process bytes of the protocol. The mutex is held."""
+    """Parse RESP data and process the replies. The caller holds the connection's mutex."""
     cdef void* reply
     if conn.skips > <uint64_t>size:
         conn.skips -= size
@@ -897,7 +920,7 @@ cdef void conn_drained(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept
 # ---- retiring ----
 
 cdef pthread_mutex_t retired_mutex
-cdef RetiredConnection* retired_new = NULL  # handed to the agent
+cdef RetiredConnection* retired_new = NULL  # not yet collected by the agent
 
 
 cdef void retire(RetiredConnection* retired) noexcept nogil:
@@ -911,7 +934,10 @@ cdef void retire(RetiredConnection* retired) noexcept nogil:
 
 
 cdef void see_off_alone() noexcept nogil:
-    """Send what the sockets accept and keep the rest as pending undos, because no agent can be started."""
+    """Close retired connections when the agent cannot start.
+
+    Send as much as the sockets accept, and keep the rest as pending undos.
+    """
     cdef RetiredConnection* one
     cdef RetiredConnection* all_of_them
     global retired_new

@@ -44,7 +44,7 @@ cdef void conn_set_free_memory(ConnectionSet* cs) noexcept nogil:
 
 
 cdef void conn_set_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Retire its connections and free it. It is idle, or its thread has ended, and it is on no list."""
+    """Retire a set's connections and free it. The set must be unlinked, and either idle or left by a dead thread."""
     cdef int i
     cdef Connection* conn
     for i in range(e.nodes):
@@ -66,7 +66,7 @@ cdef void conn_set_free(Engine_* e, ConnectionSet* cs) noexcept nogil:
 
 
 cdef bint conn_set_has_tag(Engine_* e, ConnectionSet* cs, uint64_t tag) noexcept nogil:
-    """Whether a write of this token is unanswered here. The engine's mutex is held."""
+    """Whether the set has an unanswered write of this token. The caller holds the engine's mutex."""
     cdef int i
     if not cs.late & late_bit(tag):
         return False
@@ -93,7 +93,7 @@ cdef bint conn_waits_for(Connection* conn, uint64_t tag) noexcept nogil:
 
 
 cdef uint64_t late_tags(Connection* conn) noexcept nogil:
-    """The bits of the tokens whose writes are unanswered on this connection. Its mutex is held."""
+    """Return a bitmask of the tokens with unanswered writes. The caller holds the connection's mutex."""
     cdef uint64_t late = 0
     cdef uint32_t i
     for i in range(conn.slots):
@@ -103,8 +103,9 @@ cdef uint64_t late_tags(Connection* conn) noexcept nogil:
 
 
 cdef bint may_fall_back(Connection* conn) noexcept nogil:
-    """Whether an unanswered write may have to be repeated in another variant, so that its reply has to be read at
-    once. The mutex is held.
+    """Whether an unanswered write may need a retry in another variant, so its reply must be read promptly.
+
+    The caller holds the connection's mutex.
     """
     cdef PendingReply* reply_slot
     cdef uint32_t i
@@ -117,7 +118,7 @@ cdef bint may_fall_back(Connection* conn) noexcept nogil:
 
 
 cdef void conn_set_catch_up(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Read what has arrived since the set was last used. It is idle, or its request has not used it yet."""
+    """Read the data received since the set was last used. The set must be idle or just checked out."""
     cdef Connection* conn
     cdef int i
     for i in range(e.nodes):
@@ -125,18 +126,18 @@ cdef void conn_set_catch_up(Engine_* e, ConnectionSet* cs) noexcept nogil:
         if conn.state >= HANDSHAKE:
             pthread_mutex_lock(&conn.mutex)
             conn_check_descriptor(e, NULL, conn)
-            if conn.slots:  # the end of the connection may be behind unread replies
+            if conn.slots:  # EOF may follow the unread replies
                 conn_read(e, cs, conn)
             conn_read(e, cs, conn)
             pthread_mutex_unlock(&conn.mutex)
 
 
 cdef ConnectionSet* check_out(Request* r) noexcept nogil:
-    """Take an idle connection set for a request, or make one.
+    """Check out an idle connection set for a request, or create one.
 
-    A later write of a token must follow the earlier ones on the same connection, and so must a write that replaces
-    the token. So a set with an unanswered write of the token is preferred. On sets that other threads use, the
-    command is queued here behind such a write, and the request does not wait for its reply.
+    Writes of the same token must stay in order on one connection, including a write that replaces the token. A set with
+    an unanswered write of the token is therefore preferred. If another thread is using that set, the command is queued
+    there after the write, and the request does not wait for its reply.
     """
     cdef Engine_* e = r.engine
     cdef ConnectionSet* cs
@@ -198,14 +199,16 @@ cdef void follow_writes(Request* r) noexcept nogil:
 
 
 cdef inline bint interrupts_extension(const Request* r, const ConnectionSet* cs) noexcept nogil:
-    """Whether a signal handler deletes while its thread extends. Nobody would read a reply on that connection
-    set. The order does not matter: the interrupted call sends another delete when it goes on.
+    """Whether a signal handler is deleting a token while its thread is extending a lease on ``cs``.
+
+    No thread would read a reply on that set. Ordering does not matter here, because the interrupted call sends another
+    delete when it resumes.
     """
     return cs.is_extending and prepared[r.command].deletes and pthread_equal(cs.extender, pthread_self())
 
 
 cdef inline bint is_asked(const Request* r, int i) noexcept nogil:
-    """Whether the command is for this node. A delete follows an unanswered write on any node."""
+    """Whether the command targets this node. A delete follows an unanswered write even outside `maybe_written`."""
     if not r.asked >> i & 1:
         return False
     return prepared[r.command].deletes or r.maybe_written >> i & 1
@@ -234,7 +237,7 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
             variant = safe_variant(conn, r.command)
             reply_slot.variant = <uint8_t>variant
             reply_slot.undo = r.undo
-            if request_pack(r, variant) and conn_put(  # without the pipelined commands, whose replies have no slots here
+            if request_pack(r, variant) and conn_put(  # omit pipelined commands: they have no reply slots here
                 conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length - r.pipelined.length,
                 &reply_slot,
             ):  # fmt: skip
@@ -246,7 +249,7 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
 
 
 cdef int safe_variant(Connection* conn, int command) noexcept nogil:
-    """A variant that needs no fallback: a plain command that was answered on this connection, or the last one."""
+    """Return a variant that needs no fallback: a plain command known to work here, or else the last variant."""
     cdef int variant
     for variant in range(prepared[command].native):
         if is_proven(conn, command, variant):
@@ -255,7 +258,7 @@ cdef int safe_variant(Connection* conn, int command) noexcept nogil:
 
 
 cdef void put_back(Request* r) noexcept nogil:
-    """Return the connection set, and have the agent process the replies that are still missing."""
+    """Return the connection set to the pool, and leave outstanding replies to the agent."""
     cdef Engine_* e = r.engine
     cdef ConnectionSet* cs = r.conn_set
     cdef int64_t due
@@ -282,7 +285,7 @@ cdef void put_back(Request* r) noexcept nogil:
 cdef int64_t next_service_ns(
     Engine_* e, ConnectionSet* cs, int64_t now, int64_t node_timeout_ns, uint64_t* late
 ) noexcept nogil:
-    """When the agent has to service a connection set, and in ``late`` the tokens with unanswered writes."""
+    """Return when the agent must service the set. Store the bitmask of tokens with unanswered writes in ``late``."""
     cdef Connection* conn
     cdef NodeState* node
     cdef int64_t soon = now + min(node_timeout_ns, 50 * MS)

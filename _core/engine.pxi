@@ -1,4 +1,4 @@
-# The Python class Engine, as `redbolt._engine` describes it, and the requests that its calls prepare.
+# The Python class Engine, specified in `redbolt._engine`, and the helpers that prepare its requests.
 
 import atexit
 import os
@@ -36,16 +36,19 @@ cdef Settings read_settings(settings) except *:
 
 
 def delegate_to(engine_for):
-    """From now on, every engine passes its calls to ``engine_for(nodes)``. This is for locks that were created before
-    threads became greenlets: a greenlet that waits in C blocks all others.
+    """Make every engine forward its calls to ``engine_for(nodes)``.
+
+    This supports locks created before threads were monkey-patched into greenlets: a greenlet that waits in C blocks all
+    others.
     """
     global delegate
     delegate = engine_for
 
 
 cdef bytes fresh_token(bytes label=None):
-    """A new token: 128 random bits from the operating system, in hexadecimal. With a label, see `redbolt._base.tokens`. A
-    forked child refills the buffer.
+    """Return a new token: 128 random bits from the operating system, in hexadecimal.
+
+    See `redbolt._base.tokens` for the format with a label. A forked child refills the entropy buffer.
     """
     cdef bytes token
     cdef char* end
@@ -83,7 +86,7 @@ cdef bytes fresh_token(bytes label=None):
 
 
 def discard_entropy():
-    """Have the next token refill the buffer of random bytes."""
+    """Discard the buffered random bytes, so that the next token uses new ones."""
     global entropy_used
     entropy_used = 256
 
@@ -108,7 +111,7 @@ cdef class Engine:
         self.set_up()
 
     cdef int set_up(self) except -1:
-        """Create all data of the engine. This is repeated in a forked child."""
+        """Allocate the engine's state. Called again in a forked child."""
         cdef Engine_* e = engine_new(<int>len(self.nodes))
         cdef int i
         if e == NULL:
@@ -137,7 +140,7 @@ cdef class Engine:
             close_idle(self.e)
         for i in range(self.e.nodes):
             if self.e.node[i].discovery != NULL and rb_load(&self.e.node[i].refs) == 1:
-                Py_DECREF(<object>self.e.node[i].discovery)  # else a thread without the GIL frees the node
+                Py_DECREF(<object>self.e.node[i].discovery)  # otherwise a thread without the GIL frees the node
             node_free(self.e.node[i])
         free(self.e.node)
         free(self.e)
@@ -149,11 +152,11 @@ cdef class Engine:
 
     @property
     def in_use(self):
-        """Whether it was not closed, or was used since."""
+        """Whether the engine was never closed, or was used again after closing."""
         return self.generation != rb_generation or self.e.used_at == self.e.closings
 
     def idle_since_ns(self):
-        """When it was last used; None while it has work."""
+        """Return when the engine was last used, or None while it has work."""
         cdef int64_t since_ns = 0
         if self.generation == rb_generation:
             with nogil:
@@ -163,7 +166,7 @@ cdef class Engine:
         return None if since_ns == MAX_NS else since_ns
 
     def disconnect(self):
-        """Retire the connections that nothing uses, unless it has work."""
+        """Retire the idle connections, unless the engine has work."""
         if self.generation == rb_generation:
             with nogil:
                 pthread_mutex_lock(&self.e.mutex)
@@ -172,7 +175,7 @@ cdef class Engine:
                 pthread_mutex_unlock(&self.e.mutex)
 
     def votes(self, bytes commands=None, int count=0, int least=0):
-        """An empty result."""
+        """Return an empty `Votes` object."""
         if delegate is not None:
             return delegate(self.nodes).votes(commands or b"", count, least)
         cdef Votes votes = Votes.__new__(Votes)
@@ -273,7 +276,7 @@ cdef class Engine:
         self.queue(RELEASE if command is None else command.index, key, (token, *extra), maybe_written, False)
 
     def post(self, command, bytes key not None, tuple args not None, int64_t maybe_written=-1):
-        """Send a command with the next command to each ready node, or alone a little later."""
+        """Queue a command for each ready node, to be sent with the next command or after a short delay."""
         if delegate is not None:
             return delegate(self.nodes).post(command, key, args, maybe_written)
         self.queue(command.index, key, args, maybe_written, True)
@@ -330,7 +333,7 @@ cdef class Engine:
         return found
 
     def unavailable(self):
-        """A bit for each node that would not be asked at this time, or could not grant a lock."""
+        """Return a bitmask of the nodes that would currently be skipped or could not grant a lock."""
         cdef uint64_t unreachable = 0
         cdef int64_t now = rb_now_ns()
         cdef int i
@@ -344,7 +347,7 @@ cdef class Engine:
         return unreachable
 
     def look_up(self):
-        """Find the servers again whose address is asked for."""
+        """Refresh the addresses of nodes that use service discovery."""
         cdef int i
         if delegate is not None:
             return delegate(self.nodes).look_up()
@@ -354,7 +357,7 @@ cdef class Engine:
                     node_follow_change(self.e.node[i])
 
     def has_deleted(self, bytes key not None, bytes token not None, int64_t since_ns):
-        """Whether a delete has found this token since then, although no caller waited for it."""
+        """Whether a delete that no caller waited for removed this token since ``since_ns``."""
         if delegate is not None:
             return delegate(self.nodes).has_deleted(key, token, since_ns)
         return has_late_delete(rb_hash(key, len(key)), rb_hash(token, len(token)), since_ns)
@@ -372,7 +375,7 @@ cdef class Engine:
             return found
 
         pthread_mutex_lock(&renewal_mutex)
-        try:  # creating bytes starts no garbage collection, whose finalizers could need the mutex
+        try:  # allocating bytes never triggers the GC, whose finalizers could need the mutex
             for i in range(self.e.lease_count):
                 k = self.e.leases[i]
                 if <size_t>k.key_length == length and not is_over(k) and memcmp(k.bytes, wanted, length) == 0:
@@ -382,7 +385,7 @@ cdef class Engine:
         return found
 
     def missed_undos(self):
-        """Return and forget the latest undos that have not found their token."""
+        """Return and clear the recent undos that did not find their token."""
         cdef Text taken
         cdef Miss* miss
         cdef size_t at
@@ -425,9 +428,7 @@ cdef class Engine:
         return new_loop_connections(self, host, ORDINARY if tracking is None else TRACKING_WATCH if tracking else PLAIN_WATCH)
 
     def close(self):
-        """End all renewals, and retire the connections of all idle connection sets. The agent ends when the pending
-        undos are sent.
-        """
+        """Stop all renewals and retire all idle connections. The agent exits after sending the pending undos."""
         cdef int i
         if self.generation == rb_generation:
             with nogil:
@@ -439,7 +440,7 @@ cdef class Engine:
 
 
 cdef int run_try(Request* r, Votes votes, bytes key, bytes token, Settings settings, tuple extra) except -1:
-    """Run one attempt, with the engine and the nodes to ask already set, and fill the votes."""
+    """Run one acquire attempt and fill in ``votes``. ``r.engine`` and ``r.asked`` must already be set."""
     cdef char[24] digits
     prepare_try(r, digits, votes, key, token, settings, extra)
     if PyErr_CheckSignals() != 0:  # before anything is sent
@@ -454,7 +455,7 @@ cdef int run_try(Request* r, Votes votes, bytes key, bytes token, Settings setti
 cdef int prepare_try(
     Request* r, char* digits, Votes votes, bytes key, bytes token, Settings settings, tuple extra
 ) except -1:  # fmt: skip
-    """Prepare an attempt. ``digits`` has room for the lease length, and must live as long as the request."""
+    """Prepare an acquire attempt. ``digits`` is the buffer for the lease length, and must outlive the request."""
     votes.begin()
     votes.accompany(r)
     if token is None:
@@ -572,7 +573,10 @@ cdef void delist(Engine_* e) noexcept nogil:
 
 
 cdef int64_t idle_since(Engine_* e) noexcept nogil:
-    """When the engine was last used; MAX_NS while it has a lease, a pending reply or an undo. Its mutex is held."""
+    """Return when the engine was last used, or MAX_NS while it has a lease, a pending reply or an undo.
+
+    The caller holds the engine's mutex.
+    """
     cdef ConnectionSet* cs = e.all
     cdef int64_t since_ns = e.idle_ns
     cdef int i
@@ -582,7 +586,7 @@ cdef int64_t idle_since(Engine_* e) noexcept nogil:
             if cs.conn[i].slots and not cs.kind:  # a key tracker may never read its reply
                 return MAX_NS
         cs = cs.next
-    for i in range(e.nodes):  # a retired connection refers to its node, until that has its undos
+    for i in range(e.nodes):  # a retired connection references its node until it hands over its undos
         if rb_load(&e.node[i].refs) > 1 or node_is_owed_undos(e.node[i]):
             return MAX_NS
     return MAX_NS if rb_load(&e.lease_count) else since_ns

@@ -1,4 +1,4 @@
-# Events of a key tracker: its connection set keeps them in order of arrival until the adapter gets them.
+# Key tracker events. The connection set buffers them in arrival order until the loop adapter takes them.
 
 from redbolt._engine import contract
 
@@ -30,7 +30,10 @@ cdef void notify(
 
 
 cdef tuple take_event(ConnectionSet* cs):
-    """Remove the oldest event; None if there is none. Last comes TRACKING_LOST for those that found no room."""
+    """Pop the oldest event, or return None.
+
+    After the last event, report TRACKING_LOST for each node whose events overflowed the buffer.
+    """
     cdef Event event
     cdef object value
     cdef int node = 0
@@ -54,7 +57,7 @@ cdef tuple take_event(ConnectionSet* cs):
 
 
 cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
-    """Whether the node does not support or permit connections of this kind, as the value of TRACKING_LOST."""
+    """Return the TRACKING_LOST value: nonzero if the node does not support or permit this kind of connection."""
     cdef bint has_hung_up = rb_load64(&node.track_again_ns) != 0
     if kind == ORDINARY or not (node.no_push or (node.no_tracking and kind == TRACKING_WATCH)):
         return 0

@@ -1,6 +1,6 @@
-# The fast path of a request: one node, which is healthy and has answered this command before. It packs the undo only
-# when that is needed, and recognises the expected replies without the parser. The row "client: Lock" of the meter needs
-# both.
+# Fast path for a request to a single healthy node that has answered this command before. It packs the undo lazily and
+# recognises the expected replies without the parser. The "client: Lock" row of the instruction-count benchmark depends
+# on both optimizations.
 
 cdef enum:
     FLAG_SIZE = 4   # bytes of the replies 0 and 1
@@ -8,8 +8,9 @@ cdef enum:
 
 
 cdef bint can_use_fast_path(const Request* r) noexcept nogil:
-    """Whether `begin_node` would only send the command, to the only node, which has answered it on this connection
-    before. One held command may be sent with it; no other reply is expected.
+    """Whether the command can be sent directly to a single node that already answered it on this connection.
+
+    `begin_node` must have nothing else to do. No reply may be pending, except for one deferred command.
     """
     cdef NodeState* node = r.engine.node[0]
     cdef Connection* conn = &r.conn_set.conn[0]
@@ -29,7 +30,7 @@ cdef bint can_use_fast_path(const Request* r) noexcept nogil:
 
 
 cdef void run_fast_path(Request* r) noexcept nogil:
-    """Send the command, and wait for one slice. Without an expected reply, `wait_for_votes` goes on from here."""
+    """Send the command and wait up to SLICE_NS. If no expected reply arrives, `wait_for_votes` takes over."""
     cdef Connection* conn = &r.conn_set.conn[0]
     cdef char[CHUNK] chunk
     cdef ssize_t size = 0
@@ -58,8 +59,9 @@ cdef void run_fast_path(Request* r) noexcept nogil:
 
 
 cdef bint take_expected_reply(Request* r, Connection* conn, uint32_t held, const char* chunk, size_t size) noexcept nogil:
-    """Count the vote if the bytes are just an expected reply, after that to the held command if there is one. Otherwise
-    change nothing, and return False. The mutex is held.
+    """Count the vote if ``chunk`` is exactly an expected reply, preceded by the reply to any deferred command.
+
+    Otherwise change nothing and return False. The caller holds the connection's mutex.
     """
     cdef int vote
     if held > 1 or conn.slots != held + 1:  # another thread has queued a write
@@ -86,8 +88,10 @@ cdef bint take_expected_reply(Request* r, Connection* conn, uint32_t held, const
 
 
 cdef int take_status(Request* r, const char* reply, size_t size) noexcept nogil:
-    """YES if the bytes are just one short status, whose text is kept; else OPEN. The undo of a join would hold the whole
-    script of the queue, which shows in the row "hot Lock" of the meter.
+    """If the data is exactly one short status reply, store its text and return YES; otherwise return OPEN.
+
+    This avoids packing the undo of a queue join, which would copy the whole queue script (see the "hot Lock" row of the
+    instruction-count benchmark).
     """
     cdef char[CAUSE] text
     cdef size_t i

@@ -9,16 +9,16 @@ from cython cimport auto_pickle
 @auto_pickle(False)  # see `Lease.__getstate__`
 cdef class LeaseFields:
     cdef public object key, value, token_exposed, fence, fence_agreed
-    # Who holds it.
+    # The holder.
     cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
-    # Where the process finds it.
+    # Lookup within the process.
     cdef public object _engine, _table, _queue_key, _holder_key
-    # While its acquire is under way.
+    # State of an acquire in progress.
     cdef public object _label, _votes, _previous, _previous_holds, _is_busy
-    # How long it is valid.
+    # Validity.
     cdef public object acquired_ns, first_written, max_validity_ns, renewal, renewal_terms
     cdef public object _length_ms, _started_ns, _valid_until_ns, _guards, _abandoned
-    # How it ends.
+    # Release and loss.
     cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
 
     def _set_defaults(self):
@@ -60,5 +60,5 @@ cdef class BlockFields:
 
 
 cdef inline object new_object(type kind):
-    """An instance of a class whose ``__init__`` has not run. Its declared fields are None."""
+    """Create an instance without calling ``__init__``. Its declared fields are None."""
     return kind.__new__(kind)

@@ -1,4 +1,4 @@
-# Declares what the core uses of hiredis, its incremental reply reader, and of reply.h, which listens to it.
+# Declarations for hiredis' incremental reply reader and for its callbacks in reply.h.
 from libc.stdint cimport uint64_t
 
 cdef extern from "reply.h" nogil:

@@ -1,5 +1,5 @@
-# The native twin of `redbolt._base.interpreter`, which says what is lost if CPython changes. All that the core assumes
-# of bytecode and of CPython's private names is here.
+# The native twin of `redbolt._base.interpreter`, which describes what breaks if CPython changes. This file holds all of
+# the core's assumptions about bytecode and private CPython APIs.
 
 import threading
 
@@ -8,8 +8,8 @@ from redbolt._base import interpreter as _interpreter
 cdef extern from "Python.h":
     object PyMethod_New(object function, object self)
     int PY_VERSION_HEX
-    # What a class or one of its bases has under a name, or NULL. It uses the interpreter's cache of methods. A Python
-    # without this function cannot load the core, and so gets the pure engine.
+    # Look up an attribute on a class or its bases through the method cache; NULL if missing. An interpreter without
+    # this function cannot load the core, and falls back to the pure engine.
     void* class_attribute "_PyType_Lookup"(type kind, object name)
 
 cdef extern from *:
@@ -43,12 +43,12 @@ cdef inline bint is_in_with_instruction() except -1:
 
 
 cdef inline object bind(function, manager):
-    """The exit method of a context manager, in a form that lives until the end of its ``with`` statement."""
+    """Bind a context manager's exit method so that the bound object lives until the ``with`` statement ends."""
     return PyMethod_New(function, manager) if PY_VERSION_HEX < 0x030E0000 else _interpreter.bind(function, manager)
 
 
 cdef inline object name_of_thread(thread):
-    """As ``thread.name``, without the Python call of the standard property."""
+    """Return ``thread.name``, avoiding the Python-level call of the standard property."""
     if threads_store_names and class_attribute(type(thread), "name") == <void*>standard_thread_name:
         return thread._name
     return thread.name

@@ -1,12 +1,14 @@
 # Key trackers: loop connections that only track keys. They speak RESP3, so that nodes can send notifications, and
 # carry no writes.
 
-cdef int64_t UNREAD_NS = 1_000_000_000  # if the timers are later than this, nobody has read the connections
+cdef int64_t UNREAD_NS = 1_000_000_000  # timers overdue by more than this mean that the connections went unread
 
 
 cdef void resume_tracker(Engine_* e, ConnectionSet* cs, int64_t timers_ns, bint reads) noexcept nogil:
-    """Catch up on the time in which nobody has read the connections. No node is to blame for it: a connection that
-    is being made gets its time again, or after a long time is given up. The timers were due at ``timers_ns``.
+    """Catch up after a period in which the connections went unread.
+
+    The delay does not count against any node: a pending connect gets extra time, or is abandoned if the delay was long.
+    ``timers_ns`` is when the timers were due.
     """
     cdef int64_t late_ns, now = rb_now_ns()
     cdef Connection* conn
@@ -35,7 +37,10 @@ cdef char* SUBSCRIBE = b"*2\r\n$9\r\nSUBSCRIBE\r\n"
 cdef bint put_ttl(
     Connection* conn, const Bytes* key, uint64_t key_id, const Bytes* channel, int64_t node_timeout_ns
 ) noexcept nogil:
-    """Ask for the TTL of a key. Subscribe to the channel first, unless it was the last one. The mutex is held."""
+    """Query a key's TTL, first subscribing to ``channel`` unless that is the latest subscription.
+
+    The caller holds the connection's mutex.
+    """
     cdef Text text
     cdef PendingReply reply_slot
     cdef char[LENGTH_LINE] head
@@ -77,7 +82,7 @@ cdef void track_on(
         conn_probe(e, cs, conn, rb_now_ns(), node_timeout_ns)
     if conn.state == CLOSED and lacks_tracking(node, cs.kind):
         notify(cs, TRACKING_LOST, i, 0, lacks_tracking(node, cs.kind))
-    elif node.unresponsive or (conn.silent and conn.state == READY):  # the loss of a silent one is reported once
+    elif node.unresponsive or (conn.silent and conn.state == READY):  # a timeout is only reported once
         notify(cs, TRACKING_LOST, i, 0, 0)
     elif conn.state == READY:
         if not put_ttl(conn, key, key_id, channel, node_timeout_ns):
@@ -95,7 +100,7 @@ cdef void track_on(
 cdef void track_key(
     Engine_* e, ConnectionSet* cs, Bytes key, uint64_t nodes, Bytes channel, int64_t node_timeout_ns
 ) noexcept nogil:
-    """Track a key on some nodes. This is a use of the engine, so the agent checks its unresponsive nodes."""
+    """Track a key on the given nodes. This marks the engine as used, so the agent checks its unresponsive nodes."""
     cdef uint64_t key_id = rb_hash(key.bytes, key.length)
     cdef int i
     pthread_mutex_lock(&e.mutex)

@@ -1,5 +1,5 @@
-# The latest deletes that found their token when no caller waited for them any more; see `Engine.has_deleted`.
-# All engines share the list, since a cluster may repeat a delete through the engine of another server.
+# Recent deletes that removed their token after the caller stopped waiting; see `Engine.has_deleted`. All engines share
+# the list, because a cluster may retry a delete through another server's engine.
 
 cdef enum:
     MAX_LATE_DELETES = 1024
@@ -30,8 +30,9 @@ cdef bint has_late_delete(uint64_t key_hash, uint64_t tag, int64_t since_ns) noe
 # ---- the replies on a retired connection ----
 
 cdef LateReplies* late_replies_of(Connection* conn) noexcept nogil:
-    """Take over what is needed to read the replies of a connection that is being retired. NULL if its reader is in the
-    middle of a reply, or if memory is short. Its mutex is held.
+    """Take over the state needed to read the replies of a connection that is being retired.
+
+    Return NULL if the reader is in the middle of a reply, or if out of memory. The caller holds the connection's mutex.
     """
     if conn.state != READY or conn.fed or conn.skips or rb_reader_error(conn.reader)[0]:
         return NULL
@@ -55,7 +56,7 @@ cdef LateReplies* late_replies_of(Connection* conn) noexcept nogil:
 
 
 cdef void take_late_bytes(LateReplies* late, const char* chunk, ssize_t size) noexcept nogil:
-    """Note each delete whose reply says that it has found its token."""
+    """Parse late replies, and record each delete that removed its token."""
     cdef char[CHUNK] plain
     if late.taken == late.count:
         return

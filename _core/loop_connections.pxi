@@ -50,15 +50,15 @@ cdef class LoopConnections:
     cdef ConnectionSet* cs            # NULL: closed
     cdef int generation
     cdef int busy               # how many method calls are running
-    cdef bint ends              # to be closed after these calls, in the loop's thread
+    cdef bint ends              # close in the loop's thread once those calls return
     cdef bint flushes           # the adapter was told to call `flush`
     cdef bint notifies             # an event is being delivered
     cdef int64_t timers_ns      # when the adapter will call `run_timers`
-    cdef int64_t wants_ns       # when it should
+    cdef int64_t wants_ns       # when `run_timers` needs to be called
     cdef unsigned long thread   # the loop's thread
     cdef object make_future, listen, flush_soon, run_timers_by, wake, notify
-    cdef list inbox             # takes the events in place of `notify`, if the adapter has one
-    cdef dict futures           # futures of the running requests, by number, where the garbage collector sees them
+    cdef list inbox             # if the adapter has an inbox, events go here instead of to `notify`
+    cdef dict futures           # futures of the running requests, by number; kept here for the garbage collector
 
     def __dealloc__(self):
         cdef ConnectionSet* cs = self.cs
@@ -84,7 +84,7 @@ cdef class LoopConnections:
         self.busy += 1
 
     cdef bint begin_callback(self) except -1:
-        """Like `begin`, for methods that the loop calls, possibly once more after the end: then False."""
+        """Like `begin`, for loop callbacks. Return False if the callback runs after the connections were closed."""
         self.thread = PyThread_get_thread_ident()
         if self.ends and not self.busy and self.generation == rb_generation:
             self.end()
@@ -159,7 +159,7 @@ cdef class LoopConnections:
         return future
 
     cdef int start(self, LoopRequest* c, Votes votes, future) except -1:
-        """Begin a request. Takes over the reference."""
+        """Start a request, taking ownership of the reference to ``c``."""
         votes.loop_request = c
         c.refs += 1
         c.votes = <void*>votes
@@ -175,7 +175,7 @@ cdef class LoopConnections:
         return 0
 
     def cancel(self, Votes votes not None):
-        """The caller does not wait for the request with these votes any more."""
+        """Cancel the request for ``votes``, because its caller stopped waiting."""
         if self.generation != rb_generation:
             return
         votes.verdict = UNDECIDED
@@ -233,7 +233,7 @@ cdef class LoopConnections:
             self.queue(index, key, (token, *extra), maybe_written, False)
 
     def post(self, command, bytes key not None, tuple args not None, int64_t maybe_written=-1):
-        """Send a command with the next command to each ready node, or alone a little later."""
+        """Queue a command for each ready node, to be sent with the next command or after a short delay."""
         self.queue(command.index, key, args, maybe_written, True)
 
     cdef int queue(self, int command, bytes key, tuple args, int64_t maybe_written, bint held) except -1:
@@ -308,14 +308,14 @@ cdef class LoopConnections:
             self.finish()
 
     def run_timers(self):
-        """Do what is due by the clock."""
+        """Process the timers that are due."""
         if not self.begin_callback():
             return
         try:
             if self.cs.kind:
                 resume_tracker(self.e, self.cs, self.timers_ns, True)
             self.timers_ns = MAX_NS
-            self.flushes = False  # an interrupt of the loop may have lost the call of `flush`
+            self.flushes = False  # an interrupt in the loop may have dropped the scheduled `flush`
             self.wants_ns = min(self.wants_ns, loop_run_timers(self.e, self.cs))
             self.deliver_all()
         finally:
@@ -391,7 +391,7 @@ cdef class LoopConnections:
             if cs.gathered and conn.state >= HANDSHAKE:  # it is not known yet whether the socket accepts all output
                 events &= READABLE | (conn.listened & WRITABLE)
             if events != conn.listened:
-                conn.listened = -1  # unknown, in case an interrupt comes
+                conn.listened = -1  # mark as unknown, in case `listen` is interrupted
                 self.listen(i, conn.fd, events)
                 conn.listened = events
             self.wants_ns = min(self.wants_ns, connect_due(self.e, cs, conn))
@@ -401,7 +401,7 @@ cdef class LoopConnections:
             self.timers_ns = due_ns
         self.wants_ns = MAX_NS
         if cs.kind and not self.notifies:
-            self.notifies = True  # the callback may call back; the next event follows after it returns
+            self.notifies = True  # `notify` may re-enter; deliver the next event only after it returns
             try:
                 while (event := take_event(cs)) is not None:
                     if self.inbox is None:
@@ -422,7 +422,7 @@ cdef class LoopConnections:
         return 0
 
     cdef int leave(self, Connection* conn) except -1:
-        """Have the loop stop listening to a descriptor, then close or retire it."""
+        """Unregister a descriptor from the loop, then close or retire it."""
         try:
             self.listen(conn.node, conn.left_fd, 0)
         finally:
@@ -477,7 +477,7 @@ cdef void forget_done(ConnectionSet* cs) noexcept:
 
 
 cdef void conn_part(Connection* conn) noexcept nogil:
-    """Close or retire an old descriptor that the loop does not listen to any more."""
+    """Close or retire an old descriptor after the loop unregistered it."""
     cdef RetiredConnection* retired = conn.left
     conn.leaves = 0
     conn.left = NULL

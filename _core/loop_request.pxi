@@ -3,8 +3,8 @@
 
 cdef enum:
     MAX_FREE_REQUESTS = 64
-    MAX_FREE_ROOM = 1024   # for the arguments of a request in the free list
-    MAX_CATCH_UPS = 16     # reads before time limits are checked: 2 MB, so that a whole reply is among them
+    MAX_FREE_ROOM = 1024   # maximum argument buffer size of a request in the free list
+    MAX_CATCH_UPS = 16     # reads before checking timeouts: 2 MB, enough for a complete reply
 
 cdef int64_t HELD_UP_NS = 10_000_000    # if an iteration of the loop takes longer, the nodes get more time
 cdef LoopRequest* free_requests = NULL
@@ -31,7 +31,7 @@ cdef LoopRequest* loop_request_new(Engine_* e, ConnectionSet* cs) except NULL:
 
 
 cdef LoopRequest* reuse_request() noexcept:
-    """Take a request from the free list, and empty it. It keeps the room for its arguments."""
+    """Take a request from the free list and reset it, keeping its argument buffer."""
     global free_requests, free_request_count
     cdef LoopRequest* c = free_requests
     cdef Text arguments = c.arguments
@@ -85,7 +85,7 @@ cdef int own_arguments(LoopRequest* c) except -1:
 
 
 cdef void enlist_request(ConnectionSet* cs, LoopRequest* c) noexcept nogil:
-    """Add a request to the running ones. Takes over a reference."""
+    """Add a request to the running list, which takes ownership of one reference."""
     c.running = 1
     c.previous = cs.last_request
     if cs.last_request != NULL:
@@ -109,7 +109,7 @@ cdef void delist_request(ConnectionSet* cs, LoopRequest* c) noexcept nogil:
 
 
 cdef void note_vote(LoopRequest* c) noexcept nogil:
-    """Put the request on the list of those with uncounted votes."""
+    """Add the request to the list of requests with uncounted votes."""
     cdef ConnectionSet* cs = c.request.conn_set
     if c.voted or not c.running:
         return
@@ -142,7 +142,7 @@ cdef void count_all_votes(ConnectionSet* cs) noexcept nogil:
 
 
 cdef void finish_loop_request(LoopRequest* c) noexcept nogil:
-    """End a request: it is decided, its time is over, or it was cancelled."""
+    """Finish a request that was decided, timed out or cancelled."""
     cdef Request* r = &c.request
     cdef ConnectionSet* cs = r.conn_set
     delist_request(cs, c)
@@ -159,7 +159,7 @@ cdef void finish_loop_request(LoopRequest* c) noexcept nogil:
 
 
 cdef void undo_loop_request(LoopRequest* c) noexcept nogil:
-    """Undo an attempt that was granted after its caller had gone."""
+    """Undo an attempt that was granted after its caller stopped waiting."""
     cdef Request* r = &c.request
     cdef int i
     r.verdict = UNDECIDED
@@ -179,7 +179,7 @@ cdef void undo_loop_request(LoopRequest* c) noexcept nogil:
 
 
 cdef void wake_agent_for(Engine_* e) noexcept nogil:
-    """Wake the agent for what loops and key trackers do not do: checking unresponsive nodes, sending pending undos."""
+    """Schedule the agent to check unresponsive nodes and send pending undos, which loops and key trackers skip."""
     cdef int64_t now = rb_now_ns()
     cdef int64_t due = next_node_service_ns(e, now, now + 50 * MS)
     if due != MAX_NS:
@@ -189,7 +189,7 @@ cdef void wake_agent_for(Engine_* e) noexcept nogil:
 # ---- connections ----
 
 cdef inline void note_gathered(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Let what was just written wait for the flush at the end of the loop's iteration. The mutex is held."""
+    """Leave buffered output for the flush at the end of the loop iteration. The caller holds the connection's mutex."""
     if conn.gathers > 1:
         cs.gathered = 1
     conn.gathers = 0
@@ -212,13 +212,13 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
                 pthread_mutex_lock(&cs.conn[i].mutex)
                 conn_check_descriptor(e, NULL, &cs.conn[i])
                 pthread_mutex_unlock(&cs.conn[i].mutex)
-                if cs.conn[i].slots:  # the end of the connection may be behind unread replies
+                if cs.conn[i].slots:  # EOF may follow the unread replies
                     loop_advance(e, cs, i, POLLIN)
             if cs.conn[i].state == READY:
                 loop_advance(e, cs, i, POLLIN)
         r.started_ns = rb_now_ns()
     drop_silent(e, cs)
-    enlist_request(cs, c)  # only now, or a connection that was found closed would count as its fault
+    enlist_request(cs, c)  # not earlier, or a connection found closed above would count as a fault in this request
     cs.used_ns = r.started_ns
     fix_timeout(r)
     c.due_ns = r.started_ns + r.node_timeout_ns
@@ -234,7 +234,7 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
 
 
 cdef inline void drop_silent(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Give up each connection whose reply is overdue although its node answers on another."""
+    """Abandon connections with an overdue reply if their node responds on another connection."""
     cdef int i
     for i in range(e.nodes):
         if cs.conn[i].silent and not e.node[i].unresponsive:
@@ -266,8 +266,10 @@ cdef void loop_begin(Request* r) noexcept nogil:
 
 
 cdef void loop_ask(Request* r, int i) noexcept nogil:
-    """Like `begin_node`. A connection that becomes ready takes over pending undos, which other threads must be able
-    to find: so the engine's mutex is held until their tokens are recorded.
+    """Like `begin_node`, for an event loop.
+
+    A connection that becomes ready takes over the pending undos. The engine's mutex is held until their tokens are
+    recorded, so that other threads can always find them.
     """
     cdef Connection* conn = &r.conn_set.conn[i]
     if conn.state == READY and not is_doubtful(r.engine.node[i], conn):
@@ -331,7 +333,7 @@ cdef void loop_reopen(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept 
 
 
 cdef short stirring(Connection* conn) noexcept nogil:
-    """The events that are ready on a connection, without waiting."""
+    """Return a connection's ready poll() events, without blocking."""
     cdef pollfd one
     one.fd = conn.fd
     one.events = conn_interest(conn)
@@ -342,8 +344,9 @@ cdef short stirring(Connection* conn) noexcept nogil:
 
 
 cdef void extend_connecting(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Extend the time limit of a connect, and of the requests that wait for it, because the loop may have been
-    blocked. This happens at most twice per connection.
+    """Extend the timeout of a connect and of the requests waiting for it, in case the loop was blocked.
+
+    This happens at most twice per connection.
     """
     cdef int64_t now = rb_now_ns()
     cdef LoopRequest* c = cs.requests
@@ -359,7 +362,7 @@ cdef void extend_connecting(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 
 cdef void send_waiting(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Send the requests that have waited for this connection. Its mutex is held."""
+    """Send the requests that were waiting for this connection. The caller holds the connection's mutex."""
     cdef LoopRequest* c = cs.requests
     while c != NULL:
         if c.request.asked >> conn.node & 1:
@@ -368,8 +371,10 @@ cdef void send_waiting(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 
 cdef void use_room(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Send the requests that have waited for room, as far as it lasts. The node is working off a full
-    connection, so the time limits of all that it has not answered begin again. The connection's mutex is held.
+    """Send waiting requests until the backlog is full again.
+
+    The node is making progress on a full backlog, so the timeouts of all unanswered requests restart. The caller holds
+    the connection's mutex.
     """
     cdef int64_t due_ns = 0, now = rb_now_ns()
     cdef LoopRequest* c = cs.requests
@@ -388,7 +393,7 @@ cdef void use_room(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 
 cdef void send_earlier(Request* r, Connection* conn) noexcept nogil:
-    """Send the writes that wait for room and have to precede ``r``, which does not wait."""
+    """Send the writes that are blocked by a full backlog but must precede ``r``, which cannot wait."""
     cdef LoopRequest* c = r.conn_set.requests
     pthread_mutex_lock(&conn.mutex)
     while c != NULL and conn.backlog > FULL_BACKLOG:
@@ -399,7 +404,7 @@ cdef void send_earlier(Request* r, Connection* conn) noexcept nogil:
 
 
 cdef void loop_flush(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Send the gathered output, with one write per node."""
+    """Send the buffered output, with one write per node."""
     cdef Connection* conn
     cdef int64_t late_ns
     cdef int i
@@ -418,7 +423,7 @@ cdef void loop_flush(Engine_* e, ConnectionSet* cs) noexcept nogil:
 
 
 cdef void give_time(Engine_* e, ConnectionSet* cs, int64_t late_ns) noexcept nogil:
-    """Extend the time limits by the time for which the loop was blocked before it could send."""
+    """Extend the timeouts by ``late_ns``, the time that the loop was blocked before it could send."""
     cdef LoopRequest* c = cs.last_request
     cdef Connection* conn
     cdef PendingReply* reply_slot
@@ -439,13 +444,14 @@ cdef void give_time(Engine_* e, ConnectionSet* cs, int64_t late_ns) noexcept nog
 
 
 cdef inline int64_t most_connecting_ns(const ConnectionSet* cs, const Connection* conn) noexcept nogil:
-    """How long connecting may take: longer outside key trackers, since later requests can use the connection."""
+    """Return the connect timeout. Ordinary connections get longer than key trackers, as later requests can use them."""
     return conn.node_timeout_ns if cs.kind else max(conn.node_timeout_ns, SILENT_NS)
 
 
 cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* next_ns) noexcept nogil:
-    """Give up a connect that takes too long, and report a node that does not reply in time. What has arrived was
-    just read. The mutex is held.
+    """Enforce the connect and reply timeouts.
+
+    Available data must have just been read. The caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef char[CAUSE] cause
@@ -465,7 +471,7 @@ cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_
 
 
 cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Do what is due, and return when to call this again."""
+    """Process the timers that are due, and return the next due time."""
     cdef int64_t now = rb_now_ns()
     cdef int64_t next_ns = MAX_NS
     cdef Connection* conn
@@ -507,7 +513,7 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
 
 
 cdef int64_t connect_due(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """When to check a connection, if it is being made."""
+    """Return when to check a connect in progress, or MAX_NS if there is none."""
     if not CLOSED < conn.state < READY:
         return MAX_NS
     cdef int64_t due = conn.opened_ns + most_connecting_ns(cs, conn)
@@ -562,6 +568,6 @@ cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
     e.loops -= cs.kind == ORDINARY
     e.used_ns = rb_now_ns()
     if cs.taken_at != e.closings and not e.loops and e.used_at != e.closings:
-        close_idle_sets(e)  # the agent created it after the engine was closed
+        close_idle_sets(e)  # the agent opened an idle set after the engine was closed
     pthread_mutex_unlock(&e.mutex)
     wake_agent_for(e)

@@ -1,5 +1,4 @@
-# What the engine knows of one node: addresses, credentials, whether it replies, and the pending undos that it still
-# has to get.
+# Per-node state: addresses, credentials, health and pending undos.
 
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.ref cimport Py_DECREF, Py_INCREF
@@ -14,15 +13,15 @@ cdef enum:
 
 cdef int64_t MS = 1_000_000
 cdef int64_t APART_NS = 100_000_000     # shortest time between connects to an unreachable node
-cdef int64_t REPEAT_NS = 100_000_000    # shortest pause of a failed delete
+cdef int64_t REPEAT_NS = 100_000_000    # minimum delay before retrying a failed delete
 cdef int64_t FIRST_BACK_OFF_NS = 50_000_000
 cdef int64_t LAST_BACK_OFF_NS = 400_000_000
-cdef int64_t HUNG_UP_NS = 1_000_000_000     # no key tracker connects for so long after a hang-up; doubles with each
+cdef int64_t HUNG_UP_NS = 1_000_000_000     # key tracker backoff after a handshake disconnect; doubles each time
 cdef int64_t LACKS_NS = 300_000_000_000     # after this time, a feature that the node lacked is tried again
 
 
-# The uptime of the server by its own clock, and the id of this run. The clock of a machine may be corrected after the
-# start, which makes the uptime jump by hours.
+# Script that returns the server's uptime and run id. The uptime alone is unreliable: correcting the server's clock
+# after startup can make it jump by hours.
 cdef bytes AGE = (
     b"local i = redis.call('INFO', 'server') "
     b"return (string.match(i, 'uptime_in_seconds:(-?%d+)') or '') .. ' ' .. (string.match(i, 'run_id:(%x+)') or '')"
@@ -42,7 +41,7 @@ cdef NodeState* node_new(object node) except NULL:
     try:
         PyObject_GetBuffer(_process.next_connect_ns(node.identity), &shared, PyBUF_WRITABLE)
         state.next_connect_ns = <int64_t*>shared.buf
-        PyBuffer_Release(&shared)  # it stays where it is
+        PyBuffer_Release(&shared)  # the buffer never moves, so the pointer stays valid
         if node.discovery is not None:
             Py_INCREF(node.discovery)  # see `Engine.__dealloc__`
             state.discovery = <void*>node.discovery
@@ -115,7 +114,7 @@ def _load_tls_library(bytes library, bint is_system):
 
 
 def why_no_tls():
-    """Why this engine cannot connect by TLS; empty if it can. The first call loads OpenSSL."""
+    """Return why this engine cannot use TLS, or an empty string if it can. The first call loads OpenSSL."""
     if not RB_HAS_OPENSSL_HEADERS:
         return "it was built without OpenSSL's headers; install them (Debian: libssl-dev), and build redbolt again"
     from redbolt._clients.tls_library import load_openssl
@@ -123,13 +122,15 @@ def why_no_tls():
     return load_openssl(_load_tls_library)
 
 
-cdef pthread_mutex_t runs_mutex     # a leaf
+cdef pthread_mutex_t runs_mutex     # no other mutex is locked while this one is held
 cdef ServerRun* runs = NULL
 
 
 cdef ServerRun* learn_run(NodeState* node, const char* text, size_t length, int64_t uptime_s) noexcept nogil:
-    """The run of a server with this run id and uptime. It cannot have started before another run last replied. Its
-    start time is computed once: later uptimes of the server do not change it. NULL if there is no memory.
+    """Find or create the ServerRun for a run id, or return NULL if out of memory.
+
+    The start time is computed once, from the first uptime reported, and is never earlier than the last reply from
+    another run of that server.
     """
     cdef uint64_t id = rb_hash(text, length)
     cdef int64_t now = rb_now_ns()
@@ -177,7 +178,7 @@ cdef void node_free(NodeState* node) noexcept nogil:
 
 
 cdef bint discover(NodeState* node) noexcept with gil:
-    """Find out the host and the port of a node. This blocks."""
+    """Discover the node's host and port. This call blocks."""
     cdef bytes host, port
     cdef bint done = False
     try:
@@ -230,7 +231,7 @@ cdef int resolve_into(NodeState* node, int flags) noexcept nogil:
         node.addresses = count
         node.resolve_error[0] = 0
         if is_other and (node.discovery != NULL or rb_now_ns() >= node.settled_ns):
-            node.age += 1  # the old connections lead to another server
+            node.age += 1  # existing connections point to a different server
             node.settled_ns = rb_now_ns() + TRUSTED_NS
     pthread_mutex_unlock(&node.mutex)
     if found != NULL:
@@ -239,7 +240,7 @@ cdef int resolve_into(NodeState* node, int flags) noexcept nogil:
 
 
 cdef void* resolver(void* argument) noexcept nogil:
-    """Body of a detached thread, so that a name server that does not reply blocks no other thread."""
+    """Resolve the address in a detached thread, so that an unresponsive DNS server blocks no other thread."""
     cdef NodeState* node = <NodeState*>argument
     cdef bint is_outdated
     pthread_mutex_lock(&node.mutex)
@@ -268,14 +269,17 @@ cdef void node_resolve(NodeState* node) noexcept nogil:
     rb_store(&node.resolving, 1)
     rb_add(&node.refs, 1)
     if rb_thread(&thread, resolver, node, 1) != 0:  # no thread can be started: the lookup blocks here
-        if node.discovery == NULL:  # else it needs the GIL, and another thread may wait for a mutex with it
+        if node.discovery == NULL:  # discovery needs the GIL, whose holder may be waiting for a mutex
             resolve_into(node, 0)
         rb_store(&node.resolving, 0)
         rb_add(&node.refs, -1)
 
 
 cdef void node_look_up_name(NodeState* node, int64_t until_ns) noexcept nogil:
-    """Look up the host name for a new connection, if rule 21 calls for it. The connect waits until ``until_ns`` at most."""
+    """Resolve the host name for a new connection, if rule 21 of `redbolt._engine.contract` requires it.
+
+    The connect waits for the result until ``until_ns`` at most.
+    """
     if node.discovery != NULL or node.is_unix or node.numeric or rb_load(&node.resolving):
         return
     if node.needs_lookup or node.unresponsive or not rb_has_live_socket(node):
@@ -285,7 +289,7 @@ cdef void node_look_up_name(NodeState* node, int64_t until_ns) noexcept nogil:
 
 
 cdef void node_follow_change(NodeState* node) noexcept nogil:
-    """Like `node_resolve`, but a lookup that is running is followed by another, since it may be too old."""
+    """Like `node_resolve`, but if a lookup is running, schedule another because its result may be stale."""
     pthread_mutex_lock(&node.mutex)
     node.is_outdated = True
     pthread_mutex_unlock(&node.mutex)
@@ -293,7 +297,7 @@ cdef void node_follow_change(NodeState* node) noexcept nogil:
 
 
 cdef void node_find_again(NodeState* node) noexcept nogil:
-    """Find the server before its next use."""
+    """Force an address lookup before the node's next use."""
     node.needs_lookup = True
     if node.discovery != NULL:
         pthread_mutex_lock(&node.mutex)
@@ -303,7 +307,7 @@ cdef void node_find_again(NodeState* node) noexcept nogil:
 
 
 cdef void* plain_checker(void* argument) noexcept nogil:
-    """Body of a detached thread that finds out whether a node has no TLS."""
+    """Check in a detached thread whether a node speaks plaintext instead of TLS."""
     cdef NodeState* node = <NodeState*>argument
     cdef sockaddr_storage address
     cdef socklen_t size
@@ -319,7 +323,7 @@ cdef void* plain_checker(void* argument) noexcept nogil:
 
 
 cdef void node_check_plain(NodeState* node, int place) noexcept nogil:
-    """Begin to find out whether this address has no TLS, unless that is under way."""
+    """Start checking whether this address speaks plaintext, unless a check is already running."""
     cdef pthread_t thread
     if rb_load(&node.plain_place) >= 0:
         return
@@ -331,7 +335,7 @@ cdef void node_check_plain(NodeState* node, int place) noexcept nogil:
 
 
 cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
-    """Keep a delete for the next connection. Takes over the reference. The node's mutex is held."""
+    """Queue a delete for the next connection, taking ownership of the reference. The caller holds the node's mutex."""
     if packed == NULL:
         return
     if node.pending_undos == MAX_PENDING_UNDOS:
@@ -343,8 +347,9 @@ cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
 
 
 cdef PackedCommand* node_note_late_undo(NodeState* node, PackedCommand* shared) noexcept nogil:
-    """Exchange the undo of an unanswered write, which all nodes share, for a copy that `node_has_late_undo` finds
-    wherever it is. Without memory, the result is NULL, and the key expires. The node's mutex is held.
+    """Replace an unanswered write's shared undo with a per-node copy that `node_has_late_undo` can always find.
+
+    If out of memory, return NULL and leave the key to expire. The caller holds the node's mutex.
     """
     cdef size_t size = sizeof(PackedCommand) + shared.length
     cdef PackedCommand* packed = <PackedCommand*>malloc(size)
@@ -373,7 +378,7 @@ cdef void node_drop_late_undos(NodeState* node) noexcept nogil:
 
 
 cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag, bint only_failed) noexcept nogil:
-    """Whether a late undo may still delete this token from this key; from any key if that is NULL."""
+    """Whether a late undo may still delete this token from ``key``, or from any key if ``key`` is NULL."""
     cdef PackedCommand* packed
     cdef uint64_t key_hash
     cdef bint found = False
@@ -392,7 +397,7 @@ cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag, bi
 
 
 cdef bint node_is_owed_undos(NodeState* node) noexcept nogil:
-    """Whether some late undo is not done yet."""
+    """Whether the node has an outstanding late undo."""
     cdef bint found
     pthread_mutex_lock(&node.mutex)
     node_drop_late_undos(node)
@@ -402,7 +407,7 @@ cdef bint node_is_owed_undos(NodeState* node) noexcept nogil:
 
 
 cdef void node_repeat_later(NodeState* node, PackedCommand* undo) noexcept nogil:
-    """Have the agent repeat a delete that has failed. The more there are, the longer each one waits."""
+    """Schedule the agent to retry a failed delete. The backoff grows with the number of failed deletes."""
     cdef PackedCommand* packed
     cdef int64_t repeat_ns
     cdef int others = 0
@@ -425,7 +430,7 @@ cdef void node_repeat_later(NodeState* node, PackedCommand* undo) noexcept nogil
 
 
 cdef void node_cancel_repeat(NodeState* node, int command, const Bytes* key, uint64_t tag) noexcept nogil:
-    """Do not repeat a failed delete, because a request sends it again."""
+    """Cancel the retry of a failed delete, because a request is resending it."""
     cdef uint64_t key_hash = rb_hash(key.bytes, key.length)
     cdef PackedCommand* packed
     pthread_mutex_lock(&node.mutex)
@@ -438,7 +443,7 @@ cdef void node_cancel_repeat(NodeState* node, int command, const Bytes* key, uin
 
 
 cdef void node_repeat_undos(NodeState* node, int64_t by_ns, int64_t* due) noexcept nogil:
-    """Make pending undos of the failed deletes that are due by then."""
+    """Queue failed deletes as pending undos if their retry is due by ``by_ns``."""
     cdef PackedCommand* packed
     pthread_mutex_lock(&node.mutex)
     node_drop_late_undos(node)
@@ -466,13 +471,13 @@ cdef void node_expire_undos(NodeState* node, int64_t now) noexcept nogil:
 
 
 cdef void node_pass_over(NodeState* node, int place) noexcept nogil:
-    """After a failed connect to this address, begin with the next one. The node's mutex is held."""
+    """Advance to the next address after a failed connect. The caller holds the node's mutex."""
     if node.addresses and node.turn == place:
         node.turn = (place + 1) % node.addresses
 
 
 cdef void node_failed(NodeState* node, const char* cause, int64_t now) noexcept nogil:
-    """Record the cause of a failed connect, and wait longer before the next. The node's mutex is held."""
+    """Record the cause of a failed connect, and increase the backoff. The caller holds the node's mutex."""
     copy_cause(node.cause, cause, strlen(cause))
     node.unconfirmed = 1
     rb_add(&node.faults, 1)
@@ -495,8 +500,10 @@ cdef inline void note_lack(NodeState* node) noexcept nogil:
 
 
 cdef void note_hang_up(NodeState* node, int64_t now) noexcept nogil:
-    """The node has closed a key tracker's connection in the handshake. A proxy does that every time, and a fault of
-    the network does not. Connections that end together count once. The node's mutex is held.
+    """Record a disconnect during a key tracker's handshake, and schedule a retry.
+
+    Retries tell a network fault from a proxy, which disconnects every time. Simultaneous disconnects count once. The
+    caller holds the node's mutex.
     """
     if not node.track_again_ns and node.hang_ups < MAX_HANG_UPS:
         rb_store64(&node.track_again_ns, now + (HUNG_UP_NS << node.hang_ups))
@@ -504,7 +511,7 @@ cdef void note_hang_up(NodeState* node, int64_t now) noexcept nogil:
 
 
 cdef void node_knows_all(NodeState* node) noexcept nogil:
-    """Assume that the node has all features. Its mutex is held."""
+    """Reset feature detection, assuming that the node supports everything. The caller holds the node's mutex."""
     node.lacks_ns = 0
     memset(node.variant, 0, sizeof(node.variant))
     node.no_hello = node.no_name = node.no_ping = node.no_push = node.no_tracking = node.hang_ups = 0
@@ -512,7 +519,7 @@ cdef void node_knows_all(NodeState* node) noexcept nogil:
 
 
 cdef inline void forget_lacks(NodeState* node, int64_t now) noexcept nogil:
-    """Forget what the node lacked long ago: its permissions may have changed, or it may be another server."""
+    """Expire old feature detection results, since permissions may have changed or the server been replaced."""
     if node.lacks_ns and now - node.lacks_ns >= LACKS_NS:
         pthread_mutex_lock(&node.mutex)
         node_knows_all(node)
@@ -534,8 +541,10 @@ cdef inline int64_t next_connect(NodeState* node) noexcept nogil:
 
 
 cdef bint node_lets_connect(NodeState* node, int64_t now) noexcept nogil:
-    """Whether a connect may begin. After the node has ended a connection, it counts as unconfirmed until it replies:
-    until then all engines of the process together make one connect at a time.
+    """Whether a connect may start.
+
+    A node that closed a connection is unconfirmed until it replies again. Meanwhile, only one connect at a time is
+    allowed across all engines in the process.
     """
     cdef int64_t shared_ns, next_ns
     cdef bint lets = True
@@ -552,12 +561,12 @@ cdef bint node_lets_connect(NodeState* node, int64_t now) noexcept nogil:
 
 
 cdef inline bint is_backing_off(NodeState* node, int64_t now) noexcept nogil:
-    """Whether a connect has failed recently, so that waiting for the next one is useless."""
+    """Whether the node is in backoff after a failed connect, so requests should not wait for it."""
     return node.back_off_ns != 0 and next_connect(node) > now
 
 
 cdef void node_is_there(NodeState* node) noexcept nogil:
-    """Record that the node has replied. Its mutex is held."""
+    """Record that the node replied, and reset its backoff. The caller holds the node's mutex."""
     node.unconfirmed = 0
     node.back_off_ns = 0
     node.next_ns = 0

@@ -1,11 +1,11 @@
-# The native twin of `redbolt._redis.packing.pack_arguments`, for the rows "transaction" and "hot transaction" of
-# the meter.
+# The native twin of `redbolt._redis.packing.pack_arguments`. It speeds up the "transaction" and "hot transaction" rows
+# of the instruction-count benchmark.
 
 from redbolt._redis import packing as _packing
 
 cdef enum:
-    COUNT_SIZE = 4      # bytes of the number of arguments
-    WORD_FRAME = 5      # "$" and two line ends
+    COUNT_SIZE = 4      # size of the argument count, in bytes
+    WORD_FRAME = 5      # "$" and two CRLFs
 
 
 cdef inline size_t digit_count(size_t number) noexcept:
@@ -41,7 +41,7 @@ cdef object packed_arguments(list words):
         length = PyBytes_GET_SIZE(word)
         size += WORD_FRAME + digit_count(length) + length
 
-    # No Python code runs from the first loop on, so the list stays as it is.
+    # No Python code runs between the two loops, so the list cannot change.
     packed = PyBytes_FromStringAndSize(NULL, size)
     at = PyBytes_AS_STRING(packed)
     for i in range(<size_t>COUNT_SIZE):

@@ -1,5 +1,5 @@
-# The places in the code where locks are acquired. To read the function, module and line of a frame takes longer than to
-# look them up.
+# Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module and line
+# number.
 
 from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final
@@ -15,12 +15,12 @@ cdef enum:
     PLACES = 251
 
 cdef list places = [None] * PLACES  # a direct-mapped cache
-cdef object labels = None           # `redbolt._holders.labels`, once a place is known
+cdef object labels = None           # `redbolt._holders.labels`, imported on first use
 
 
 @final
 cdef class SourceLine:
-    """One instruction of a function, with the label of its latest caller."""
+    """A call site (one bytecode instruction), with the label of its latest caller."""
 
     cdef object code, line, caller
     cdef bytes label
@@ -29,7 +29,7 @@ cdef class SourceLine:
 
 
 cdef inline object current_frame():
-    """As ``sys._getframe()``, without a call through the interpreter."""
+    """Like ``sys._getframe()``, without a call through the interpreter."""
     cdef PyFrameObject* frame = PyEval_GetFrame()
     if frame == NULL:
         raise ValueError("no Python code is running")
@@ -37,7 +37,7 @@ cdef inline object current_frame():
 
 
 cdef inline object frame_above(frame):
-    """As ``frame.f_back``."""
+    """Return ``frame.f_back``."""
     cdef PyFrameObject* back = PyFrame_GetBack(<PyFrameObject*>frame)
     if back == NULL:
         return None
@@ -64,7 +64,7 @@ cdef SourceLine place_of(frame):
 
 
 cdef bytes place_label(source, bint is_thread):
-    """As `redbolt._holders.labels.place_label`, for a thread or a task."""
+    """Like `redbolt._holders.labels.place_label`, for a thread or a task."""
     frame = current_frame()
     cdef SourceLine place = place_of(frame)
     while place.is_skipped:

@@ -1,5 +1,4 @@
-/* What the core needs from the operating system and the compiler where Linux and macOS differ, or where Cython has no
- * syntax for it. */
+/* Operating system and compiler features that differ between Linux and macOS, or that Cython cannot express. */
 #ifndef REDBOLT_PORTABLE_H
 #define REDBOLT_PORTABLE_H
 
@@ -80,7 +79,7 @@ static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(valu
 #define RB_MAX_FDS (1 << 20)
 static uint64_t rb_open_fds[RB_MAX_FDS / 64];
 static uint64_t rb_fd_is[RB_MAX_FDS]; /* unused pages take no memory */
-static void *rb_fd_node[RB_MAX_FDS];  /* the node that has accepted this socket for requests, or NULL */
+static void *rb_fd_node[RB_MAX_FDS];  /* the node that accepted this request socket, or NULL */
 
 static uint64_t rb_what_is(int fd) {
     struct stat s;
@@ -100,8 +99,8 @@ static inline int rb_is_recorded(int fd) {
     return fd >= 0 && fd < RB_MAX_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
 }
 
-/* Record a new descriptor and return it. It gets another number if its own is still recorded: the program has closed
- * the earlier descriptor, whose owner would mistake the new one for it. */
+/* Register a new descriptor and return it. If its number is still registered, the application closed the earlier
+ * descriptor. Renumber the new one in that case, so that the earlier owner does not use it by mistake. */
 static inline int rb_mark(int fd) {
     while (rb_is_recorded(fd)) {
         int moved = fcntl(fd, F_DUPFD_CLOEXEC, fd + 1);
@@ -125,7 +124,7 @@ static inline void rb_set_node(int fd, void *node) {
     if (fd >= 0) __atomic_store_n(&rb_fd_node[fd], node, __ATOMIC_RELAXED);
 }
 
-/* Whether the node has a socket that the server has neither closed nor reset. Reads nothing, so any thread may ask. */
+/* Whether the node has a socket that the server has neither closed nor reset. Reads no data, so it is thread-safe. */
 static int rb_has_live_socket(void *node) {
     for (int word = 0; word < RB_MAX_FDS / 64; word++)
         for (uint64_t fds = __atomic_load_n(&rb_open_fds[word], __ATOMIC_RELAXED); fds; fds &= fds - 1) {
@@ -193,8 +192,8 @@ static void rb_keep_alive(int fd) {
     (void)idle, (void)interval, (void)probes;
 }
 
-/* Whether a socket is connected to itself. This happens when no server listens on a port of the range from which the
- * system assigns ports to clients. Its close() then sends a reset, which frees the port at once. */
+/* Whether a socket is connected to itself, which can happen if the target is an ephemeral port with no listener. If
+ * so, make close() send a reset, which frees the port immediately. */
 static int rb_is_to_itself(int fd) {
     struct sockaddr_storage here, there;
     socklen_t here_size = sizeof here, there_size = sizeof there;
@@ -207,8 +206,8 @@ static int rb_is_to_itself(int fd) {
     return 1;
 }
 
-/* Let a plain recv() on a connected socket block for this long; returns whether it does. All other calls use
- * MSG_DONTWAIT, which send() ignores on macOS. */
+/* Make a plain recv() on a connected socket block with this timeout, and return whether that succeeded. All other
+ * calls use MSG_DONTWAIT. Linux only, because send() ignores that flag on macOS. */
 static inline int rb_let_recv_block(int fd, int64_t nanoseconds) {
 #if defined(__linux__)
     struct timeval limit = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
@@ -244,8 +243,8 @@ static inline void rb_close_waker(int *ends) {
     ends[0] = ends[1] = -1;
 }
 
-/* A descriptor that ends a poll() at a given time of the library's clock, even if the machine is suspended meanwhile;
- * -1 if the system has none. */
+/* Create a pollable timer on the library's clock, which keeps counting during a system suspend. Return -1 if
+ * unsupported. */
 static int rb_timer(void) {
 #if defined(__linux__)
     return rb_mark(timerfd_create(CLOCK_BOOTTIME, TFD_NONBLOCK | TFD_CLOEXEC));
@@ -254,7 +253,7 @@ static int rb_timer(void) {
 #endif
 }
 
-/* Set the timer, and forget that it has expired. Returns whether it is set. */
+/* Arm the timer and clear any earlier expiry. Return whether that succeeded. */
 static int rb_set_timer(int fd, int64_t when) {
 #if defined(__linux__)
     when -= __atomic_load_n(&rb_clock_offset_ns, __ATOMIC_RELAXED);
@@ -283,7 +282,7 @@ static int rb_thread(pthread_t *thread, void *(*body)(void *), void *argument, i
     return error;
 }
 
-/* The id of the calling thread, for a thread that waits until it has ended; 0 if the system provides none. */
+/* Return the calling thread's OS id, so that another thread can wait for its exit; 0 if unsupported. */
 static int rb_thread_id(void) {
 #if defined(__linux__)
     return (int)syscall(SYS_gettid);
@@ -331,7 +330,7 @@ static inline void rb_mutex_init(pthread_mutex_t *mutex) { pthread_mutex_init(mu
 
 /* ---- wake event: a word that a thread can sleep on ---- */
 
-#define RB_OPEN 1u /* the other bits count how often all waiters had to check again */
+#define RB_OPEN 1u /* a wake-up is pending; the other bits count broadcasts */
 
 typedef struct {
     uint32_t word;
@@ -358,13 +357,13 @@ static inline void rb_event_init(rb_event *event) {
 
 static inline uint32_t rb_event_word(rb_event *event) { return __atomic_load_n(&event->word, __ATOMIC_SEQ_CST); }
 
-/* Consume the wake, if there is one. */
+/* Consume the pending wake-up, if any. */
 static inline int rb_event_consume(rb_event *event) {
     if (!(rb_event_word(event) & RB_OPEN)) return 0;
     return __atomic_fetch_and(&event->word, ~RB_OPEN, __ATOMIC_SEQ_CST) & RB_OPEN;
 }
 
-/* Sleep for this long, unless the word has changed. May return without a reason. */
+/* Sleep for up to this long, unless the word has changed. Spurious wake-ups are possible. */
 static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) {
     __atomic_fetch_add(&event->waiters, 1, __ATOMIC_SEQ_CST);
 #if defined(__linux__)
@@ -383,7 +382,7 @@ static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) 
     __atomic_fetch_sub(&event->waiters, 1, __ATOMIC_SEQ_CST);
 }
 
-/* Set the wake; returns whether a thread sleeps and has to be woken with rb_event_wake(). */
+/* Set the event. Return whether a sleeping thread must be woken with rb_event_wake(). */
 static inline int rb_event_set(rb_event *event) {
     __atomic_fetch_or(&event->word, RB_OPEN, __ATOMIC_SEQ_CST);
     return __atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0;
@@ -394,7 +393,7 @@ static void rb_event_wake(rb_event *event, int how_many) {
     syscall(SYS_futex, &event->word, RB_FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
 #else
     (void)how_many;
-    pthread_mutex_lock(&event->mutex); /* or the broadcast could come between a waiter's check and its sleep */
+    pthread_mutex_lock(&event->mutex); /* prevents a broadcast between a waiter's check and its sleep */
     pthread_cond_broadcast(&event->moved);
     pthread_mutex_unlock(&event->mutex);
 #endif
@@ -430,7 +429,7 @@ static inline int rb_bits(uint64_t mask) { return __builtin_popcountll(mask); }
 
 static inline char rb_hex_digit(unsigned char value) { return (char)(value + (value < 10 ? '0' : 'a' - 10)); }
 
-/* Without a table, so that the compiler can use vector instructions. */
+/* Hex-encode without a lookup table, so that the compiler can vectorize the loop. */
 static inline void rb_hex(const unsigned char *restrict bytes, int size, char *restrict out) {
     for (int i = 0; i < size; i++) {
         out[2 * i] = rb_hex_digit(bytes[i] >> 4);

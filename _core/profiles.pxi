@@ -1,4 +1,4 @@
-# Creates a lock object whose profile is known; the native twin of `redbolt._profile.profile.profile_for`.
+# Initializes a lock object from a cached profile; the native twin of `redbolt._profile.profile.profile_for`.
 
 import threading
 
@@ -13,14 +13,14 @@ from redbolt import node as _node
 cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void* context)
 
-cdef Py_ssize_t MAX_UNCHECKED_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
+cdef Py_ssize_t MAX_UNCHECKED_KEY = MAX_KEY // 2    # with a longer key, derived key names may exceed the limit
 cdef object Node = _node.Node
 cdef object node_of_url = _node.node_of_url
 cdef dict of_threading = vars(threading)
 
 
 cdef inline dict vars_of(instance):
-    """As ``vars(instance)``, without a call through the interpreter."""
+    """Like ``vars(instance)``, without a call through the interpreter."""
     return PyObject_GenericGetDict(instance, NULL)
 
 
@@ -40,7 +40,7 @@ cdef bint are_identical(tuple these, tuple those) noexcept:
 
 
 cdef object known_node(client):
-    """The node of a URL, or of a client whose settings are those that were last read; else None."""
+    """Return the node for a URL, or the cached node of a client whose settings are unchanged; otherwise None."""
     cdef tuple known
     if type(client) is str:
         return node_of_url(client)
@@ -58,7 +58,7 @@ cdef object known_node(client):
 
 
 cdef bint has_items(entries, tuple flat) noexcept:
-    """Whether a dict has just these objects as its keys and values, in this order. That is faster than ``==``."""
+    """Whether a dict's keys and values match ``flat`` by identity and in order. This is faster than ``==``."""
     cdef PyObject* key = NULL
     cdef PyObject* value = NULL
     cdef Py_ssize_t at = 0, i
@@ -73,7 +73,11 @@ cdef bint has_items(entries, tuple flat) noexcept:
 
 
 cdef tuple types_of(tuple values):
-    """A comprehension would grow a list and copy it, which shows in the row "take, new Stock" of the meter."""
+    """Return the type of each value.
+
+    A comprehension would build and copy a list, which slows the "take, new Stock" row of the instruction-count
+    benchmark.
+    """
     cdef tuple types = PyTuple_New(len(values))
     cdef Py_ssize_t i
     for i in range(len(values)):
@@ -84,7 +88,7 @@ cdef tuple types_of(tuple values):
 
 
 cdef object known_profile(dict known, kind, tuple nodes, tuple options):
-    """Look a profile up; None if it is not there."""
+    """Return the cached profile, or None."""
     ids = tuple([<size_t><void*>node for node in nodes])
     return known.get((kind, ids, options, types_of(options), forced_engine(), thread_kind()))
 
@@ -96,12 +100,12 @@ cdef inline bytes forced_engine():
 
 @final
 cdef class LockTemplate:
-    """What the new locks of a profile begin with, and the arguments that have last led to it."""
+    """The initial attributes for a profile's locks, and the arguments that last selected this template."""
 
-    cdef dict attributes    # all that a new lock has, so that its dict is a copy that need not grow
+    cdef dict attributes    # every attribute of a new lock, so that the copied dict never needs resizing
     cdef bytes prefix, side
     cdef object servers, engine_nodes
-    cdef object layout_type     # None if the class makes its layouts itself
+    cdef object layout_type     # None if the lock class creates its own layouts
     cdef bint checks_names, needs_name, is_reentrant
     cdef tuple nodes, options
     cdef object engine, thread_kind
@@ -123,7 +127,7 @@ cdef class LockTemplate:
 
     cdef int apply(self, lock, dict attributes, name, bytes key) except -1:
         cdef dict earlier = None
-        if attributes:  # only an empty dict is filled by a plain copy
+        if attributes:  # CPython's fast copy only applies to an empty target dict
             earlier = attributes.copy()
             attributes.clear()
         PyDict_Update(attributes, self.attributes)
@@ -141,7 +145,7 @@ cdef class LockTemplate:
         return 0
 
     cdef int apply_name(self, lock, dict attributes, bytes key) except -1:
-        """As `LockBase._apply_name`, for a name that needs no check."""
+        """Like `LockBase._apply_name`, for a name that needs no validation."""
         if self.layout_type is None:
             attributes["_lock_layout"] = lock._make_layout(key, self.engine_nodes)
         else:
@@ -152,10 +156,10 @@ cdef class LockTemplate:
 
 
 cdef LockTemplate template_for(dict known, kind, tuple nodes, tuple options):
-    """The template of a native profile in ``known``; None if there is none.
+    """Return the template for a native profile in ``known``, or None.
 
-    ``known`` has it under its profile, and the latest one of a class under that class: to compare identities is faster
-    than to hash the options.
+    Templates are cached by profile. The latest template of each lock class is also cached by class, because comparing
+    identities is faster than hashing the options.
     """
     cdef LockTemplate template = known.get(kind)
     engine = forced_engine()
@@ -178,8 +182,10 @@ cdef LockTemplate template_for(dict known, kind, tuple nodes, tuple options):
 
 
 def set_up_known(dict known not None, lock, clients, name, tuple options not None):
-    """Give a new lock the attributes of its profile. False if the profile is not in ``known``, or if an argument
-    is unusual or invalid: the constructor then checks everything.
+    """Initialize a new lock from its cached profile.
+
+    Return False if the profile is not in ``known``, or if an argument is unusual or invalid. The constructor then runs
+    its full validation.
     """
     cdef LockTemplate template
     cdef bytes key

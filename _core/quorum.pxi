@@ -1,4 +1,5 @@
-# The rules of redbolt._redis.quorum and redbolt._redis.server_errors in C. A test compares both in every case.
+# C implementation of redbolt._redis.quorum and redbolt._redis.server_errors. A test compares it exhaustively with the
+# Python version.
 
 from redbolt._redis import quorum as quorum_rules
 from redbolt._redis import server_errors
@@ -90,7 +91,7 @@ load_table()
 
 
 cdef inline bint is_same(const char* text, const char* lower, size_t length) noexcept nogil:
-    """Whether the text equals ``lower``, which is in lower case, if the case of its letters is ignored."""
+    """Compare ``text`` case-insensitively with the lowercase string ``lower``."""
     cdef size_t i
     for i in range(length):
         if (text[i] + 32 if 65 <= text[i] <= 90 else text[i]) != lower[i]:
@@ -99,7 +100,7 @@ cdef inline bint is_same(const char* text, const char* lower, size_t length) noe
 
 
 cdef int meaning_in(const char* text, size_t length) noexcept nogil:
-    """The meaning of an error, by the table."""
+    """Classify an error reply using the error table."""
     cdef const ErrorRow* row
     cdef size_t at
     cdef int i

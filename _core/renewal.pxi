@@ -4,7 +4,7 @@ from cython cimport final, freelist, no_gc
 
 cdef enum:
     MAX_AT_ONCE = 256          # leases that are processed before their renewals are sent
-    MAX_RENEWAL_ARGUMENTS = 3                   # arguments of the commands that renew and restore a lease: key, token, TTL
+    MAX_RENEWAL_ARGUMENTS = 3                   # key, token and TTL of a renew or restore command
 
 cdef int LEASE_GONE = contract.GONE
 cdef int LEASE_UNANSWERED = contract.UNANSWERED
@@ -46,7 +46,7 @@ cdef inline void lease_free(RenewedLease* k) noexcept nogil:
 # ---- due times ----
 
 cdef inline int64_t too_late_ns(const RenewedLease* k) noexcept nogil:
-    """When the lease is lost if it is not renewed before."""
+    """Return the deadline by which the lease must be renewed, or it is lost."""
     if k.command < 0:
         return k.valid_until_ns
     return give_up_ns(k.valid_until_ns, k.lease_ms, k.node_timeout_ns)
@@ -65,15 +65,17 @@ cdef bint gains(const RenewedLease* k, int64_t now) noexcept nogil:
 
 
 cdef int64_t gains_from_ns(const RenewedLease* k) noexcept nogil:
-    """When a renewal first extends the validity; MAX_NS if the lease is valid for as long as it may be held."""
+    """Return the earliest time a renewal would extend the validity, or MAX_NS if it already reaches the hold limit."""
     if k.until_ns - 2 * MS < k.valid_until_ns:
         return MAX_NS
     return k.valid_until_ns + MS - min(k.max_validity_ns, validity_end_ns(0, k.lease_ms, k.drift_ns))
 
 
 cdef int64_t usually_due_ns(const RenewedLease* k) noexcept nogil:
-    """When to renew the lease: earlier than its TTL requires, if the validity ends before the TTL, or if some nodes did
-    not get the token: the first renewal writes it there.
+    """Return when to renew the lease.
+
+    Renew earlier than the TTL requires if the validity ends before the TTL, or if some nodes missed the token, which
+    the first renewal restores.
     """
     cdef int64_t ends_ns = k.started_ns + k.length_ms * MS
     cdef int64_t due = renewal_due_ns(ends_ns, k.lease_ms)
@@ -130,13 +132,16 @@ cdef enum:
 
 
 cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) noexcept nogil:
-    """Do one operation on a lease. renewal_mutex is held. Returns when the agent has to run; below 0: it failed."""
+    """Apply one operation to a lease.
+
+    Return when the agent must run next, or a negative value on failure. The caller holds renewal_mutex.
+    """
     cdef Engine_* e = k.engine
     if what == BEGIN:
         if not heap_add(e, k):
             return -1
         plan(e, k)
-        return 0 if rb_load64(&agent_wakes_ns) < k.started_ns - NAP_NS else k.due_ns  # it has slept through a suspend
+        return 0 if rb_load64(&agent_wakes_ns) < k.started_ns - NAP_NS else k.due_ns  # 0: overdue after a suspend
     if what == STOP or what == DROP_IT:
         return stop_renewing(e, k, what == DROP_IT)
     if is_over(k):
@@ -150,7 +155,7 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
         k.paused = 0
     elif what == NOTE:
         c = capped_validity(k, a, c)
-        if k.sent and k.request_started_ns > a:  # a renewal came after it
+        if k.sent and k.request_started_ns > a:  # a renewal was sent after the holder's write
             c = min(c, validity_end_ns(k.request_started_ns, k.ttl_ms, k.drift_ns))
         rb_store64(&k.started_ns, a)
         rb_store64(&k.length_ms, b)
@@ -186,8 +191,10 @@ cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogi
 
 
 cdef int64_t change_now(RenewedLease* k, int what, int64_t a=0, int64_t b=0, int64_t c=0) noexcept:
-    """Call `change`. No thread waits for renewal_mutex while it holds the GIL, or for the GIL while it holds
-    renewal_mutex: the agent needs renewal_mutex.
+    """Call `change` under renewal_mutex.
+
+    The agent needs that mutex, so no thread may wait for it while holding the GIL, or wait for the GIL while holding
+    it.
     """
     cdef int64_t due
     cdef int error
@@ -251,7 +258,7 @@ cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int
 
 
 cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
-    """Takes over the caller's reference to the lease."""
+    """Start renewing a lease, taking ownership of the caller's reference to it."""
     cdef Renewal renewal = Renewal.__new__(Renewal)
     cdef int64_t begun
     cdef bint interrupted
@@ -277,8 +284,9 @@ cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
 
 
 cdef bint delete_token(RenewedLease* k, uint64_t nodes, bint waits) noexcept nogil:
-    """Delete the token of a lease that cannot be kept on these nodes. Returns whether a signal handler has raised an
-    exception while it waited for the replies.
+    """Delete the token from ``nodes``, because the lease cannot be kept.
+
+    Return whether a signal handler raised an exception during the wait for replies.
     """
     cdef Request r
     cdef char[24] digits
@@ -302,7 +310,7 @@ cdef bint delete_token(RenewedLease* k, uint64_t nodes, bint waits) noexcept nog
 
 
 cdef void end_renewals(Engine_* e) noexcept nogil:
-    """The engine is closed: report all its leases as lost, since they are no longer renewed."""
+    """Report all leases of a closed engine as lost, since they are no longer renewed."""
     pthread_mutex_lock(&renewal_mutex)
     while e.lease_count:
         lose(e, e.leases[0], LEASE_UNANSWERED)
@@ -310,7 +318,7 @@ cdef void end_renewals(Engine_* e) noexcept nogil:
 
 
 @final
-@no_gc  # it is part of no reference cycle, and __dealloc__ needs the engine
+@no_gc  # never part of a reference cycle, and __dealloc__ needs the engine
 @freelist(8)
 cdef class Renewal:
     """The renewal of one lease by the agent; see `redbolt._engine.Renewal`."""
@@ -325,22 +333,22 @@ cdef class Renewal:
             change_now(self.k, DROP_IT)
 
     cdef inline bint is_ours(self) noexcept:
-        """False in a forked child, which leaves the parent's data as it is."""
+        """Return False in a forked child, which must not touch the inherited data."""
         return self.generation == rb_generation
 
     @property
     def valid_until_ns(self):
-        """End of validity by the clock; 0 once the lease is lost."""
+        """The clock time at which the validity ends; 0 once the lease is lost."""
         return rb_load64(&self.k.valid_until_ns) if self.is_ours() else 0
 
     @property
     def started_ns(self):
-        """The clock just before the first byte of the write that last set the key's TTL."""
+        """The clock time just before sending the write that last set the key's TTL."""
         return rb_load64(&self.k.started_ns)
 
     @property
     def length_ms(self):
-        """The TTL that the key last got, in ms."""
+        """The TTL last set on the key, in ms."""
         return rb_load64(&self.k.length_ms)
 
     @property
@@ -350,7 +358,7 @@ cdef class Renewal:
 
     @property
     def lost(self):
-        """0, or why the lease was lost. Checks the clock too, since the agent may not have run in time."""
+        """The reason the lease was lost, or 0. Also checks the clock, in case the agent is running late."""
         if self.is_ours() and not is_over(self.k) and rb_now_ns() >= rb_load64(&self.k.valid_until_ns):
             change_now(self.k, CHECK)
         return rb_load(&self.k.lost)
@@ -367,7 +375,7 @@ cdef class Renewal:
 
     @property
     def busy(self):
-        """Whether a renewal is in progress: some node has not replied yet, and still has time to."""
+        """Whether a renewal is in progress, meaning that some node has neither replied nor timed out."""
         cdef int64_t ends_ns
         if not self.is_ours() or not rb_load64(<int64_t*>&self.k.open):
             return False
@@ -378,7 +386,7 @@ cdef class Renewal:
 
     @property
     def awaits_quorum(self):
-        """Whether it is busy, and fewer nodes than the quorum have answered the renewal."""
+        """Whether a renewal is in progress and fewer than a quorum of nodes have answered."""
         return self.busy and rb_bits(rb_load64(<int64_t*>&self.k.answered)) < self.k.quorum
 
     cpdef stop(self):
@@ -397,7 +405,7 @@ cdef class Renewal:
             change_now(self.k, RESUME)
 
     def note(self, int64_t started_ns, int64_t length_ms, int64_t valid_until_ns):
-        """The holder itself has set the key's TTL."""
+        """Record that the holder set the key's TTL directly."""
         if self.is_ours():
             change_now(self.k, NOTE, started_ns, length_ms, valid_until_ns)
 
@@ -412,17 +420,17 @@ cdef class Renewal:
             change_now(self.k, NOTE_UNANSWERED, max_validity_ns)
 
     def bound(self, int64_t until_ns):
-        """Set until when the lease may be held."""
+        """Set the time until which the lease may be held."""
         if self.is_ours():
             change_now(self.k, BOUND, until_ns)
 
     def lose(self, int reason):
-        """The holder itself has found that the lease is lost."""
+        """Record a loss that the holder detected."""
         if self.is_ours():
             change_now(self.k, LOSE, reason)
 
     def wait(self, int64_t until_ns, unless):
-        """Sleep once, at most until ``until_ns``. False, at once, if nothing would wake the thread."""
+        """Sleep until woken or until ``until_ns`` at most. Return False immediately if no wake-up is possible."""
         cdef uint32_t word = rb_event_word(&self.k.moved)  # read first: any later change ends the sleep
         cdef int64_t left_ns
         if not self.is_ours() or is_over(self.k) or delegate is not None:  # a greenlet must not block its thread
@@ -437,6 +445,6 @@ cdef class Renewal:
         return True
 
     def wake_waiters(self):
-        """End each `wait` that is under way."""
+        """Wake all threads that are blocked in `wait`."""
         if self.is_ours():
             rb_event_wake_all(&self.k.moved)

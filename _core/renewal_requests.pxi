@@ -41,8 +41,9 @@ cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept n
 
 
 cdef void renew_again(Engine_* e, Connection* conn, PendingReply* reply_slot) noexcept nogil:
-    """The node does not support this variant: send the next one, unless the token was written since. The
-    connection's mutex is held.
+    """Resend a renewal in the next variant after the node rejected this one, unless the token was written since.
+
+    The caller holds the connection's mutex.
     """
     cdef RenewedLease* k = reply_slot.lease
     if (
@@ -116,7 +117,7 @@ cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil
 
 
 cdef void restore_token(Engine_* e, RenewedLease* k) noexcept nogil:
-    """A quorum has the token, but some nodes have lost it: write it again on those nodes."""
+    """Rewrite the token on the nodes that lost it, after a quorum confirmed the lease."""
     cdef Text text
     cdef Bytes[MAX_RENEWAL_ARGUMENTS] arg
     cdef char[24] digits
@@ -181,7 +182,7 @@ cdef void take_vote(Engine_* e, int node, PendingReply* reply_slot, int vote) no
 
 
 cdef void count_voted(Engine_* e) noexcept nogil:
-    """Count the votes of the leases that have uncounted ones. No connection's mutex is held."""
+    """Process the leases that have uncounted votes. No connection's mutex is held."""
     cdef RenewedLease* k
     while e.voted != NULL:
         k = e.voted
@@ -230,7 +231,7 @@ cdef void renewal_failed(Engine_* e, RenewedLease* k) noexcept nogil:
     k.failures += 1
     rb_add(&k.failed, 1)
     forget_waiting(k)
-    if k.sent:  # a node may still execute it
+    if k.sent:  # a node may still execute the renewal
         k.max_validity_ns = min(k.max_validity_ns, validity_end_ns(0, k.ttl_ms, k.drift_ns))
     k.retry_ns = rb_now_ns() + pause_ns // 2 + rb_random() % (pause_ns // 2 + 1)
     await_quorum(e, k)
@@ -238,7 +239,7 @@ cdef void renewal_failed(Engine_* e, RenewedLease* k) noexcept nogil:
 
 
 cdef void await_quorum(Engine_* e, RenewedLease* k) noexcept nogil:
-    """If fewer nodes than the quorum are available, retry when the next node may be connected to."""
+    """If fewer than a quorum of nodes are available, delay the retry until the first node's backoff ends."""
     cdef int64_t soonest = MAX_NS
     cdef int i, there = 0
     for i in range(e.nodes):
@@ -253,7 +254,7 @@ cdef void await_quorum(Engine_* e, RenewedLease* k) noexcept nogil:
 
 
 cdef void time_is_over(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
-    """The time of the request is over, and at least one node has not replied."""
+    """Handle a renewal request that timed out on at least one node."""
     cdef char[CAUSE] cause
     cdef int i
     for i in range(e.nodes if now >= k.request_started_ns + k.node_timeout_ns else 0):

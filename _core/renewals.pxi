@@ -63,7 +63,7 @@ cdef void heap_remove(Engine_* e, RenewedLease* k) noexcept nogil:
 # ---- loss ----
 
 cdef int why_over(const RenewedLease* k) noexcept nogil:
-    """The reason if the lease is lost because its time is over."""
+    """Return the loss reason for a lease that ran out of time."""
     if k.command < 0:
         return LEASE_RAN_OUT
     if not gains(k, too_late_ns(k)):
@@ -94,7 +94,7 @@ cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
 # ---- called by the agent ----
 
 cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
-    """Read the replies on the renewal connections, count the votes, and do what is due."""
+    """Read the replies on the renewal connections, count the votes, and process the leases that are due."""
     cdef int batches
     if e.renewal_set == NULL and not rb_load(&e.lease_count):
         return
@@ -128,7 +128,7 @@ cdef void service_renewal_connections(Engine_* e, int64_t* due) noexcept nogil:
         flush_renewals(conn)
         count_voted(e)
         if e.node[i].pending_undos > pending_undos:
-            due[0] = min(due[0], now)  # the idle connections send them
+            due[0] = min(due[0], now)  # the new undos are sent on idle connections
 
 
 cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
@@ -142,7 +142,7 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     pthread_mutex_lock(&conn.mutex)
     service_connection(e, conn, False, now, due)
     if was_probed and conn.state == CLOSED and e.waiting & bit_of(conn.node):
-        conn_open(e, NULL, conn, conn.node_timeout_ns)  # it ended while it was idle: that is not a vote yet
+        conn_open(e, NULL, conn, conn.node_timeout_ns)  # losing an idle connection is not a fault
     give_up_connecting(e, NULL, conn, now)
     if node_timeout_ns and CLOSED < conn.state < HANDSHAKE:
         due[0] = min(due[0], conn.opened_ns + node_timeout_ns)
@@ -161,7 +161,7 @@ cdef void flush_renewals(Connection* conn) noexcept nogil:
 
 
 cdef void renew_waiting(Engine_* e, int node) noexcept nogil:
-    """A node's connection is ready or has failed: send the renewals that wait for it, or count a fault."""
+    """Send the renewals waiting for a node's connection, or record faults if the connect failed."""
     cdef Connection* conn = NULL if e.renewal_set == NULL else &e.renewal_set.conn[node]
     cdef int64_t now = rb_now_ns()
     cdef RenewedLease* k
@@ -185,7 +185,7 @@ cdef void renew_waiting(Engine_* e, int node) noexcept nogil:
 
 
 cdef bint do_what_is_due(Engine_* e) noexcept nogil:
-    """Do what is due, and what may be done a little early. Returns True if there may be more."""
+    """Process one batch of leases that are due or nearly due. Return True if there may be more."""
     cdef int64_t now = rb_now_ns()
     cdef int done = 0, i
     cdef bint connected = False
@@ -218,7 +218,10 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
 
 
 cdef bint is_due(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
-    """Whether a renewal is due. It may have been postponed, or something else was due that is already done."""
+    """Reschedule the lease and return whether a renewal is due.
+
+    The old due time may have been postponed, or may have been for work that is already done.
+    """
     plan(e, k)
     return k.due_ns - k.slack_ns <= now
 
@@ -248,7 +251,7 @@ cdef inline size_t most_bytes(const RenewedLease* k) noexcept nogil:
 
 
 cdef void prepare_renewal_set(Engine_* e, const RenewedLease* k) noexcept nogil:
-    """Find the connections that have ended since their last use, and start to connect where there is none."""
+    """Detect renewal connections that closed while idle, and open any that are missing."""
     cdef Connection* conn
     cdef NodeState* node
     cdef int i
@@ -347,7 +350,7 @@ cdef void poll_renewal_set(Engine_* e, Text* fds, int64_t* due) noexcept nogil:
 
 
 cdef void wake_loss_waiters() noexcept nogil:
-    """The clock was moved: wake all threads that wait for a loss, so that they read it again."""
+    """Wake all threads waiting for a lease loss, so that they re-read the clock after it was moved."""
     cdef Engine_* e
     cdef int i
     pthread_mutex_lock(&agent_mutex)

@@ -30,7 +30,7 @@ cdef inline bint is_status(const rb_reply* reply, const char* text) noexcept nog
 
 
 cdef inline bint is_beginning(int command) noexcept nogil:
-    """Whether the command acquires a free lock, and does not take one over from another token."""
+    """Whether the command acquires an unheld lock, as opposed to taking over from another token."""
     return prepared[command].tries and not prepared[command].after
 
 
@@ -90,7 +90,7 @@ cdef void on_push(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 
 cdef void on_refused_subscription(Engine_* e, ConnectionSet* cs, Connection* conn, const char* text) noexcept nogil:
-    """Process a normal reply to a subscription: an error, or a reply that does not belong to it."""
+    """Handle a non-push reply to SUBSCRIBE, which is either an error or a protocol violation."""
     conn.channel = 0
     if not is_error(&conn.reply):
         conn_fail(e, cs, conn, b"a reply that does not belong to the command", False)
@@ -102,7 +102,7 @@ cdef void on_refused_subscription(Engine_* e, ConnectionSet* cs, Connection* con
 
 
 cdef void on_refused_step(Engine_* e, ConnectionSet* cs, Connection* conn, int command, const char* text) noexcept nogil:
-    """Process an error reply to a handshake command that ends the connection."""
+    """Handle a handshake error that is fatal to the connection."""
     cdef NodeState* node = e.node[conn.node]
     cdef int meaning = error_meaning(&conn.reply)
     if conn.kind and passes(meaning):
@@ -115,8 +115,9 @@ cdef void on_refused_step(Engine_* e, ConnectionSet* cs, Connection* conn, int c
 
 
 cdef bint learn_age(Connection* conn, NodeState* node) noexcept nogil:
-    """Compute from when on a server may grant a lock; False if it does not report its uptime. The uptime is in whole
-    seconds, so the server may have started up to one second later than it says.
+    """Compute the end of the server's restart grace period, or return False if it reports no uptime.
+
+    The uptime is in whole seconds, so the server may have started up to one second later than reported.
     """
     cdef const rb_reply* reply = &conn.reply
     cdef int64_t uptime_s = 0, born_ns
@@ -143,9 +144,11 @@ cdef bint learn_age(Connection* conn, NodeState* node) noexcept nogil:
 
 
 cdef bint on_other_server(Engine_* e, Connection* conn, PendingReply* reply_slot, Request* r, const char* text) noexcept nogil:
-    """Process an error that says that this is the wrong server. If the connection is older than the command, a new
-    one may lead to the right server: the old one ends when all replies have arrived, the command counts as not sent, and
-    True is returned. Otherwise the error is the node's answer, also for a short time after. The mutex is held.
+    """Handle a "wrong server" error, and return whether the connection will be replaced.
+
+    If the connection is older than the command, a new connection may reach the right server. The command then counts as
+    unsent, and the old connection closes once all replies have arrived. Otherwise the error is final, as are further
+    such errors for a short time. The caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t now = rb_now_ns()
@@ -178,30 +181,30 @@ cdef bint on_other_server(Engine_* e, Connection* conn, PendingReply* reply_slot
 
 
 cdef void fail_short(Request* r, int i, long long confirmed, const char* text) noexcept nogil:
-    """Count a yes as a fault, because too few replicas have the write. ``text`` is that of an error, or empty."""
+    """Turn a yes vote into a fault because too few replicas confirmed. ``text`` is an error message, or empty."""
     cdef char[CAUSE] cause
     snprintf(cause, sizeof(cause), SHORTFALL, <int>confirmed, r.least)
     set_fault(r, i, text if text[0] else cause)
 
 
 cdef void on_pipelined(Request* r, Connection* conn, const PendingReply* reply_slot, const char* text) noexcept nogil:
-    """Keep the reply to a pipelined command of a request. With the last one, the vote of the node counts."""
+    """Store the reply to a pipelined command. The node's vote counts once the last reply arrives."""
     cdef int i = conn.node
     if r == NULL or r.vote[i] != OPEN or r.variant[i] != reply_slot.variant or not r.missing[i]:
-        return  # it has ended, or the command was sent again as another variant
+        return  # the request finished, or the command was resent in another variant
     if r.least and r.missing[i] == 1:
         if conn.reply.integer < r.least and r.held_back >> i & 1:
             fail_short(r, i, conn.reply.integer, text)
             return
     elif not add_reply(&r.replies, conn, text):
-        return  # no memory: the request runs out of time
+        return  # out of memory: let the request time out
     r.missing[i] -= 1
     if r.missing[i] == 0 and r.held_back >> i & 1:
         set_vote(r, i, YES)
 
 
 cdef bint add_reply(Text* replies, Connection* conn, const char* text) noexcept nogil:
-    """Add a reply as the number of its node, its type, its length in four bytes, and its text or integer."""
+    """Append a reply, encoded as node index, type, four-byte length, and text or integer."""
     cdef const rb_reply* reply = &conn.reply
     cdef char[6] head
     cdef const char* bytes = reply.text
@@ -221,7 +224,7 @@ cdef bint add_reply(Text* replies, Connection* conn, const char* text) noexcept 
 
 
 cdef inline void drop_long_text(rb_reply* reply) noexcept nogil:
-    """Free the memory of a text that is longer than those of other replies."""
+    """Free the reply buffer if it grew beyond RB_MAX_TEXT."""
     if reply.room > RB_MAX_TEXT:
         free(reply.text)
         reply.text = NULL
@@ -229,15 +232,16 @@ cdef inline void drop_long_text(rb_reply* reply) noexcept nogil:
 
 
 cdef inline Request* request_of(ConnectionSet* cs, const PendingReply* reply_slot) noexcept nogil:
-    """The request whose vote a reply is, if that still counts; else NULL."""
+    """Return the running request that a reply belongs to, or NULL."""
     if reply_slot.loop_request != NULL:
         return &reply_slot.loop_request.request if reply_slot.loop_request.running else NULL
     return cs.running if cs != NULL and cs.running != NULL and reply_slot.request == cs.running.number else NULL
 
 
 cdef void void_votes(Engine_* e, ConnectionSet* cs, Connection* conn, const PackedCommand* undo) noexcept nogil:
-    """A delete is sent once more, so it follows the writes of its token that were sent behind it. Count those as
-    faults. The mutex is held.
+    """Count the pending writes of a token as faults, because a resent delete will now run after them.
+
+    The caller holds the connection's mutex.
     """
     cdef PendingReply* later
     cdef Request* r
@@ -254,7 +258,7 @@ cdef void void_votes(Engine_* e, ConnectionSet* cs, Connection* conn, const Pack
 
 
 cdef void note_miss(NodeState* node, const PendingReply* reply_slot) noexcept nogil:
-    """An undo has not found its token. The oldest such notes are dropped if nobody asks for them."""
+    """Record that an undo did not find its token. The oldest records are dropped if they are never collected."""
     cdef Miss miss = Miss(reply_slot.undo.key_hash, reply_slot.tag, reply_slot.sent_ns)
     pthread_mutex_lock(&node.mutex)
     if node.misses.length >= 2 * MAX_MISSES * sizeof(Miss):
@@ -375,11 +379,11 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             elif reply_slot.lease != NULL:
                 renew_again(e, conn, &reply_slot)
             elif reply_slot.undo != NULL:
-                if not lacks and promises(reply_slot.command):  # or a slow node would never get the script
+                if not lacks and promises(reply_slot.command):  # otherwise a slow node never gets the script
                     conn.loaded[reply_slot.command] = 0
                     conn.proven[reply_slot.command] &= <uint8_t>~(1 << reply_slot.variant)
-                # The request has ended. A delete can always be sent again, another write only if no later write of
-                # its token was sent.
+                # The request already finished. Resending a delete is always safe. Other writes are resent only if no
+                # later write of the token was sent.
                 if prepared[reply_slot.undo.command].deletes or not conn_writes(conn, reply_slot.tag):
                     void_votes(e, cs, conn, reply_slot.undo)
                     conn_put_undo(conn, reply_slot.undo, reply_slot.due_ns)
@@ -400,7 +404,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         note_error(e, node, text)
         pthread_mutex_unlock(&node.mutex)
     if vote == BROKEN:
-        conn.first = (conn.first - 1) & (conn.room - 1)  # its effect is unknown: the undo must not be lost
+        conn.first = (conn.first - 1) & (conn.room - 1)  # outcome unknown: keep the slot and its undo
         conn.slots += 1
         conn.backlog += reply_slot.size
         conn_fail(e, cs, conn, b"a reply that does not belong to the command", False)

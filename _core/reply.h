@@ -16,7 +16,7 @@
 typedef struct {
     int type;
     long long integer;
-    size_t length; /* of the text; a text longer than `most` is cut, but `length` is not */
+    size_t length; /* full length of the text, even if it was truncated to `most` */
     size_t most;
     size_t room;
     char *text;
@@ -98,7 +98,7 @@ static void *rb_on_array(const redisReadTask *task, size_t elements) {
 static void *rb_on_integer(const redisReadTask *task, long long value) {
     rb_reply *reply = task->privdata;
     rb_outermost(task);
-    if (!task->parent || !task->parent->parent) reply->integer = value; /* of a list: the last one */
+    if (!task->parent || !task->parent->parent) reply->integer = value; /* keep an array's last integer */
     return rb_seen;
 }
 
@@ -138,8 +138,8 @@ static inline const char *rb_reader_error(redisReader *reader) { return reader->
 
 static inline size_t rb_reader_kept(redisReader *reader) { return reader->len - reader->pos; }
 
-/* If the incomplete reply is a string of more than `most` bytes, drop what has arrived of it, and return how many of
- * its bytes are still to come. Otherwise return 0. */
+/* If the incomplete reply is a string longer than `most` bytes, discard the buffered part and return the number of
+ * bytes still to come. Otherwise return 0. */
 static inline uint64_t rb_reader_drop(redisReader *reader, size_t most) {
     if (reader->ridx != 0 || reader->task[0]->type != REDIS_REPLY_STRING) return 0;
     const char *head = reader->buf + reader->pos; /* the length; hiredis has checked it if its line is complete */

@@ -2,8 +2,8 @@
 # until the votes decide it.
 
 cdef int64_t MAX_NS = 0x7FFFFFFFFFFFFFFF    # later than any time, even `redbolt._base.clock.NEVER`
-cdef int64_t SLICE_NS = 50_000_000      # longest poll: signals are checked in between
-cdef int64_t STALE_NS = 2_000_000       # a connection set that was idle for longer may have lost a connection
+cdef int64_t SLICE_NS = 50_000_000      # maximum blocking time between signal checks
+cdef int64_t STALE_NS = 2_000_000       # after this much idle time, check a set for closed connections
 cdef uint64_t last_request_number = 0
 
 
@@ -100,7 +100,7 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
             set_fault(r, conn.node, LATE_UNDO)
             return
     cdef bint done = request_pack(r, variant)
-    if r.ahead.length and not rb_load64(&node.full_ns):  # at a full node, other callers need the connection
+    if r.ahead.length and not rb_load64(&node.full_ns):  # at the connection limit, others need this socket
         conn_queue_ignored(conn, r.ahead.bytes, r.ahead.length, reply_slot.due_ns)
     r.ahead.length = 0
     if r.asking:
@@ -120,12 +120,15 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
 
 
 cdef inline void conn_ask(Connection* conn, int64_t due_ns) noexcept nogil:
-    """Queue the command that goes before one for a slot that is migrating to the node. The mutex is held."""
+    """Queue ASKING, which must precede a command for a slot that is migrating to the node.
+
+    The caller holds the connection's mutex.
+    """
     conn_queue_ignored(conn, ASKING, strlen(ASKING), due_ns)
 
 
 cdef void conn_queue_ignored(Connection* conn, const char* data, size_t length, int64_t due_ns) noexcept nogil:
-    """Queue a command whose reply does not matter. It is sent with the next one. The mutex is held."""
+    """Queue a command to be sent with the next one, and ignore its reply. The caller holds the connection's mutex."""
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.command = PIPELINED
@@ -136,8 +139,10 @@ cdef void conn_queue_ignored(Connection* conn, const char* data, size_t length, 
 
 
 cdef bint expect_pipelined(Request* r, Connection* conn, const PendingReply* reply_slot, bint defers) noexcept nogil:
-    """Record the pending replies to the pipelined commands, which are in the packet of the command. With ``defers``, the
-    last one is a WAIT that follows at the next flush. The mutex is held.
+    """Record the pending replies for a request's pipelined commands.
+
+    If ``defers`` is true, the last command is a WAIT that is sent at the next flush. The caller holds the connection's
+    mutex.
     """
     cdef int count = r.pipelined_count - defers
     cdef PendingReply pipelined_command
@@ -165,7 +170,7 @@ cdef bint expect_pipelined(Request* r, Connection* conn, const PendingReply* rep
 
 
 cdef bint put_with_pipelined(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
-    """Queue the command and its pipelined commands, in one packet. The mutex is held."""
+    """Queue the command and its pipelined commands in one packet. The caller holds the connection's mutex."""
     cdef Text* packed = &r.conn_set.packed[variant]
     cdef bint defers = can_share_confirmation(r, conn)
     cdef size_t length = packed.length - (confirmation_of(r).length if defers else 0)
@@ -179,7 +184,7 @@ cdef bint put_with_pipelined(Request* r, Connection* conn, int variant, PendingR
 
 
 cdef inline bint is_sendable(const Request* r, const Connection* conn) noexcept nogil:
-    """Whether the request has still to be sent on this connection, and that is ready."""
+    """Whether the connection is ready and the request still needs to be sent on it."""
     return conn.state == READY and not conn.drains and r.vote[conn.node] == OPEN and not r.sent >> conn.node & 1
 
 
@@ -224,7 +229,7 @@ cdef void run_request(Request* r) noexcept nogil:
 
 
 cdef void make_undo(Request* r) noexcept nogil:
-    """Pack the command that is sent if the effect of a write stays unknown."""
+    """Pack the command to send if the outcome of a write remains unknown."""
     cdef int undo = prepared[r.command].undo, after = prepared[r.command].after
     if prepared[r.command].writes and r.undo == NULL:
         r.undo = pack_undo(undo if undo >= 0 else r.command, r.arg, r.tag, rb_now_ns() + r.undo_life_ns)
@@ -272,8 +277,10 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
 
 
 cdef void replace_if_silent(Engine_* e, Connection* conn, int64_t now) noexcept nogil:
-    """Do what the agent is about to do, so that a delete does not follow a request that has just timed out on a
-    connection that may be lost. The mutex is held.
+    """Run the agent's timeout check early.
+
+    This keeps a delete from being queued after a timed-out request on a connection that may be dead. The caller holds
+    the connection's mutex.
     """
     cdef int64_t due = MAX_NS
     conn_read(e, NULL, conn)
@@ -282,11 +289,11 @@ cdef void replace_if_silent(Engine_* e, Connection* conn, int64_t now) noexcept 
 
 
 cdef void resend_unproven(Connection* conn) noexcept nogil:
-    """Make sure that no earlier delete is repeated in another variant after a new acquire attempt, which would
-    then fail because the old token is still there.
+    """Prevent the fallback of an earlier delete from running after a new acquire attempt.
 
-    Each delete whose variant may be unknown to the node is also sent in the variant that works on every node,
-    unless a running request waits to learn whether it deleted something. The mutex is held.
+    The attempt would otherwise fail on the old token. Each delete in an untested variant is therefore also sent in the
+    variant that every node supports, unless a running request needs its result. The caller holds the connection's
+    mutex.
     """
     cdef PendingReply* reply_slot
     cdef PackedCommand* undo
@@ -307,7 +314,7 @@ cdef void resend_unproven(Connection* conn) noexcept nogil:
 
 
 cdef void set_fault_of(Request* r, int i, NodeState* node, const char* head) noexcept nogil:
-    """Record a fault with the cause that is known for the node."""
+    """Record a fault, using the node's last known error as the cause."""
     cdef char[2 * CAUSE] cause
     pthread_mutex_lock(&node.mutex)
     snprintf(cause, sizeof(cause), b"%s%s", head, node.cause)
@@ -358,7 +365,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
             place[i] = -1
             if not r.asked >> i & 1:
                 continue
-            if r.vote[i] != OPEN:  # or requests to several full nodes would wait for one another
+            if r.vote[i] != OPEN:  # otherwise requests to several nodes at their connection limit could deadlock
                 lend_sockets(e, cs, bit_of(i))
             interest = conn_interest(conn)
             if interest and (conn.slots or conn.out.length or conn.state < READY):
@@ -406,7 +413,7 @@ cdef inline bint is_awaitable(const Connection* conn) noexcept nogil:
 
 
 cdef void await_one(Request* r, Connection* conn) noexcept nogil:
-    """Wait for one slice on the only connection that replies are expected on, and process what arrives."""
+    """Wait up to SLICE_NS on the only connection with pending replies, and process the data received."""
     cdef char[CHUNK] chunk
     take_awaited(r, conn, chunk, conn_await(conn, chunk))
 
@@ -443,7 +450,7 @@ cdef void look_for_signals(Request* r) noexcept nogil:
 
 
 cdef void finish_request(Request* r) noexcept nogil:
-    """Decide the request, mark nodes that did not reply as unresponsive, and undo what was not granted."""
+    """Decide the request, mark nodes that did not reply as unresponsive, and undo a failed attempt."""
     cdef Engine_* e = r.engine
     cdef ConnectionSet* cs = r.conn_set
     cdef char[CAUSE] cause
@@ -469,7 +476,7 @@ cdef void finish_request(Request* r) noexcept nogil:
     for i in range(e.nodes):
         if r.sent >> i & 1 and (r.vote[i] != NO or r.doubted >> i & 1):
             r.reached |= bit_of(i)
-    if prepared[r.command].tries and r.waits:  # a queued write belongs to a lock that is held: it stays
+    if prepared[r.command].tries and r.waits:  # a queued write belongs to a held lock, so never undo it
         if r.verdict == GRANTED and r.ended_ns >= r.started_ns + r.valid_ns:
             r.verdict = UNDECIDED
             r.too_late = 1
@@ -502,10 +509,10 @@ cdef void undo_on(Request* r, int i) noexcept nogil:
             conn_ask(conn, r.ended_ns + r.node_timeout_ns)
         if r.undo != NULL and not conn_put_undo(conn, r.undo, r.ended_ns + r.node_timeout_ns):
             add_undo(r.engine.node[i], r.undo)
-        elif r.undo != NULL and (r.rejected & ~r.doubted) >> i & 1:  # nothing was written, so it is not repeated
+        elif r.undo != NULL and (r.rejected & ~r.doubted) >> i & 1:  # nothing was written, so never retry
             slot_at(conn, conn.slots - 1).undo = NULL
             packed_free(r.undo)
-    elif (r.held_back | r.doubted) >> i & 1 or r.vote[i] == YES:  # it was answered, so no pending reply has the undo
+    elif (r.held_back | r.doubted) >> i & 1 or r.vote[i] == YES:  # already answered, so no pending reply has the undo
         add_undo(r.engine.node[i], r.undo)
     conn.most_backlog = most
     pthread_mutex_unlock(&conn.mutex)

@@ -1,5 +1,5 @@
-# A node that accepts no more connections: its users take turns at the open sockets. See rule 20 of
-# `redbolt._engine.contract`.
+# Socket sharing: when a node is full (at its connection limit), callers take turns using the open sockets. See rule 20
+# of `redbolt._engine.contract`.
 
 from libc.string cimport strstr
 
@@ -20,12 +20,12 @@ cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noex
 
 
 cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
-    """Whether a key tracker would try in vain to connect."""
+    """Whether the node refused a connection so recently that a key tracker should not try to connect."""
     return node.full_ns and node.sockets and now < node.retry_ns
 
 
 cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil:
-    """The node has given a good reply on the connection."""
+    """Record that the node accepted the connection, as shown by a valid reply."""
     if not conn.was_accepted:
         conn.was_accepted = 1
         conn.has_refusal = 0
@@ -41,7 +41,7 @@ cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogi
 
 
 cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexcept nogil:
-    """Write ``head`` and the node's last refusal into ``text``, which has CAUSE bytes, and return that."""
+    """Write ``head`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return it."""
     cdef char[2 * CAUSE] whole
     pthread_mutex_lock(&node.mutex)
     snprintf(whole, sizeof(whole), b"%s%s", head, node.refusal)
@@ -51,8 +51,9 @@ cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexc
 
 
 cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept nogil:
-    """The node has turned a connection away. The agent lends the idle sockets, and closes spare ones. The node's mutex
-    is held.
+    """Record that the node refused a connection, and wake the agent to lend idle sockets and close spare ones.
+
+    The caller holds the node's mutex.
     """
     cdef int64_t now = rb_now_ns()
     cdef int64_t full_ns = rb_load64(&node.full_ns) or now
@@ -65,8 +66,10 @@ cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept 
 
 
 cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) noexcept nogil:
-    """Count the node as full if this connection has given no good reply while another one works. Its commands may have
-    been executed. Returns whether that is so. The node's mutex is held.
+    """Mark the node as full if this connection got no valid reply while another connection works.
+
+    Return whether the node was marked. The connection's commands may still have been executed. The caller holds the
+    node's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     if conn.was_accepted or conn.degraded or conn.unneeded or conn.kind or not rb_load(&node.working_sockets):
@@ -77,7 +80,7 @@ cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) n
 
 
 cdef void note_first_reply(Engine_* e, Connection* conn, const char* text) noexcept nogil:
-    """Note whether a reply on a ready connection shows that the node has accepted it."""
+    """Record whether the node accepted or refused a ready connection, judging by this reply."""
     cdef NodeState* node = e.node[conn.node]
     if not turns_away(&conn.reply):
         note_accepted(node, conn)
@@ -97,7 +100,7 @@ cdef inline bint turns_away(const rb_reply* reply) noexcept nogil:
 
 
 cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
-    """The node has turned a new connection away, and executed none of its commands."""
+    """Handle a new connection that the node refused without executing any of its commands."""
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* reply_slot
     cdef Request* r
@@ -125,11 +128,11 @@ cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const ch
 # ---- waiting for a socket; the connection's mutex is held ----
 
 cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
-    """Take a spare socket, or wait for one. False if the connection has to open its own."""
+    """Take a spare socket or wait for one. Return False if the connection must open its own."""
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t full_ns = rb_load64(&node.full_ns)
     cdef int ahead = waiters_ahead(node, conn, now)
-    if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):  # a refusal is still being read
+    if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):  # not while a refusal is being processed
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
@@ -138,7 +141,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
         stop_waiting(node, conn)
         conn.tests_limit = full_ns != 0
         if conn.tests_limit and rb_load(&node.working_sockets):
-            conn.tests_until_ns = now + conn.node_timeout_ns // 2  # the rest is for waiting for such a socket
+            conn.tests_until_ns = now + conn.node_timeout_ns // 2  # leave half to wait for a shared socket
         return False
 
     note_waiting(node, conn, now)
@@ -149,7 +152,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
 
 
 cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noexcept nogil:
-    """How many connections have waited longer, and still look for a socket. With NULL, how many wait."""
+    """Count the active socket waiters ahead of ``conn``, or all of them if ``conn`` is NULL."""
     cdef Connection* other
     cdef int ahead = 0
     pthread_mutex_lock(&node.mutex)
@@ -186,7 +189,7 @@ cdef void stop_waiting(NodeState* node, Connection* conn) noexcept nogil:
 
 
 cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int ahead) noexcept nogil:
-    """Go on with a spare socket, if there is one beyond those of the waiters ``ahead``."""
+    """Take a spare socket, if there are more spares than waiters ``ahead``."""
     cdef NodeState* node = e.node[conn.node]
     cdef Connection* spare = pop_spare(node, ahead)
     while spare != NULL and not is_usable(node, spare):
@@ -220,7 +223,7 @@ cdef bint is_usable(NodeState* node, const Connection* spare) noexcept nogil:
 # ---- spare sockets ----
 
 cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
-    """Move a socket that has no pending replies, with all that is known about it."""
+    """Move a socket with no pending replies, and its state, to another connection."""
     target.fd = source.fd
     target.tls = source.tls
     target.is_counted = source.is_counted
@@ -239,8 +242,10 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
 
 
 cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
-    """Make its socket a spare one, unless it is in use. One that the node has not accepted is given up instead. Returns
-    whether the connection is closed now. Its mutex is held.
+    """Move the connection's socket to the spare pool, unless it is in use.
+
+    A socket that the node never accepted is closed instead. Return whether the connection is now closed. The caller
+    holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     if conn.state != READY or not conn.has_replied or conn.slots or conn.out.length or conn.fed or conn.drains:
@@ -273,7 +278,7 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
 
 
 cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noexcept nogil:
-    """Lend the idle sockets of a set to the other users of those of these nodes that are full."""
+    """Move a set's idle sockets to the spare pool, for each node in ``nodes`` that is at its connection limit."""
     cdef int i
     for i in range(e.nodes):
         if e.node[i].full_ns and nodes >> i & 1:
@@ -283,7 +288,10 @@ cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noe
 
 
 cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
-    """Take the idle sockets of event loops, which may be blocked, for those who wait. The engine's mutex is held."""
+    """Lend the idle sockets of event loops to waiting connections, since a blocked loop cannot do so itself.
+
+    The caller holds the engine's mutex.
+    """
     cdef ConnectionSet* cs = e.all
     cdef uint64_t wanted = 0
     cdef int i
@@ -300,7 +308,7 @@ cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
 
 
 cdef inline void claim(ConnectionSet* cs) noexcept nogil:
-    """Keep `serve_waiters` away from the set of an event loop."""
+    """Lock an event loop's connection set against `serve_waiters`."""
     while not rb_swap64(&cs.claimed, 0, 1):
         usleep(1)
 

@@ -1,6 +1,6 @@
-# The native twin of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for
-# every type of lock and every option; what only some of them need is left to the Python functions. It exists because a
-# `with` takes twice as long without it (the row "Lock" of the meter).
+# The native twin of `redbolt._operations.steps`, which documents the rules. It fills in the same `Lease` and `Block`
+# for every lock type and option, and delegates special cases to the Python functions. Without it, a `with` statement
+# takes twice as long (see the "Lock" row of the instruction-count benchmark).
 #
 # tests/operations/steps/test_twins.py checks that both have the same methods, and leave the same fields in a lease.
 
@@ -36,8 +36,8 @@ cdef extern from *:
         return !(flags & (CO_GENERATOR | CO_ASYNC_GENERATOR));
     }
     """
-    bint is_plain_frame "rb_is_plain_frame"(object anchor)  # a frame, and not that of a generator
-    object referent "rb_referent"(object reference)     # as a call of the weak reference
+    bint is_plain_frame "rb_is_plain_frame"(object anchor)  # true for a non-generator frame
+    object referent "rb_referent"(object reference)     # equivalent to calling the weak reference
 
 cdef int64_t NEVER = _clock.NEVER
 cdef dict of_process = vars(_process)
@@ -64,7 +64,10 @@ _process.on_fork(know_generation)
 
 
 def bind_exit(descriptor, manager, kind=None):
-    """The native twin of `redbolt._holders.statements.WatchedExit.__get__`, for the row "Lock" of the meter."""
+    """The native twin of `redbolt._holders.statements.WatchedExit.__get__`.
+
+    It speeds up the "Lock" row of the instruction-count benchmark.
+    """
     if manager is None:
         return descriptor.__wrapped__
     function = descriptor.__wrapped__
@@ -75,7 +78,7 @@ def bind_exit(descriptor, manager, kind=None):
 
 
 cdef int load_steps() except -1:
-    """Look up what the layers above the engine define."""
+    """Import the names needed from the layers above the engine."""
     global python, steps, Lease, Block, Caller, enclosing, orphan, partial
     global streak_turns, streak_ns, max_streaks
     global statements, bound_exits, on_drop, on_end_of_task, end_interrupted_block, on_freed, is_lost, expected
@@ -128,19 +131,19 @@ cdef inline bint has_ended(BlockFields block) except -1:
 
 
 cdef bint has_method(lock, name, original) except -1:
-    """Whether neither a derived class nor a test has replaced a method."""
+    """Whether the method is still the original, neither overridden nor patched."""
     return class_attribute(type(lock), name) == <void*>original and name not in vars_of(lock)
 
 
 @final
 @nonecheck(True)  # a lease or block that is None raises AttributeError, as in Python
 cdef class Steps:
-    """The steps of the locks of one profile."""
+    """The acquire and release steps for all locks that share a profile."""
 
-    cdef uint64_t last_thread   # the id of the thread that has called last, or 0
-    cdef object last_life       # refers to its `Life`
+    cdef uint64_t last_thread   # id of the last calling thread, or 0
+    cdef object last_life       # weak reference to that thread's `Life`
     cdef object table, terms, lease_ms, settings, thread_kind, of_thread, wake_event
-    cdef list first_hold    # of each reentrant lease, if it needs nothing else of `apply_options`
+    cdef list first_hold    # initial holds of a reentrant lease that needs nothing else from `apply_options`
     cdef dict leases, queues, streaks
     cdef Settings limits
     cdef int renew_index, restore_index, generation
@@ -169,7 +172,7 @@ cdef class Steps:
             self.first_hold = [python.Hold(self.terms, NEVER)]
 
     cdef inline bint is_same_process(self) except -1:
-        """Whether Python knows of each fork, and threads have not become greenlets."""
+        """Whether Python has noticed every fork, and threading has not been monkey-patched since setup."""
         return not has_forked() and thread_kind() is self.thread_kind
 
     cpdef calling_thread(self):
@@ -182,12 +185,12 @@ cdef class Steps:
             life = getattr(self.of_thread, "value", None)
             if life is None:
                 return steps.calling_thread()
-            if self.thread_kind is _thread._local:  # else the greenlets of a thread are its callers
+            if self.thread_kind is _thread._local:  # with greenlets, one thread has many callers
                 self.remember_thread(thread, PyWeakref_NewRef(life, None))
         return life.caller
 
     cdef inline void remember_thread(self, uint64_t thread, life) noexcept:
-        """No Python code runs between the two assignments, so no other thread does."""
+        """Cache the calling thread. No Python code runs between the assignments, so they are atomic."""
         self.last_life = life
         self.last_thread = thread
 
@@ -202,7 +205,7 @@ cdef class Steps:
         return vars_of(lock)["_open_blocks"]
 
     cdef dict leases_of(self, lock, caller):
-        """Where the lease of a caller is stored."""
+        """Return the dict that stores the caller's lease."""
         if self.is_reentrant:
             return caller.reentrant
         return vars_of(lock)["_own_leases"]
@@ -220,7 +223,7 @@ cdef class Steps:
             return python.lease_of(lock, caller)
         return leases.get(self.holder_key_of(lock, caller))
 
-    # ---- taking ----
+    # ---- acquire ----
 
     cpdef new_lease(self, lock, caller=None, bint is_of_block=False):
         cdef dict attributes = vars_of(lock)
@@ -267,7 +270,7 @@ cdef class Steps:
         return None if listed is None else listed()
 
     cdef object first_token(self, lock, LeaseFields lease, sender, pipelined):
-        """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
+        """Like `first_attempt`, but store the votes in the lease and return only the token, or False to skip."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), lease.key
         caller = lease._caller
@@ -433,8 +436,8 @@ cdef class Steps:
         cdef LeaseFields lease = block.lease
         cdef tuple outer = get_value(enclosing)
         if len(outer) == 1 and outer[0] is block:
-            # The block stays in its context, without its lease, until the next one replaces it. That saves one of two
-            # writes of the context variable; see the row "Lock" of the meter.
+            # Leave the block in the context variable, without its lease, until the next block replaces it. This saves
+            # one of two writes to the variable; see the "Lock" row of the instruction-count benchmark.
             self.close_block(self.blocks_of(lock), block)
         else:
             self.forget_block(lock, block)
@@ -483,7 +486,7 @@ cdef class Steps:
             PyContextVar_Set(enclosing, outer[: len(outer) - 1])
 
     cdef int close_block(self, list blocks, BlockFields block) except -1:
-        """Remove a block that has a lease from the open ``blocks`` of its lock."""
+        """Remove a block that holds a lease from ``blocks``, its lock's list of open blocks."""
         cdef LeaseFields lease = block.lease
         if len(blocks) == 1 and blocks[0] is block:
             blocks.pop()
@@ -523,10 +526,10 @@ cdef class Steps:
             return lease.held
         return renewal is not None or rb_now_ns() < <int64_t>until_ns
 
-    # ---- giving back ----
+    # ---- release ----
 
     cdef bint take_from_holder(self, lock, LeaseFields lease) except -1:
-        """As `begin_release`, without its result."""
+        """Like `begin_release`, but only return whether the release can proceed."""
         queue, renewal = self.queue_of(lease), lease.renewal
         if queue is not None and queue.waiters:
             return False
@@ -589,7 +592,7 @@ cdef class Steps:
             &r, votes, RELEASE if command is None else command.index, key, arguments, self.limits.quorum,
             self.limits.node_timeout_ns, lease.first_written if is_untouched else lease.maybe_written,
         )  # fmt: skip
-        # The only node has answered each write of the token, so no other thread's connection has to be searched.
+        # The single node answered every write of the token, so skip searching other threads' connections.
         r.fresh = self.is_plain and is_untouched and engine.e.nodes == 1 and lease.max_validity_ns is None
         engine.run(&r)
         votes.fill(&r)

@@ -1,4 +1,4 @@
-# Declares what portable.h and the C library give.
+# Declarations for portable.h and the C library.
 from libc.stdint cimport int64_t, uint64_t, uint32_t
 
 cdef extern from "portable.h" nogil:

@@ -16,7 +16,7 @@ cdef inline int64_t longest_ns(int64_t timeout_ns) noexcept nogil:
 
 
 cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogil:
-    """Whether no node that would be asked needs a new connection, or a check of an idle one."""
+    """Whether all available nodes have a ready connection that needs no health check."""
     cdef Connection* conn
     cdef int i
     for i in range(e.nodes):
@@ -28,7 +28,7 @@ cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogi
 
 
 cdef int64_t timeout_for(Engine_* e, ConnectionSet* cs, int64_t timeout_ns, int64_t now) noexcept nogil:
-    """The fixed timeout for nodes that a command can do without, if it is sent on these connections now."""
+    """Return the current timeout, on these connections, for nodes whose votes are not essential."""
     cdef int64_t wanted_ns, most_ns = longest_ns(timeout_ns), request_ns = rb_load64(&e.request_ns)
     if most_ns == timeout_ns or not request_ns:
         return most_ns
@@ -41,7 +41,7 @@ cdef inline int64_t patient_ns(int64_t timeout_ns, int64_t limit_ns) noexcept no
 
 
 cdef bint leaves_out_majority(const Request* r) noexcept nogil:
-    """Whether a majority of the nodes is available, and does not get the request."""
+    """Whether the available nodes that this request skips form a majority."""
     cdef Engine_* e = r.engine
     cdef int i, others = 0
     for i in range(e.nodes):
@@ -59,11 +59,11 @@ cdef inline void fix_timeout(Request* r) noexcept nogil:
 
 
 cdef inline bint hurry(Request* r, int64_t* due_ns) noexcept nogil:
-    """If a quorum has answered without deciding the request, let the other nodes have only the short limit."""
+    """Shorten the deadline to ``grace_ns`` from now if a quorum answered without deciding the request."""
     cdef int64_t until_ns
     if not r.grace_ns or r.yes + r.no < r.quorum:
         return False
-    if r.awaits_all:  # they may be in another region
+    if r.awaits_all:  # the remaining nodes may be in another region
         r.grace_ns = max(r.grace_ns, r.node_timeout_ns // 2)
     until_ns = rb_now_ns() + r.grace_ns
     if until_ns >= due_ns[0]:
@@ -74,7 +74,7 @@ cdef inline bint hurry(Request* r, int64_t* due_ns) noexcept nogil:
 
 
 cdef void measure_request(const Request* r) noexcept nogil:
-    """Learn from a request that a majority has answered, or that has run out of time."""
+    """Update the latency estimate if a majority answered the request or it timed out."""
     cdef Engine_* e = r.engine
     cdef int64_t took_ns = r.ended_ns - r.started_ns
     if 2 * (r.yes + r.no) > e.nodes or took_ns >= r.node_timeout_ns:

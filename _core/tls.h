@@ -1,8 +1,8 @@
-/* TLS for one connection, by an OpenSSL that is loaded at run time: `redbolt._clients.tls_library` chooses it.
- * Only its headers are needed, when this is compiled.
+/* TLS for one connection. OpenSSL is loaded at run time, as chosen by `redbolt._clients.tls_library`; the build
+ * needs only its headers.
  *
- * A session stands between the socket and the reader: it enciphers what is to be sent and deciphers what has arrived, and
- * never uses the socket itself. */
+ * A session sits between the socket and the reply reader. It encrypts output and decrypts input, but never touches
+ * the socket. */
 #ifndef REDBOLT_TLS_H
 #define REDBOLT_TLS_H
 
@@ -13,7 +13,7 @@
 
 #include "portable.h"
 
-/* The texts of `redbolt._clients.tls_settings.TlsSettings`, in its order. */
+/* The string fields of `redbolt._clients.tls_settings.TlsSettings`, in the same order. */
 enum {
     RB_CA_FILE, RB_CA_PATH, RB_CA_DATA, RB_SYSTEM_FILE, RB_SYSTEM_PATH, RB_CERTIFICATE, RB_KEY, RB_PASSWORD,
     RB_CIPHERS, RB_TLS_TEXTS
@@ -39,7 +39,7 @@ typedef struct {
 
 #define RB_HAS_OPENSSL_HEADERS 1
 
-/* The functions that are used, all of them in every version since 1.1.1. */
+/* The required OpenSSL functions, all available since 1.1.1. */
 #define RB_OPENSSL(X)                                                                                            \
     X(BIO_ctrl) X(BIO_free) X(BIO_new) X(BIO_new_mem_buf) X(BIO_s_mem) X(BIO_write) X(ERR_clear_error)            \
     X(ERR_peek_error) X(ERR_peek_last_error) X(ERR_reason_error_string) X(OpenSSL_version_num)                    \
@@ -66,8 +66,8 @@ static int rb_tls_is_shadowed(void *handle) {
 #endif
 }
 
-/* Find the functions in a library or in those that it is linked with. Returns why that has failed, or an empty
- * text. The first success is final, because sessions may be using it. The GIL is held. */
+/* Resolve the functions from a library or its dependencies. Return an error message, or an empty string on success.
+ * The first library loaded is never replaced, because sessions may be using it. The caller holds the GIL. */
 static const char *rb_tls_load(const char *library, int is_system) {
     rb_openssl found;
     void *handle;
@@ -84,14 +84,14 @@ static const char *rb_tls_load(const char *library, int is_system) {
 struct rb_tls {
     SSL *ssl;
     BIO *in, *out;
-    char *early;         /* what was to be sent before the end of the handshake */
+    char *early;         /* plaintext buffered until the handshake completes */
     size_t early_length;
     int taken;           /* the content of `out` was sent */
 };
 
 static int rb_tls_password(char *buffer, int size, int writes, void *settings) {
     const char *password = ((rb_tls_settings *)settings)->text[RB_PASSWORD];
-    int length = password ? (int)strlen(password) : 0; /* never asks at the terminal */
+    int length = password ? (int)strlen(password) : 0; /* never prompt on the terminal */
     (void)writes;
     if (length > size) return 0;
     memcpy(buffer, password ? password : "", length);
@@ -161,14 +161,14 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     openssl.X509_STORE_set_flags(openssl.SSL_CTX_get_cert_store(context), (unsigned long)s->verify_flags);
     openssl.SSL_CTX_set_default_passwd_cb(context, rb_tls_password);
     openssl.SSL_CTX_set_default_passwd_cb_userdata(context, s);
-    if (openssl.SSL_CTX_get_security_level(context) < s->security_level) /* first: ssl_ciphers may name a level */
+    if (openssl.SSL_CTX_get_security_level(context) < s->security_level) /* set first: ssl_ciphers may override */
         openssl.SSL_CTX_set_security_level(context, s->security_level);
     what = "ssl_min_version: ";
     if (!openssl.SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, s->least_version, NULL)) goto failed;
     what = "ssl_ciphers: ";
     if (text[RB_CIPHERS] && !openssl.SSL_CTX_set_cipher_list(context, text[RB_CIPHERS])) goto failed;
     if (s->verifies) {
-        /* One by one: as in Python, the directory counts even if the file is unusable. */
+        /* Load separately so that, as in Python, the directory is used even if the file is unusable. */
         if (text[RB_SYSTEM_FILE]) openssl.SSL_CTX_load_verify_locations(context, text[RB_SYSTEM_FILE], NULL);
         if (text[RB_SYSTEM_PATH]) openssl.SSL_CTX_load_verify_locations(context, NULL, text[RB_SYSTEM_PATH]);
         openssl.ERR_clear_error();
@@ -196,13 +196,13 @@ failed:
 
 static void rb_tls_close(rb_tls *t) {
     if (!t) return;
-    openssl.SSL_free(t->ssl); /* and with it both buffers */
+    openssl.SSL_free(t->ssl); /* also frees both BIOs */
     free(t->early);
     free(t);
 }
 
-/* A session for a new connection to a host. The files are read again if they have changed, as certificates are replaced before
- * they expire. NULL: it cannot be made, for this cause. */
+/* Create a session for a new connection. Changed files are reloaded, to support certificate rotation. On failure,
+ * return NULL with the reason in `cause`. */
 static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, size_t size) {
     rb_tls *t = calloc(1, sizeof *t);
     uint64_t files = rb_tls_files(s);
@@ -245,7 +245,7 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
     return t;
 }
 
-/* Continue the handshake: 1 if it is done, 0 if more has to arrive, or RB_TLS_ERROR. */
+/* Continue the handshake. Return 1 when complete, 0 if more input is needed, or RB_TLS_ERROR. */
 static int rb_tls_shake(rb_tls *t) {
     int done;
     if (openssl.SSL_is_init_finished(t->ssl)) return 1;
@@ -259,7 +259,7 @@ static int rb_tls_shake(rb_tls *t) {
     return 1;
 }
 
-/* What has to be sent now. It counts as sent with the next call for this session. */
+/* Return the pending output. The next call on this session treats it as sent. */
 static size_t rb_tls_output(rb_tls *t, const char **bytes) {
     t->taken = 1;
     return (size_t)openssl.BIO_ctrl(t->out, BIO_CTRL_INFO, 0, (void *)bytes);
@@ -270,7 +270,7 @@ static inline void rb_tls_begin(rb_tls *t) {
     t->taken = 0;
 }
 
-/* Encipher. Before the end of the handshake, the bytes are kept, and the handshake is what has to be sent. */
+/* Encrypt the data. During the handshake, buffer the data and return the handshake output instead. */
 static void rb_tls_seal(rb_tls *t, const char **bytes, size_t *length) {
     rb_tls_begin(t);
     if (rb_tls_shake(t) == 1) {
@@ -288,7 +288,7 @@ static void rb_tls_seal(rb_tls *t, const char **bytes, size_t *length) {
 
 static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) { openssl.BIO_write(t->in, bytes, (int)length); }
 
-/* Decipher what was fed: the number of bytes, 0 if more has to arrive, RB_TLS_CLOSED or RB_TLS_ERROR. */
+/* Decrypt buffered input. Return the byte count, 0 if more input is needed, RB_TLS_CLOSED or RB_TLS_ERROR. */
 static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t room) {
     int size;
     rb_tls_begin(t);
@@ -306,7 +306,7 @@ static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t room) {
 
 static inline int rb_tls_is_open(rb_tls *t) { return openssl.SSL_is_init_finished(t->ssl); }
 
-/* Why `rb_tls_read` has failed. */
+/* Write the reason why `rb_tls_read` failed to `cause`. */
 static void rb_tls_cause(rb_tls *t, char *cause, size_t size) {
     const char *reason = openssl.ERR_reason_error_string(openssl.ERR_peek_last_error());
     long verified = openssl.SSL_get_verify_result(t->ssl);
@@ -348,8 +348,8 @@ static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }
 
 #endif
 
-/* Whether a server speaks the protocol without TLS. Such a server does not answer a TLS handshake, because it waits for
- * the end of a line. Blocks for up to 150 ms for each step. */
+/* Whether a server speaks plaintext RESP. Such a server never answers a TLS handshake, because it waits for a line
+ * ending. Each step blocks for up to 150 ms. */
 static int rb_is_plain(const struct sockaddr *address, socklen_t size) {
     struct timeval limit = {0, 150000};
     char first = 0;

@@ -1,4 +1,5 @@
-# The variant of a command that a node gets: rule 19 of `redbolt._engine.contract`. The connection's mutex is held.
+# Chooses which variant of a command to send; see rule 19 of `redbolt._engine.contract`. Callers hold the connection's
+# mutex.
 
 cdef bytes _trial_token = contract.TRIAL_TOKEN
 cdef const char* TRIAL_TOKEN = _trial_token
@@ -29,7 +30,7 @@ cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
 
 
 cdef bint replace_stand_in(Request* r, Connection* conn, int meaning) noexcept nogil:
-    """If the node has refused a script that stood in for another variant, send that and return True."""
+    """If the node rejected a fallback script, send the preferred variant instead and return True."""
     cdef int best = r.engine.node[conn.node].variant[r.command]
     cdef bint is_refused = meaning == VARIANT or (meaning == SETUP and best < prepared[r.command].native)
     if not is_refused or not r.stood_in >> conn.node & 1:
@@ -40,7 +41,7 @@ cdef bint replace_stand_in(Request* r, Connection* conn, int meaning) noexcept n
 
 
 cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept nogil:
-    """Queue a plain variant of the request's command with a token that no lock has."""
+    """Test whether the node supports a plain variant, by queuing it with a dummy token."""
     cdef Bytes[MAX_ARGS] arg
     cdef Text text = Text(NULL, 0, 0)
     cdef PendingReply reply_slot
@@ -62,7 +63,7 @@ cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept 
 
 
 cdef void learn_from_trial(NodeState* node, Connection* conn, const PendingReply* trial) noexcept nogil:
-    """Note whether the node has the variant of a trial. The command behind it reports other errors."""
+    """Record whether the node supports the tested variant. The command after the trial reports any other error."""
     cdef int deleted = 0
     conn.has_trial = 0
     if is_error(&conn.reply):
@@ -74,7 +75,7 @@ cdef void learn_from_trial(NodeState* node, Connection* conn, const PendingReply
 
 
 cdef void note_lacking_variant(NodeState* node, Connection* conn, int command, int variant) noexcept nogil:
-    """The node does not know or permit a variant: later requests use the next one."""
+    """Record that the node does not support or permit a variant, so that later requests use the next one."""
     conn.proven[command] &= <uint8_t>~(1 << variant)
     node.answered[command] &= <uint8_t>~(1 << variant)
     if node.variant[command] <= variant:

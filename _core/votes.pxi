@@ -17,10 +17,10 @@ cdef class Votes:
     cdef public bint asking             # see `redbolt._engine.Votes`
     cdef public bint awaits_all         # likewise
     cdef public bytes ahead             # likewise
-    cdef bytes pipelined               # packed, for the next request, or None
+    cdef bytes pipelined               # packed pipelined commands for the next request, or None
     cdef int pipelined_count, least
-    cdef Text reply_texts               # the replies to them; see `add_reply`
-    cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
+    cdef Text reply_texts               # replies to the pipelined commands; see `add_reply`
+    cdef LoopRequest* loop_request             # the running loop request or granted attempt, or NULL
 
     def __cinit__(self):
         self.token = self.ahead = b""
@@ -66,7 +66,7 @@ cdef class Votes:
         return found
 
     cdef void accompany(self, Request* r) noexcept:
-        """Send the pipelined commands with this request."""
+        """Attach the pipelined commands and request flags to ``r``."""
         r.asking = self.asking
         r.awaits_all = self.awaits_all
         if self.ahead:

@@ -1,4 +1,4 @@
-# Wake events: a thread in a queue of waiters sleeps on one until the thread before it wakes it.
+# Wake events: a queued thread sleeps on its event until its predecessor wakes it.
 
 import threading
 
@@ -16,9 +16,9 @@ cdef inline bint on_main_thread() except -1:
 
 
 cdef class WakeEvent:
-    """One thread sleeps on it until another thread wakes it, or until a time of the library's clock.
+    """An event that one thread waits on, with a deadline on the library's clock.
 
-    A wake is kept until a thread waits; several wakes before that count as one.
+    A wake-up stays pending until a thread waits. Multiple pending wake-ups count as one.
     """
 
     cdef rb_event event
@@ -29,7 +29,7 @@ cdef class WakeEvent:
         self.generation = rb_generation
 
     def wait(self, int64_t until_ns):
-        """Sleep until woken (True; this consumes the wake), or until the clock reads ``until_ns`` (False)."""
+        """Sleep until woken or until ``until_ns``. Return True if a wake-up was consumed, or False on timeout."""
         cdef rb_event* wake_event = &self.event
         cdef int64_t most_ns
         cdef bint woken
@@ -47,7 +47,7 @@ cdef class WakeEvent:
             self.renew()
 
     def wake(self):
-        """Make the `wait` that runs, or else the next one, return."""
+        """Wake the current `wait` call, or the next one if no thread is waiting."""
         cdef rb_event* wake_event = &self.event
         self.renew()
         if rb_event_set(wake_event):
@@ -64,7 +64,7 @@ cdef class WakeEvent:
 
 
 cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t most_ns) noexcept nogil:
-    """Sleep once. True: the wake was consumed. False: the time is over, or the caller has to check again."""
+    """Sleep once. Return True if a wake-up was consumed, or False on a timeout or spurious wake-up."""
     cdef uint32_t word = rb_event_word(wake_event)  # read before the clock: a later wake ends the sleep
     cdef int64_t left
     if rb_event_consume(wake_event):
