@@ -276,10 +276,10 @@ cdef class Engine:
         self.queue(RELEASE if command is None else command.index, key, (token, *extra), maybe_written, False)
 
     def post(self, command, bytes key not None, tuple args not None, int64_t maybe_written=-1):
-        """Queue a command for each ready node, to be sent with the next command or after a short delay."""
+        """Send a command to each ready node without waiting; see `redbolt._engine.Engine.post`."""
         if delegate is not None:
             return delegate(self.nodes).post(command, key, args, maybe_written)
-        self.queue(command.index, key, args, maybe_written, True)
+        self.queue(command.index, key, args, maybe_written, not promises(command.index))
 
     cdef int queue(self, int command, bytes key, tuple args, int64_t maybe_written, bint held) except -1:
         cdef Request r

@@ -233,8 +233,8 @@ cdef class LoopConnections:
             self.queue(index, key, (token, *extra), maybe_written, False)
 
     def post(self, command, bytes key not None, tuple args not None, int64_t maybe_written=-1):
-        """Queue a command for each ready node, to be sent with the next command or after a short delay."""
-        self.queue(command.index, key, args, maybe_written, True)
+        """Send a command to each ready node without waiting; see `redbolt._engine.Engine.post`."""
+        self.queue(command.index, key, args, maybe_written, not promises(command.index))
 
     cdef int queue(self, int command, bytes key, tuple args, int64_t maybe_written, bint held) except -1:
         cdef Request r

@@ -55,7 +55,7 @@ def main() -> None:
     rows = {
         "a million orders of one item": times * megabytes(sell_one, deliver),
         "with three items and a new customer each": times * megabytes(sell_three, deliver),
-        "and with a log that nobody trims": times * megabytes(sell_three, deliver, "changes"),
+        "and with an untrimmed log": times * megabytes(sell_three, deliver, "changes"),
         "hourly sets of 100,000 items with ids, kept for 30 days": SYNCS
         * megabytes(sync("next"), sync("first")),
     }

@@ -43,10 +43,8 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
 
     Args:
         client, name: as for `Lock`.
-        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: as for
-            `ReentrantLock`.
         *extra: not accepted.
-        **options: the keyword-only options of `ReentrantLock`. All options apply to both sides.
+        **options: the other arguments are those of `ReentrantLock`. They apply to both sides.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

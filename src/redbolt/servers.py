@@ -81,7 +81,7 @@ def connect(
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.zookeeper`, and for a database those of
             `redbolt.sql`.
-        **options: default options for everything that the object creates, for example ``prefix="shop:"``. The
+        **options: defaults for each created object that takes the option, for example ``prefix="shop:"``. The
             ``prefix`` of a lock replaces this prefix, whereas that of a stock is appended to it.
 
     Raises:

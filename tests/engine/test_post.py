@@ -259,8 +259,22 @@ def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, cl
 # ---- posted writes ----
 
 
+def withholding_the_write(answer):
+    """Answers the SET of TOKEN only together with its delete."""
+    withheld = []
+
+    def withhold(argv: Argv):
+        if TOKEN in argv and argv[0] == b"SET":
+            return withheld.append(OK)
+        return withheld.pop() + answer(argv) if withheld and argv[0] != b"SET" else answer(argv)
+
+    return withhold
+
+
 def test_a_delete_follows_a_posted_write(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n")) as node:
+    with ScriptedNode(
+        answer=withholding_the_write(by_name(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
+    ) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         attempt(engine, b"first", b"first")
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
@@ -284,7 +298,9 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
     def slow(argv: Argv) -> bytes | Step | None:
         return Step("answer late", answer_late) if b"slow" in argv else OK
 
-    with ScriptedNode(answer=by_name(SET=slow, DELIFEQ=b":1\r\n", EVAL=b":1\r\n")) as node:
+    with ScriptedNode(
+        answer=withholding_the_write(by_name(SET=slow, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
+    ) as node:
         engine = engine_of(node.url)
         first = InBackground(lambda: attempt(engine, b"slow", b"slow"))
         eventually(lambda: node.received("SET"))

@@ -283,7 +283,7 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
     ):
         engine = warmed_up(engine_of(one.url, two.url, slow.url), command)
         ask(engine, EXISTS, quorum=3)  # the next connection leads to a server that knows less
-        eventually(lambda: not slow.peers[0].open)
+        eventually(lambda: slow.peers and not slow.peers[0].open)
         eventually(lambda: ask(engine, TYPE, quorum=3).verdict == GRANTED)
         assert ask(engine, command, *args, limit=30).verdict == GRANTED
         late.set()

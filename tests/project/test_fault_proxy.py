@@ -41,7 +41,7 @@ def test_healthy_proxy_passes_everything(node_proxy: FaultProxy, client: Client,
     assert raw(node_proxy, "GET", "name") == big
     assert raw(node, "STRLEN", "name") == len(big)
     assert node_proxy.connections == 3
-    assert min(node_proxy.bytes_up, node_proxy.bytes_down) > len(big)
+    eventually(lambda: min(node_proxy.bytes_up, node_proxy.bytes_down) > len(big))  # counted after the send
     eventually(lambda: node_proxy.open_connections == 1)
     client.socket.shutdown(socket.SHUT_WR)
     assert client.read() == b""

@@ -520,7 +520,7 @@ class Engine(Protocol):
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
         """Send a command to each of the ``maybe_written`` nodes that is connected, together with the next
         command or after 50 ms, without waiting for replies. It may get lost. If it writes, ``args[0]`` is the
-        token, and rules 4 and 6 hold for it.
+        token, and rules 4 and 6 hold for it. A command that sets or extends a token is sent at once.
         """
 
     def pending(self, token: bytes) -> bool:

@@ -383,6 +383,8 @@ class Engine:
                 conn.resend_unproven()
         variant = prepared.safe_variant(conn.proven)
         conn.hold(request, variant, prepared.packers[variant](request.arguments))
+        if prepared.writes and not prepared.deletes:  # it must not be sent after the token's release
+            conn.flush()
 
     def leave_out(self, request: Request, maybe_written: int) -> None:
         for index in range(self._size):
