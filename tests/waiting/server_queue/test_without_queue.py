@@ -48,7 +48,7 @@ def test_the_least_rights(rivals, permit, lock_type):
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_the_documented_rights_for_the_queue(rivals, permit, lock_type, only_messages):
     rivals.lock_type = lock_type
-    [row] = re.findall(r"^\| the queue .*", PAGE.read_text(), re.M)
+    [row] = re.findall(r"^\| the optional \[waiter queue.*?\|(.*)", PAGE.read_text(), re.M)
     permit(
         *least(lock_type), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row))
     )
