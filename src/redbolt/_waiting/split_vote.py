@@ -64,10 +64,8 @@ def settle_split(
         if retries == 0 or slot >= 2:  # later queries fit into the backoff, and so cost no time
             if (yield from has_holder(engine, remaining())):
                 break
-            if retries == 0:
-                round_trip_ns = min(
-                    round_trip_ns, now_ns() - backoff_from_ns
-                )  # the attempt's duration may include connection setup
+            if retries == 0:  # the attempt's duration may include connection setup
+                round_trip_ns = min(round_trip_ns, now_ns() - backoff_from_ns)
                 backoff_from_ns = now_ns()
 
         while token is not None and engine.pending(token) and time_to_spare_ns() > 0:
