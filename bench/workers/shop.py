@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import redis
-import redlock
 
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
@@ -48,7 +47,7 @@ class Sale(NamedTuple):
 
 
 @contextmanager
-def _redlock_py(manager: redlock.Redlock, name: str) -> Iterator[None]:
+def _redlock_py(manager: Any, name: str) -> Iterator[None]:
     """Hold a redlock-py lock. `lock` gives up after three attempts, with its default backoff after each."""
     while not (held := manager.lock(name, LEASE * 1000)):
         pass
@@ -92,6 +91,8 @@ class Shop:
     @cached_property
     def sellers(self) -> dict[str, Callable[[], int]]:
         """For each row, a function that sells one piece and returns how many are left."""
+        import redlock  # here: other benchmarks load redlock-ng, whose module has the same name
+
         clients = [redis.Redis.from_url(url) for url in self.urls]
         client: Any = clients[0]
         stock, name, sell = self.stock, f"{self.stock}:lock", partial(deduct, self.stock)

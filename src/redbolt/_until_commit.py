@@ -21,10 +21,10 @@ from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.sync import SyncLock
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.leases import undo
-from redbolt.errors import LockError, LockLost, quoted
+from redbolt.errors import LockLost, quoted
 from redbolt.lease import Lease
 
-__all__ = ["TransactionLocks", "check_type", "wait_limit"]
+__all__ = ["AnyLock", "TransactionLocks", "check_type", "wait_limit"]
 
 AnyLock: TypeAlias = SyncLock | AsyncLock
 
@@ -91,7 +91,7 @@ class TransactionLocks:
         held = self._held.get(_identity(lock))
         if held is not None and held.lock._lock_layout.is_shared and not lock._lock_layout.is_shared:
             message = f"the transaction shares lock {quoted(held.lease.key)}: take the write lock first"
-            raise LockError(message, held.lease.key)
+            raise lock._lock_errors.LockError(message, held.lease.key)
         return None if held is None else held.lease
 
     def acquire(self, lock: SyncLock, depth: int = 0) -> Lease:
@@ -105,7 +105,7 @@ class TransactionLocks:
     def acquiring(self, lock: AnyLock, depth: int = 0) -> Iterator[None]:
         """Take over the lease that the caller acquires in this block."""
         if lock.thread_local and lock.held:
-            raise LockError(
+            raise lock._lock_errors.LockError(
                 f"this caller already holds lock {quoted(lock._server_key)} outside the transaction: call"
                 " hold_until_commit instead of `with lock`, or commit inside that block",
                 lock._server_key,

@@ -9,8 +9,8 @@ from sqlalchemy import util
 from sqlalchemy.orm import Session, scoped_session
 
 from redbolt._lock.sync import SyncLock
-from redbolt._until_commit import TransactionLocks, check_type
-from redbolt.errors import LockLost, SetupError
+from redbolt._until_commit import AnyLock, TransactionLocks, check_type
+from redbolt.errors import LockLost
 from redbolt.lease import Lease
 
 __all__ = ["hold_until_commit"]
@@ -57,7 +57,7 @@ def hold_until_commit(lock: SyncLock, session: Session | scoped_session[Any]) ->
     locks = _locks_of(session)
     if lease := locks.lease_of(lock):
         return lease
-    _refuse_snapshot(locks)
+    _refuse_snapshot(lock, locks)
     return locks.acquire(lock)
 
 
@@ -65,7 +65,7 @@ def _locks_of(session: Session) -> TransactionLocks:
     return TransactionLocks.of(session.get_transaction() or session.begin(), _HOOKS)
 
 
-def _refuse_snapshot(locks: TransactionLocks) -> None:
+def _refuse_snapshot(lock: AnyLock, locks: TransactionLocks) -> None:
     """Raise if an earlier query may have fixed the transaction's snapshot. No query is sent."""
     for connection, *_ in locks.target._connections.values():
         level = (
@@ -75,10 +75,11 @@ def _refuse_snapshot(locks: TransactionLocks) -> None:
         )
         level = str(level).upper().replace("_", " ")
         if level in ("REPEATABLE READ", "SNAPSHOT"):
-            raise SetupError(
+            raise lock._lock_errors.SetupError(
                 f"this transaction has already used its connection at {level}, so it might not see what the"
                 ' previous holder of the lock commits: create the engine with isolation_level="READ'
-                ' COMMITTED", or call hold_until_commit before the first query'
+                ' COMMITTED", or call hold_until_commit before the first query',
+                lock._server_key,
             )
 
 

@@ -11,7 +11,6 @@ from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock, _result
 from redbolt._operations.acquire import raise_timeout
 from redbolt._until_commit import check_type, wait_limit
-from redbolt.errors import LockError
 from redbolt.lease import Lease
 from redbolt.sqlalchemy import _locks_of, _refuse_snapshot
 
@@ -39,7 +38,7 @@ async def hold_until_commit(lock: AsyncLock, session: AsyncSession | async_scope
     locks = _locks_of(session.sync_session)
     if lease := locks.lease_of(lock):
         return lease
-    _refuse_snapshot(locks)
+    _refuse_snapshot(lock, locks)
     with locks.acquiring(lock):
         if not await _result(lock.acquire(blocking_timeout=wait_limit(lock))):
             lock._refused_by_mock(lock.acquire)
@@ -47,5 +46,7 @@ async def hold_until_commit(lock: AsyncLock, session: AsyncSession | async_scope
             await run_async(raise_timeout(lock, engine), engine)
         if session.sync_session.get_transaction() is not locks.target:
             await lock.release()
-            raise LockError("another task ended the transaction while hold_until_commit waited", lock.name)
+            raise lock._lock_errors.LockError(
+                "another task ended the transaction while hold_until_commit waited", lock.name
+            )
         return cast(Lease, lock.lease)

@@ -133,6 +133,8 @@ def test_expired_lease_is_not_reentered(spot, local, clock):
     clock(LEASE)
 
     assert not lock.acquire(blocking=False)
+    with pytest.raises(LockLost):
+        lock.release()
 
 
 @each_way
