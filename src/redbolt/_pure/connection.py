@@ -930,7 +930,7 @@ class Connection(Opening):
         """Since when the oldest reply is pending, if `awaits`."""
         if self.state == READY:
             request = self.unanswered[0][0]
-            return request.due_ns - request.node_timeout_ns
+            return request.due_ns + request.shortened_ns - request.node_timeout_ns
         return self.opened_ns
 
     def due_ns(self) -> int:

@@ -779,7 +779,7 @@ class Engine:
                     continue
                 is_full = conn is not None and conn.backlog > conn.full_backlog
                 what = "answer" if request.written[index] is not None or is_full else "connection"
-                limit_ns = request.grace_ns if request.is_hurried else request.node_timeout_ns
+                limit_ns = request.grace_ns if request.shortened_ns else request.node_timeout_ns
                 cause = f"no {what} within {limit_ns // _MS} ms"
                 request.count_vote(index, (FAULT, 0, cause))
                 self._nodes[index].mark_unresponsive(cause)

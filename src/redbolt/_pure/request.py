@@ -64,7 +64,7 @@ class Request:
     rejected = 0  # a bit for each node whose error proves that it was not executed
     stood_in = 0  # a bit for each node that got another variant than its best
     grace_ns = 0  # how long it waits after a quorum has answered; 0: until its timeout
-    is_hurried = False  # that has shortened its timeout
+    shortened_ns = 0  # how much earlier `hurry` has made it due
     ahead = b""  # see `redbolt._engine.Votes`; empty once it is sent
     awaits_all = False  # see `redbolt._engine.Votes`
     left_out = 0  # a bit for each node that is not asked
@@ -115,8 +115,8 @@ class Request:
         if self.grace_ns and self.awaits_all:  # they may be in another region
             self.grace_ns = max(self.grace_ns, self.node_timeout_ns // 2)
         if self.grace_ns and now + self.grace_ns < self.due_ns:
+            self.shortened_ns += self.due_ns - now - self.grace_ns
             self.due_ns = now + self.grace_ns
-            self.is_hurried = True
 
     def count_vote(self, index: int, answer: Answer) -> None:
         """Count the vote of one node, if it has none yet."""
