@@ -70,7 +70,19 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> 
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", SILENT, indirect=True)
+@pytest.mark.parametrize("fault", ["cut"], indirect=True)
+def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(field: Field) -> None:
+    foreign = Foreign(field.good[:2])
+    lock = field.lock(NAME)
+    field.strike()
+    assert lock.acquire()
+    assert lock.owned()
+    lock.release()
+    foreign.check()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", [fault for fault in SILENT if fault != "cut"], indirect=True)
 def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(field: Field) -> None:
     """Two of five nodes refuse and two do not answer, so it is unknown whether the lock is taken."""
     foreign = Foreign(field.good[:2])
