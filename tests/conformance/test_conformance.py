@@ -6,6 +6,7 @@ import sys
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
+from redbolt._holders import idle_blocks
 from tests.conformance.cases import rule
 from tests.conformance.scene import Visit, inside
 from tests.conformance.ways import EXIT_STACK
@@ -144,11 +145,14 @@ def test_keys_expire_except_for_the_documented_ones(scene):
 
 
 @rule("flat memory")
-def test_memory_does_not_grow_with_names(scene):
+def test_memory_does_not_grow_with_names(scene, monkeypatch):
     """A leak raises the peak by at least an object for each name. With a bounded cache, it levels off."""
     names, batches = 10, 40
+    monkeypatch.setattr(idle_blocks, "_PAUSE_S", 0.001)
+    earlier_blocks = set(idle_blocks._blocks)
 
     def allocated():
+        eventually(lambda: set(idle_blocks._blocks) <= earlier_blocks, what="ended blocks are swept")
         gc.collect()
         return sys.getallocatedblocks()
 

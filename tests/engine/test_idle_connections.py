@@ -17,6 +17,7 @@ import pytest
 
 import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
+from redbolt._pure.agent import AGENT
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, agents, eventually, open_sockets, raw
@@ -270,6 +271,7 @@ def wait_for_turn_of_agent(engine_kind: str) -> None:
 @pytest.mark.slow
 @pytest.mark.gate
 def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engine_of, clock) -> None:
+    AGENT._hurried = False  # after an earlier test's close(), the agent would close idle connections early
     meeting = Meeting()
     with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
         engine = engine_of(node.url)
