@@ -84,7 +84,7 @@ def assert_gone(folder: str, pids: list[int]) -> None:
 def test_five_nodes_answer_on_both_addresses(engine_kind: str) -> None:
     with LocalNodes(5, server=engine_kind) as nodes:
         assert len(nodes) == len(set(nodes)) == 5
-        assert len({node.port for node in nodes} | {node.pid for node in nodes}) == 10
+        assert len({node.port for node in nodes}) == len({node.pid for node in nodes}) == 5
         for number, node in enumerate(nodes):
             assert nodes[number] is node
             assert node.alive
