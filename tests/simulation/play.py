@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
-from redbolt import LockError
+from redbolt import LockError, NodesUnavailable
 from redbolt._operations import unconfirmed
 from redbolt._waiting import yielding
 from redbolt._waiting.server_queue import Ticket
@@ -280,6 +280,22 @@ class Play(Simulation):
         await asyncio.gather(*tasks)
         await self.finish(clients)
 
+    async def acquire_after_faults(self, lock: Lock, wait: float, token: bytes | None) -> bool:
+        """Acquire the lock. An explicit token is unusable after it was sent on a silently dropped connection
+        (see docs/guarantees.md), so in that case alone the caller tries again with a new token.
+        """
+
+        def is_unusable() -> bool:
+            return token is not None and token in self.world.dropped
+
+        try:
+            if await lock.acquire(blocking_timeout=wait, token=token):
+                return True
+        except NodesUnavailable:
+            if not is_unusable():
+                raise
+        return is_unusable() and await lock.acquire(blocking_timeout=wait)
+
     async def finish(self, clients: int) -> None:
         """No faults remain: check that each client acquires the lock, and no key or connection is left."""
         world = self.world
@@ -290,7 +306,7 @@ class Play(Simulation):
                 token = b"reused"
                 for server in world.servers.values():
                     Commands(server)(b"SET", NAME, token, b"NX", b"PX", b"10")
-            if not await lock.acquire(blocking_timeout=2 * self.lease_ms / 1000 + age + 1, token=token):
+            if not await self.acquire_after_faults(lock, 2 * self.lease_ms / 1000 + age + 1, token):
                 raise Violation("nothing fails any more, and nobody gets the lock")
             self.got(lock.lease)
             await asyncio.sleep(0.02)

@@ -89,6 +89,8 @@ class Socket:
         server, world = self._server, self.world
         assert server is not None
         whole, sent_ns = bytes(data), world.now
+        if self.is_lost:
+            world.dropped += whole
         self._last_up = max(self._last_up, world.now + server.up_ns() + world.distances_ns[self.port])
         world.at(self._last_up, lambda: self._through(lambda: server.arrive(self, whole, sent_ns)))
         return len(data)

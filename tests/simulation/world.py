@@ -45,6 +45,7 @@ class World:
         now: the time in nanoseconds.
         count: how many events have run.
         distances_ns: by port, how much longer each message takes.
+        dropped: all data that was sent on silently dropped connections.
         watched: descriptors that the agent waits for.
         on_event: called after each event.
     """
@@ -56,6 +57,7 @@ class World:
         self.servers: dict[int, Server] = {}
         self.sockets: dict[int, Socket] = {}
         self.distances_ns: Counter[int] = Counter()
+        self.dropped = bytearray()
         self.watched: dict[int, int] = {}
         self.wake_agent: Callable[[], object] = lambda: None
         self.on_event: Callable[[], object] = lambda: None

@@ -892,6 +892,8 @@ class Connection(Opening):
 
     def give_up(self) -> None:
         """Stop waiting for a connection that has not answered for too long."""
+        if self.state == READY:  # its undos must not move to a connection that was dropped with it
+            self.node.distrust_idle_connections()
         self.cause = self.overdue_text()
         self.state = DEAD if self.state < HANDSHAKE else BROKEN
 

@@ -592,6 +592,7 @@ class WaitLoop:
 
         pause_ns = min(max(_MS, (now - self._postponed_ns) // 8), _SPREAD_NS)
         self._earliest_ns = self._latest_ns = now + pause_ns
+        self._join_ns = max(self._join_ns, self._latest_ns)  # a join returns at once while the lock is free
         if self._ticket is not None:
             self._ticket.postpone_try()
 
