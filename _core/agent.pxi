@@ -420,6 +420,7 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         limit_ns += min(limit_ns, 2 * SILENT_NS)
     replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
     if now >= replace_ns:
+        rb_add(&node.faults, 1)  # its undos must not move to a connection that was dropped with it
         conn_fail(e, cs, conn, cause, False)
     else:
         due[0] = min(due[0], replace_ns)
