@@ -131,8 +131,11 @@ class TransactionLocks:
                 message = f"lock {lease.key!r} was lost before the commit, so nothing was committed: {reason}"
                 raise lock._lock_errors.LockLost(explain_loss(lease, message), lease.key)
 
-    def release(self, depth: int = 0, await_result: Callable[[Any], object] = bool) -> None:
-        """Release the locks. Errors are logged, since the transaction's outcome stands."""
+    def release(self, depth: int = 0, await_result: Callable[[Any], object] | None = None) -> None:
+        """Release the locks. Errors are logged, since the transaction's outcome stands.
+
+        Asyncio locks need ``await_result``, which runs the coroutine of a release to its end.
+        """
         ending = self._take(depth)
         try:
             for lock, lease, _ in ending:
@@ -141,7 +144,8 @@ class TransactionLocks:
                         explain_loss(lease, f"lock {lease.key!r} was lost during its transaction: {reason}")
                     elif lease.offered is not None:
                         lock.adopt(lease)
-                        if (pending := lock.release()) is not None:
+                        pending = lock.release()
+                        if pending is not None and await_result is not None:
                             await_result(pending)
                 except LockLost:
                     pass  # the logger redbolt.lost has reported it
