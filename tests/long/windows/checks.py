@@ -126,11 +126,12 @@ def test_decorators_and_jobs():
 
 
 def test_each_module_imports_or_names_its_missing_extra():
+    frameworks = "PyInstaller", "django", "sqlalchemy"  # no extras: only their users import these modules
     for module in pkgutil.walk_packages(redbolt.__path__, "redbolt."):
         try:
             importlib.import_module(module.name)
         except ModuleNotFoundError as error:
-            if error.name != "PyInstaller" and "pip install" not in str(error):
+            if error.name not in frameworks and "pip install" not in str(error):
                 raise
     assert {"redbolt._cli.commands", "redbolt.pytest_plugin"} < sys.modules.keys()
 
