@@ -31,7 +31,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The tests that depend on redis-py or on an extra. Those that compare our locks with redis-py's own need the newest.
 OLDEST := 5.0.0
-OLDEST_FRAMEWORKS := django==4.2 sqlalchemy==2.0.0 flask-sqlalchemy==3.0.5
+# A newer FastAPI does not import with the oldest OpenTelemetry.
+OLDEST_FRAMEWORKS := fastapi==0.115.0 django==4.2 sqlalchemy==2.0.0 flask-sqlalchemy==3.0.5
 OLDEST_TESTS ?= $(addsuffix .py,tests/lock/test_errors $(addprefix tests/clients/test_,node adoption client_errors client_keys) \
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
 	tests/until_commit tests/compat/differential tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
@@ -168,11 +169,12 @@ test-free-threads: $(NEWEST)-python/bin/python
 		$(or $(ARGS),$(SHARED) $(THREADED_TESTS))
 
 # The oldest versions that pyproject.toml allows take the place of the usual ones through PYTHONPATH.
-build/redis-$(OLDEST): pyproject.toml | setup
+build/redis-$(OLDEST): pyproject.toml Makefile | setup
 	rm -rf $@
 	$(INSTALL) --no-warn-conflicts --target $@ \
 		redis==$(OLDEST) $(OLDEST_FRAMEWORKS) $$($(BIN)/python -m tests.oldest)
 
+test-oldest: SHARED = --numprocesses=4 --dist=worksteal
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
 test-oldest: build/redis-$(OLDEST)
 	$(BIN)/python -c 'import redis; assert redis.__version__ == "$(OLDEST)", redis.__file__'

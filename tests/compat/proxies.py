@@ -16,6 +16,11 @@ class ForgetfulProxy(FaultProxy):
         """The open connections pass nothing any more, until `heal` resets them. New ones work."""
         self._call(lambda: self._forgotten.extend(self._links))
 
+    def heal(self):
+        for link in self._forgotten:
+            link.lossy = True  # also an idle one, or a client without a timeout would hang on it later
+        super().heal()
+
     def _add(self, link, flow, item, pause=0.0):
         if link in self._forgotten:
             link.lossy = True
