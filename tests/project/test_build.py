@@ -81,7 +81,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert result.returncode == 0, result.stderr
     unpacked = tmp_path_factory.mktemp("sdist")
     with tarfile.open(built(copy)) as archive:
-        archive.extractall(unpacked, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
+        archive.extractall(unpacked)
     [tree] = unpacked.iterdir()
     return tree
 

@@ -42,6 +42,16 @@ def move_slots(cluster: LocalCluster, seen: Counter[str], rng: random.Random) ->
     seen["slot moved"] += 1
 
 
+def is_settled(group: LocalSentinels) -> bool:
+    """Whether all sentinels name the same healthy primary, and none is in the middle of a failover."""
+    views = set()
+    for sentinel in group.sentinels:
+        words = ask(sentinel, "SENTINEL", "MASTER", group.name)
+        view = words if isinstance(words, dict) else dict(zip(words[::2], words[1::2], strict=True))
+        views.add((int(view["port"]), view["flags"]))
+    return views == {(group.primary.port, "master")}
+
+
 def fail_over(group: LocalSentinels, seen: Counter[str], rng: random.Random) -> None:
     """Kill the primary, or have the sentinels replace it. The old one then follows the new one."""
     before = group.primary
@@ -57,6 +67,8 @@ def fail_over(group: LocalSentinels, seen: Counter[str], rng: random.Random) -> 
     if killed:
         before.start()
     raw(before, "REPLICAOF", replica.host, replica.port)
+    # A sentinel that lags behind would revert the next failover.
+    eventually(lambda: is_settled(group), 60, "the sentinels agree")
     seen["primary killed" if killed else "primary replaced"] += 1
 
 

@@ -63,5 +63,6 @@ def fetch(sdists: Iterable[Sdist], python: Path) -> None:
             if found != sdist.sha256:
                 raise SystemExit(f"{sdist.archive} has the hash {found}, not {sdist.sha256}; remove it")
             with tarfile.open(sdist.archive) as archive:
-                archive.extractall(folder, filter="data")
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
+                archive.extractall(folder)
             (Path(folder) / sdist.folder.name).rename(sdist.folder)
