@@ -187,7 +187,8 @@ def wait_for_releases(key: bytes) -> Operation[None]:
 def _look_at_replies(state: _State) -> None:
     time.sleep(_PAUSE_S)
     _settle(state)
-    while state.lost:
+    # The caller of a release that was just sent has yet to report "released", which precedes "lost".
+    while state.lost and now_ns() - state.lost[0].sent_ns >= _PAUSE_S * 1e9:
         _report_loss(state.lost.popleft())
 
 
