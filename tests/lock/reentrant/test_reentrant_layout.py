@@ -135,8 +135,10 @@ def test_each_release_uses_new_unlock_latch(spot: Spot) -> None:
     for _ in range(5):
         with lock:
             pass
-    with spot.stranger() as stranger:
-        Unsent(stranger)
+    stranger = spot.stranger()
+    Unsent(stranger)
+    with stranger:
+        pass
     assert spot.ask("DBSIZE") == 6
 
 
