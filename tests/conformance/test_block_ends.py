@@ -15,6 +15,7 @@ from operator import call, methodcaller
 import pytest
 import uvloop
 
+from redbolt._holders.blocks import release_block
 from redbolt._operations import unconfirmed
 from tests.conformance.cases import rule
 from tests.conformance.scene import LIMIT
@@ -207,6 +208,36 @@ def test_a_task_needs_no_frame(scene):
             without_frames(partial(runner.get_loop().run_until_complete, steps))
             assert scene.is_free()
     assert free == [False, False]
+
+
+# ---- blocks that end in another thread ----
+
+
+def has_plain_exclusive_block(lock_type):
+    has_blocks = lock_type.name not in ("compat", "PlainSemaphore")
+    return has_blocks and not is_shared(lock_type) and lock_type.block is None
+
+
+@rule(fits=has_plain_exclusive_block, callers=["threads"])
+def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_block(scene, monkeypatch):
+    lock, stack, seen = scene.lock(scene.name), ExitStack(), []
+
+    def next_request():
+        return lock.held, lock.acquire(blocking=False)
+
+    def release_after_next_request(*arguments):
+        if not seen:
+            seen.append(pool.submit(Context().run, next_request).result(LIMIT))
+        return release_block(*arguments)
+
+    for module in ("_lock.base", "_sessions.holding"):
+        monkeypatch.setattr(f"redbolt.{module}.release_block", release_after_next_request)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(Context().run, stack.enter_context, lock).result(LIMIT)
+        held_before = pool.submit(Context().run, lambda: lock.held).result(LIMIT)
+        stack.close()
+    assert seen == [(held_before, False)]
+    assert scene.is_free()
 
 
 # ---- overlapping blocks ----

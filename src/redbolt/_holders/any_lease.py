@@ -47,6 +47,10 @@ class StoredLease:
             self.blocks -= 1
         open_blocks.remove(block)
 
+    def _count_blocks(self, change: int) -> None:
+        """Change only the block count; see `redbolt._holders.blocks.hide_lease`."""
+        self.blocks += change
+
 
 class AnyLease(Protocol):
     """A `redbolt.Lease` or a `redbolt._sessions.claims.Claim`. In this package, "lease" stands for both.
@@ -71,6 +75,7 @@ class AnyLease(Protocol):
     def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
 
     def _close_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
+    def _count_blocks(self, change: int) -> None: ...
 
     @property
     def held(self) -> bool:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "BETWEEN", "Block", "anchor_of_block", "begin_block", "block_of_destroyed_task", "enclosing",
-    "find_block", "forget_block", "is_inside", "release_block",
+    "find_block", "forget_block", "hide_lease", "is_inside", "release_block", "unhide_lease",
 ]  # fmt: skip
 
 
@@ -142,6 +142,28 @@ def forget_block(lock: Owned[LeaseT], block: Block[LeaseT]) -> None:
     elif block in outer:
         at = outer.index(block)
         enclosing.set(outer[:at] + outer[at + 1 :])
+
+
+def hide_lease(lock: Owned[LeaseT], block: Block[LeaseT]) -> LeaseT | None:
+    """Prepare to end a block. Call this before `forget_block`, and pass the result to
+    `unhide_lease` after the release.
+
+    If another thread began the block, that thread may be serving another request by now. An extra block count
+    keeps that request from taking the lease for its own, and from re-entering it, during the release.
+    """
+    lease = block.lease
+    if not block.caller.is_thread or not lock._is_per_caller or block.caller is lock._current_caller():
+        return None
+    if lease is None or lease.owner != block.caller.owner or lease.count > lease.blocks:
+        return None
+    lease._count_blocks(1)
+    return lease
+
+
+def unhide_lease(lease: AnyLease | None) -> None:
+    """Undo `hide_lease`."""
+    if lease is not None and lease.blocks:
+        lease._count_blocks(-1)
 
 
 def find_block(lock: Owned[LeaseT], anchor: object, caller: Caller, holds: bool) -> Block[LeaseT] | None:

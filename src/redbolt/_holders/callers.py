@@ -58,6 +58,9 @@ class Owned(Protocol[LeaseT]):
     def _lock_steps(self) -> LockSteps | None:
         """`redbolt._operations.steps`, or its native twin; None on other backends."""
 
+    def _current_caller(self) -> Caller:
+        """The calling thread or task."""
+
 
 class Caller:
     """A thread or greenlet that uses locks.

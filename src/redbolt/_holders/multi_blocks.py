@@ -7,7 +7,7 @@ from types import MethodType
 from typing import Any, Protocol
 
 from redbolt._holders.any_lease import LeaseT
-from redbolt._holders.blocks import Block, begin_block, find_block, forget_block
+from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
 from redbolt._holders.callers import Caller, Owned, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import release_all
@@ -57,6 +57,7 @@ def end_blocks(
     """
     blocks: dict[int, Block[LeaseT] | None] = dict(zip(reversed(range(len(locks))), ended, strict=False))
     holds_all = True
+    hidden: list[LeaseT | None] = []
     for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
         steps: Any = lock._lock_steps  # only a lock on Redis has them, which its type here does not show
         blocks[at] = None if steps is None else steps.end_sole_block(lock, caller)
@@ -67,6 +68,7 @@ def end_blocks(
         block = blocks[at] = find_block(lock, anchor, caller, lease is not None)
         if block is None:
             continue
+        hidden.append(hide_lease(lock, block))
         forget_block(lock, block)
         if (own := block.lease) is not None:
             holds_all &= own is lease and own.owner == caller.owner and own.held
@@ -79,6 +81,9 @@ def end_blocks(
     except LockError as problem:
         remove_watches(blocks.values())
         multi._report_release_error(problem, error)
+    finally:
+        for lease in hidden:
+            unhide_lease(lease)
     remove_watches(blocks.values())
 
 

@@ -16,7 +16,7 @@ from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._engine.drivers import LockSpec
 from redbolt._holders import fields
-from redbolt._holders.blocks import Block, forget_block, release_block
+from redbolt._holders.blocks import Block, forget_block, hide_lease, release_block, unhide_lease
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.loss_messages import explain_loss
@@ -492,7 +492,9 @@ class LockBase(ABC):
             release: the lock's ``release`` method, possibly overridden. Releases the caller's lease.
             give: releases any other lease, such as that of a block that began in another thread or task.
         """
+        hidden = None
         if block is not None:
+            hidden = hide_lease(self, block)
             forget_block(self, block)
         if block is None or block.lease is None:
             yield release
@@ -509,6 +511,7 @@ class LockBase(ABC):
         else:
             block.watch = None
         finally:
+            unhide_lease(hidden)
             guard_remaining(self, block.caller)
 
     def _has_cut_hold(self, block: Block[Lease], count: int) -> bool:

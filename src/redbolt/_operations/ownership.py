@@ -49,7 +49,8 @@ def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
 
 def is_held_by(caller: Caller, lease: Lease) -> bool:
     """Whether a lease is valid and belongs to the caller."""
-    return lease.owner == caller.owner and lease.held and (not lease.blocks or caller.is_inside(lease))
+    # Read `held` last, because another thread may be ending the lease's block.
+    return lease.owner == caller.owner and (not lease.blocks or caller.is_inside(lease)) and lease.held
 
 
 def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:

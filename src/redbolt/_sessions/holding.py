@@ -19,7 +19,9 @@ from redbolt._holders.blocks import (
     block_of_destroyed_task,
     find_block,
     forget_block,
+    hide_lease,
     release_block,
+    unhide_lease,
 )
 from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.calls import Calls
@@ -267,7 +269,9 @@ class SessionLock(SessionBase):
 
     def _end_calls(self, block: Block[Claim] | None) -> Calls:
         """End a block, and release what it owns; without one, what the caller holds."""
+        hidden = None
         if block is not None:
+            hidden = hide_lease(self, block)
             forget_block(self, block)
         if block is None or block.lease is None:
             yield self.release
@@ -283,6 +287,8 @@ class SessionLock(SessionBase):
         except LockError:
             block.watch = None
             raise
+        finally:
+            unhide_lease(hidden)
         block.watch = None
 
     def _end_interrupted_block(self, block: Block[Claim], count: int) -> None:
