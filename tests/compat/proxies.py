@@ -13,13 +13,14 @@ class ForgetfulProxy(FaultProxy):
         super().__init__(upstream)
 
     def forget(self):
-        """The open connections pass nothing any more, until `heal` resets them. New ones work."""
+        """The open connections pass nothing any more. New ones work. `heal` resets those that were used."""
         self._call(lambda: self._forgotten.extend(self._links))
 
-    def heal(self):
+    def heal_all(self):
+        """Also reset the idle ones, on which a client without a timeout would hang."""
         for link in self._forgotten:
-            link.lossy = True  # also an idle one, or a client without a timeout would hang on it later
-        super().heal()
+            link.lossy = True
+        self.heal()
 
     def _add(self, link, flow, item, pause=0.0):
         if link in self._forgotten:

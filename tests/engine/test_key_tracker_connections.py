@@ -176,7 +176,8 @@ def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey
     watch.track(KEY, 1, SHORT)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
     with check_of_time():
-        assert watch.wait(now_ns() + int(1.2 * SLACK * S)) == []
+        # Not scaled by SLACK: an engine that is unused for 5 s stops probing its nodes.
+        assert watch.wait(now_ns() + int(1.2 * S)) == []
         assert engine.unavailable() == 1
     valkey.resume()
     eventually(lambda: engine.unavailable() == 0)

@@ -135,7 +135,7 @@ class Run:
 
         Returns whether the client works again. A cluster client of redis-py 5 may never do so.
         """
-        self.servers.proxy.heal()
+        self.servers.proxy.heal_all()
         self.side.do(asyncio.sleep(IDLE))
         client = Blocking(self.client, self.side.do)
         return any(not is_outage(self.outcome(client.exists, NAME)) for _ in range(20))
@@ -179,7 +179,7 @@ class Run:
 
     def end_silence(self):
         self.fault.close()
-        self.servers.proxy.heal()
+        self.servers.proxy.heal_all()
 
     def note_retry(self):
         if threading.current_thread() is not threading.main_thread():
