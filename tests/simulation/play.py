@@ -97,7 +97,7 @@ class Play(Simulation):
         """Record a write of a token that was sent after the token's release, or that has outlasted its undo:
         a client may give up the undo and the connection when the lease would have ended.
         """
-        if peer is not None and peer.closed_ns >= sent_ns + self.lease_ms * MS:
+        if peer is not None and peer.given_up_ns >= sent_ns + self.lease_ms * MS:
             self.past_undo.add((peer.port, token))
             self.seen["writes past their undo"] += 1
 

@@ -23,6 +23,7 @@ class Socket:
         self.tracks = False
         self.port = 0
         self.closed_ns = 0  # when the client closed it; 0 until then
+        self.given_up_ns = 0  # when the client last closed it or shut it down; 0 until then
         self.channels: set[bytes] = set()
         self._server: Server | None = None
         self._open = False
@@ -112,6 +113,7 @@ class Socket:
         if self._finished or self._server is None:
             raise OSError(errno.ENOTCONN, "not connected")
         self._finished = True
+        self.given_up_ns = self.world.now
         server, world = self._server, self.world
         self._last_up = max(self._last_up, world.now + server.up_ns())
 
@@ -128,7 +130,7 @@ class Socket:
         """The server still executes data on its way, unless the socket has unread input or is reset."""
         if self.closed_ns:
             return
-        self.closed_ns = self.world.now
+        self.closed_ns = self.given_up_ns = self.world.now
         server = self._server
         self.world.sockets.pop(self.fd, None)
         if server is None or self.is_lost:
