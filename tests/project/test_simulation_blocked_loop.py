@@ -43,3 +43,8 @@ class StoppedServer(BlockedLoop):
 
 def test_a_server_that_is_stopped_for_longer_than_the_lease_may_keep_a_token():
     assert StoppedServer(seed=1, events=0).result(1, mutant=None).seen["writes past their undo"]
+
+
+@pytest.mark.slow
+def test_a_server_is_not_taken_for_full_when_all_connections_are_dropped():
+    assert play_blocked_loop(485).seen["silent loss"]

@@ -166,11 +166,11 @@ class NodeState:
                 conn.fresh_until_ns = 0
 
     def has_working_socket(self) -> bool:
-        """Whether a connection for requests has given a good reply, and has not ended since."""
-        return any(conn.works() for conn in self.connections.copy())
+        """Whether a connection for requests has given a good reply, and has not ended or timed out since."""
+        return any(conn.works() and not conn.is_doubted for conn in self.connections.copy())
 
     def has_live_socket(self) -> bool:
-        """Like `has_working_socket`, but also detects that the server has closed an idle connection."""
+        """Whether the node answers, and has a working connection that the server has not closed."""
         return not self.unresponsive and any(c.works() and c.is_live() for c in self.connections.copy())
 
     def note_refusal(self, cause: str) -> None:
