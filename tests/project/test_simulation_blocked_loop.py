@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation import play_blocked_loop
 from tests.simulation.blocked_loop import BlockedLoop
 from tests.simulation.play import NAME
