@@ -65,9 +65,9 @@ def program(
 def expect(process: subprocess.Popen[str], line: str) -> None:
     """Wait until the program writes this line."""
     assert process.stdout is not None
-    if process.stdout.readline() != f"{line}\n":
+    if (found := process.stdout.readline()) != f"{line}\n":
         output, errors = process.communicate()
-        raise failure(f"not {line!r}, but:\n{output}{errors}", process.returncode, errors)
+        raise failure(f"not {line!r}, but:\n{found}{output}{errors}", process.returncode, errors)
 
 
 def tell(process: subprocess.Popen[str]) -> None:
