@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import _socket
+import atexit
 import errno
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from redbolt._base import greenlets
+from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, WINDOWS, select, strerror
 from redbolt._engine.contract import CLIENT_LIMIT
@@ -50,6 +52,19 @@ _KEEP_ALIVE: Final = tuple(
     if hasattr(socket, name)
 )
 """Options and values: a connection whose other end is silent for a minute ends, even if nothing is sent."""
+
+
+class _PooledSocket(_socket.socket):
+    """A socket that may stay open until the process exits."""
+
+    __slots__ = ()
+
+
+@atexit.register
+def _leave_sockets_to_system() -> None:
+    """Prevent a ResourceWarning for each pooled socket. They stay open: later exit handlers may use locks."""
+    if not process.is_subinterpreter():
+        _PooledSocket.__del__ = _socket.socket.detach  # type: ignore[attr-defined]
 
 
 class Opening:
@@ -206,12 +221,14 @@ class Opening:
         self.state = CONNECTING
         self.again_ns = self._switch_ns = 0
         count = len(self._addresses)
+        is_patched = socket.SocketType is not _socket.socket  # by gevent
+        socket_type = socket.SocketType if is_patched else _PooledSocket
         while self._next < count:
             family, address = self._addresses[(self.place + self._next) % count]
             self._next += 1
             self.shut_box()
             try:
-                self.box.extend(map(socket.SocketType, (family,), (socket.SOCK_STREAM,)))
+                self.box.extend(map(socket_type, (family,), (socket.SOCK_STREAM,)))
                 sock = self.sock = self.box[0]
                 self._identity = descriptors.identity(sock.fileno())
                 self.fd = sock.fileno()
