@@ -36,6 +36,7 @@ from tests.simulation.mutants import (
     LATE_UNDO_MUTANTS,
     MUTANTS,
     QUEUE_MUTANTS,
+    RECOVERY_MUTANTS,
     TURN_MUTANTS,
     sent_as,
 )
@@ -180,7 +181,7 @@ QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
 TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
 """Those that `tests.long.history.turns` detects."""
 
-_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS, *BLOCKED_LOOP_MUTANTS}
+_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS, *BLOCKED_LOOP_MUTANTS, *RECOVERY_MUTANTS}
 _ONLY_SIMULATED = _SIMULATED - {*QUEUE_MISTAKES, *TURN_MISTAKES}
 
 MISTAKES = {
