@@ -51,7 +51,8 @@ def _forget_warnings():
     ],
 )
 def test_an_option_without_effect_gets_one_warning(valkey, caplog, use, options, warning):
-    raw(valkey, "SET", "job", "other")  # an elected leader would create a coroutine that nobody awaits
+    # An elected leader would create a coroutine that nobody awaits. A key without expiry has its own warning.
+    raw(valkey, "SET", "job", "other", "EX", "60")
     use(valkey.url, **options)
     use(valkey.url, **options)
     [message] = caplog.messages
