@@ -52,6 +52,10 @@ def threads_in_hubs() -> list[int]:
 
 def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
     """Hold a lock until a line comes, and exit as soon as so many threads wait in their hubs."""
+    # This runs after the library's exit handlers. A thread that has left its hub by then can end safely.
+    clocks: list[int] = []
+    assert "redbolt" not in sys.modules
+    atexit.register(lambda: clocks.extend(threads_in_hubs()))
     import redbolt
 
     # `time.sleep` is patched, and Python 3.15 refuses to wait for a lock during finalization.
@@ -66,7 +70,7 @@ def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
     eventually(lambda: len(threads_in_hubs()) >= hubs)
     if closes:
         redbolt.close()
-    sys.modules["application"] = SlowToFinalize(usleep, threads_in_hubs())  # type: ignore[assignment]
+    sys.modules["application"] = SlowToFinalize(usleep, clocks)  # type: ignore[assignment]
     sys.modules["application's lock"] = lock
 
 
