@@ -58,13 +58,15 @@ class _PooledSocket(_socket.socket):
     """A socket that may stay open until the process exits."""
 
     __slots__ = ()
+    # No ResourceWarning: if its owner is in a reference cycle, it is finalized before the agent can close it.
+    __del__ = _socket.socket.close
 
 
 @atexit.register
 def _leave_sockets_to_system() -> None:
-    """Prevent a ResourceWarning for each pooled socket. They stay open: later exit handlers may use locks."""
+    """Do not close pooled sockets during finalization: the program may have closed their descriptors."""
     if not process.is_subinterpreter():
-        _PooledSocket.__del__ = _socket.socket.detach  # type: ignore[attr-defined]
+        _PooledSocket.__del__ = _socket.socket.detach  # type: ignore[assignment]
 
 
 class Opening:

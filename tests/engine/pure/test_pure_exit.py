@@ -1,7 +1,14 @@
-"""A program that uses the pure engine exits without a warning."""
+"""The pure engine's connections cause no warning at exit, or in a garbage collection."""
 
+import gc
 import subprocess
 import sys
+
+import redbolt
+from redbolt._pure.agent import AGENT
+from redbolt._pure.engine import Engine
+from redbolt._redis.commands import EXISTS
+from tests.support.clients import eventually
 
 PROGRAM = """
 import sys, threading, redbolt
@@ -19,3 +26,16 @@ def test_a_connection_that_outlives_the_agent_thread_causes_no_resource_warning(
     command = sys.executable, "-W", "error", "-c", PROGRAM, valkey.url
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_connection_that_is_collected_with_its_engine_causes_no_resource_warning(valkey, recwarn):
+    engine = Engine((redbolt.Node.from_url(valkey.url),))
+    engine.request(engine.votes(), EXISTS, b"name", (), 1, 5 * 10**9)
+    assert engine._pool.connections
+    eventually(lambda: engine._pool.maintenance not in AGENT._jobs)
+
+    cycle = [engine]  # like the traceback of a saved exception
+    cycle.append(cycle)
+    engine = cycle = None
+    gc.collect()
+    assert [str(warning.message) for warning in recwarn] == []
