@@ -49,7 +49,7 @@ def quoted(name: str | bytes) -> str:
 def _ended(cause: str) -> bool:
     """Whether a node closed the connection without a reply, as a TLS port does with a plain connection."""
     endings = "Connection reset by peer", "the server closed the connection"
-    return cause.rstrip(".").endswith(endings) or "EOF occurred" in cause
+    return cause.rstrip(".").endswith(endings) or "EOF occurred" in cause or "closed (EOF)" in cause
 
 
 class _Default:

@@ -308,3 +308,12 @@ def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
         assert len(node.received("TYPE")) == 1
         assert lock.acquire(blocking=False) is False
         assert len(node.received("TYPE")) == 1  # an acquire that does not wait does not ask
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "text", ["EOF occurred in violation of protocol", "TLS/SSL connection has been closed (EOF)"]
+)
+def test_a_hang_up_in_the_tls_handshake_hints_at_the_client_limit(text):
+    error = NodesUnavailable("no quorum", "name", {"host:6380": f"ConnectionError: {text} (_ssl.c:992)."})
+    assert "max number of clients" in str(error)
