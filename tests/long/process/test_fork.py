@@ -143,7 +143,7 @@ def test_a_renewed_lock_stays_the_parents(
 def test_a_fork_at_any_moment_of_requests_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
     with program("children", "at_any_moment", urls=where, engine_kind=engine_kind, times=100) as process:
-        finish(process, 60)
+        finish(process, 60, may_lose=r"kept \d")  # their leases last only 90 ms
 
 
 @pytest.mark.timing
