@@ -180,7 +180,7 @@ def crowd(
     before = fd_count(), thread_count()
     # A request has to survive the jumps of the clock below. They must not make all send one at once.
     server_queue.BEHIND_MS = 10**6, 10**7
-    options: dict[str, Any] = {"sleep": 600, "node_timeout": 90}
+    options: dict[str, Any] = {"sleep": 600, "node_timeout": 150}
     locks = [lock_on(urls, engine_kind, f"name {number}", **options) for number in range(names)]
     outcomes: list[list[bool]] = [[], []]
 
@@ -201,8 +201,8 @@ def crowd(
         worker.start()
     eventually(lambda: len(outcomes[True]) == impatient, 20, "the impatient ones have gone")
     Queue.claim_key_check = lambda *arguments: False  # or a jump would make all check their keys at once
-    # Connections that were idle for half a minute are closed. Some may still be in use at the first jump.
-    for seconds in (31, 62):
+    # Connections that were idle for a minute are closed. Some may still be in use at the first jump.
+    for seconds in (62, 124):
         _clock.set_offset_ns(seconds * 10**9)
         with suppress(AssertionError):  # the test reports it
             eventually(lambda: fd_count() - before[0] <= few, 5)
