@@ -41,7 +41,9 @@ LOCKS = [
         "RedLock([url], 'name')",
         "RedLock([url], 'name', confirm_release=False)",
         "ReentrantLock(url, 'name')",
+        "ReentrantLock(url, 'name', confirm_reentry=False)",
         "ReentrantRedLock([url], 'name')",
+        "ReadWriteLock(url, 'name', confirm_reentry=False).write",
         "FairLock(url, 'name')",
         "FencedLock(url, 'name')",
         "Semaphore(url, 'name', 1)",
@@ -161,7 +163,8 @@ ON_ONE_NODE = [
     *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
-NEW_IN_0_5_0 = ("verify_flags=", "'b', blocking=")
+NEW_IN_0_6_0 = ("confirm_reentry=",)
+NEW_IN_0_5_0 = ("verify_flags=", "'b', blocking=", *NEW_IN_0_6_0)
 NEW_IN_0_4_0 = ("max_hold=20", "min_other_sentinels=", *NEW_IN_0_5_0)
 NEW_IN_0_3_0 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_0_4_0)
 NEW_IN_0_2_0 = (
@@ -181,6 +184,7 @@ CANNOT_PICKLE = {
     "0.2.0": NEW_IN_0_3_0,
     "0.3.0": NEW_IN_0_4_0,
     "0.4.0": NEW_IN_0_5_0,
+    "0.5.0": NEW_IN_0_6_0,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 
