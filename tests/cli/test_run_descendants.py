@@ -10,7 +10,10 @@ import pytest
 
 from tests.support.clients import SLACK, eventually, raw
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has child subreapers"),
+]
 LIMIT = 20 * SLACK
 # It echoes, reports signals, and ends with its connection: no test has to signal it by pid.
 SERVICE = """

@@ -330,7 +330,7 @@ def test_doctor_shows_a_full_server_and_its_policy(own_server):
 
 
 @pytest.mark.optional
-@pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
+@pytest.mark.skipif(not shutil.which("redis-cli"), reason="redis-cli is not installed")
 @pytest.mark.parametrize(
     ("fill", "found"),
     [

@@ -314,7 +314,7 @@ def our_sockets(port: int) -> Iterator[socket.socket]:
                 yield one
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has other names for it")
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has no TCP_KEEPIDLE option")
 def test_every_connection_uses_tcp_keepalive_including_the_trackers(make, valkey: LocalNode) -> None:
     raw(valkey, "SET", NAME, "somebody else's")
     lock = make(valkey.url, blocking_timeout=30)

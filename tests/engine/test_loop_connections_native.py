@@ -32,7 +32,7 @@ def memory() -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much memory is used now")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a process's current memory use")
 @on_loop
 async def test_it_needs_no_more_memory_after_many_requests(valkey: LocalNode) -> None:
     """Also if attempts are refused, cancelled before or after their result, or not referred to."""

@@ -16,5 +16,5 @@ def test_a_self_connect_is_reported_as_refused_and_frees_the_port(engine_kind: s
     with program("itself", "meets_itself", engine_kind=engine_kind, api=api) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == NO_ISLAND:
-            pytest.skip(f"the system gives a program no network of its own: {errors.strip()}")
+            pytest.skip(f"cannot create a network namespace: {errors.strip()}")
         assert (process.returncode, errors) == (0, ""), output + errors

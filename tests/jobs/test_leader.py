@@ -222,7 +222,7 @@ def test_a_pause_follows_a_fault(
     assert tries[1] - tries[0] >= 0.2
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_child_process_does_not_wait_for_its_parents_lead(engine_kind: str, valkey: LocalNode) -> None:
     with redbolt.leader(valkey.url, "worker", engine=engine_kind) as me:

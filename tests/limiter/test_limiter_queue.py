@@ -181,7 +181,7 @@ def test_a_thread_passes_a_stopped_loop_whose_task_then_books_again(new_limiter)
         assert time.time() - began > 2.2  # the third turn from now, not the first
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_stand_behind_the_waiters_of_its_parent(new_limiter, valkey):
     with stopped_loop_with_waiter(new_limiter("1/h")):

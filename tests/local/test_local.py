@@ -440,7 +440,7 @@ def test_servers_are_started_without_preloaded_libraries() -> None:
             print(open(f"/proc/{nodes[0].pid}/environ").read().count("LD_PRELOAD"))
     """
     if not os.path.isdir("/proc/self"):
-        pytest.skip("needs /proc")
+        pytest.skip("only Linux has /proc")
     with run_script(body) as process:
         assert process.communicate(timeout=10 * SLACK)[0] == "0\n"
 

@@ -588,7 +588,7 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
 def test_what_was_interrupted_is_never_renewed(deployment: Deployment, clock) -> None:
     """Not even if the exception is kept, and with it all objects that its frames refer to."""
     if deployment.lock_type == "ReentrantLock":
-        pytest.skip("its acquire is the same code")
+        pytest.skip("ReentrantLock starts renewals with the same code as Lock, which is tested")
     errors: list[KeyboardInterrupt] = []
     kept: list[AnyLock] = []
     for number, at in enumerate(some(lambda: renewed(deployment, name="first"), redbolt.Lock.acquire)):  # type: ignore[arg-type,return-value]
@@ -628,7 +628,7 @@ def test_a_forgotten_lock_is_not_renewed(
 ) -> None:
     """No thread may renew it for ever (python-redis-lock 33)."""
     if deployment.lock_type == "ReentrantLock":
-        pytest.skip("its lease is the thread's, whatever object it was acquired with")
+        pytest.skip("a ReentrantLock's lease belongs to the thread, so it outlives the lock object")
     lock: Any = renewed(deployment, thread_local=thread_local)
     other = renewed(deployment, thread_local=thread_local) if how == "another of the name" else None
     lock.acquire()

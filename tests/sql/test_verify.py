@@ -121,7 +121,7 @@ def test_the_database_is_asked_if_a_wrapper_hides_the_transaction(database, auto
 def test_snapshot_isolation_refuses_only_a_holder_with_a_successor(database):
     found = database.admin("SHOW GLOBAL VARIABLES LIKE 'innodb_snapshot_isolation'")
     if not found:
-        pytest.skip("this server has no innodb_snapshot_isolation")
+        pytest.skip("this MySQL or MariaDB version has no innodb_snapshot_isolation")
     database.admin("SET GLOBAL innodb_snapshot_isolation = ON")
     lock = Lock(database.url, "stock")
     try:

@@ -270,7 +270,7 @@ def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
 @in_both
 async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None:
     if data.lock_type == "Lock":
-        pytest.skip("a Lock is not reentrant")
+        pytest.skip("re-entry inside a transaction does not apply to Lock, which is not reentrant")
     lock = data.lock()
     async with data.block("key", lock=lock) as tx:
         async with Block(lock):
@@ -283,7 +283,7 @@ async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None
 @in_both
 async def test_a_fence_comes_with_the_data(data: Data) -> None:
     if data.lock_type != "Lock":
-        pytest.skip("only a Lock has a fence")
+        pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     lock, seen = data.lock(fence=True), []
     for number in range(3):
         async with data.block("key", lock=lock) as tx:

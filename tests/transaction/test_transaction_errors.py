@@ -211,7 +211,7 @@ async def test_replies_that_are_too_long(data: Data) -> None:
 @in_both
 async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
     if data.lock_type != "Lock":
-        pytest.skip("only a Lock has a fence")
+        pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
     lock = data.lock(fence=True)
     for _ in range(2):

@@ -239,5 +239,5 @@ def test_on_a_network_of_its_own(engine_kind: str, what: str) -> None:
     with program("island", what, engine_kind=engine_kind) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == 77:
-            pytest.skip(f"the system gives a program no network of its own: {errors.strip()}")
+            pytest.skip(f"cannot create a network namespace: {errors.strip()}")
         assert (process.returncode, errors) == (0, ""), output + errors

@@ -222,7 +222,7 @@ def test_a_way_that_was_asked_for_and_is_not_there(
 ) -> None:
     background, has_channels = LIMITS[limit]
     if forced == "channel" and has_channels:
-        pytest.skip("it is there")
+        pytest.skip("the error for an unsupported waiting='channel' does not apply to a server with pub/sub")
     with Limited(background) as server:
         lock = actors.classes.ReentrantLock(
             server.node.url, NAME, 10, sleep=60, engine=engine_kind, waiting=forced
@@ -356,9 +356,9 @@ def test_attempts_are_rate_limited_during_frequent_renewals(anywhere: Deployment
     """After a change that is not a release, the next attempt and query come 2 ms later at the earliest."""
     anywhere.take()
     if anywhere.lock_type == "ReentrantLock" and renewal != "life":
-        pytest.skip("this lock has no such renewal")
+        pytest.skip("a ReentrantLock's hash cannot be renewed with SET")
     if b"-" in anywhere.stranger.ask(RENEWALS[renewal])[0][:1]:
-        pytest.skip("this server has no such renewal")
+        pytest.skip("this Redis version cannot renew a key with SET IFEQ")
     waiting = anywhere.waiter(anywhere.lock(waiting="tracking"))
     time.sleep(0.1)
     anywhere.stranger.ask(["CONFIG", "RESETSTAT"])

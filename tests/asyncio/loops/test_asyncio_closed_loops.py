@@ -245,7 +245,7 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
     engine_kind: str, loop_kind: str, valkeys: LocalNodes, how: str
 ) -> None:
     if loop_kind == "uvloop" and how == "by SIGINT in run_forever":
-        pytest.skip("there uvloop itself may leave a handle open, and say so")
+        pytest.skip("uvloop may warn of its own open handle after a SIGINT in run_forever")
     urls = [node.url for node in valkeys]
     code, last, freed = ENDS[how]
     environment = {"PYTHONASYNCIODEBUG": random.choice(("", "1"))}

@@ -109,7 +109,7 @@ def comparable(stream: bytes) -> bool:
     return stream[:1] not in (b"(", b"=")
 
 
-@pytest.mark.skipif(hiredis is None, reason="there is no hiredis to compare with")
+@pytest.mark.skipif(hiredis is None, reason="hiredis-py is not installed")
 @pytest.mark.parametrize("stream", [*filter(comparable, WHOLE), *GARBAGE], ids=repr)
 def test_the_reader_reads_as_hiredis_does_wherever_it_is_cut(stream: bytes) -> None:
     for data in (stream, b"+OK\r\n" + stream + b":1\r\n", stream + stream):

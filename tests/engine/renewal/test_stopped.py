@@ -278,7 +278,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
     """A library for LD_PRELOAD that moves the wall clock of a program by the number of seconds in a file."""
     compiler = shutil.which("cc")
     if compiler is None or not sys.platform.startswith("linux"):
-        pytest.skip("needs Linux and a C compiler")
+        pytest.skip("preloading a C library needs Linux and a C compiler")
     folder = tmp_path_factory.mktemp("shim")
     source = folder / "shim.c"
     source.write_text(SHIM)

@@ -23,7 +23,7 @@ from tests.support.time_checks import check_of_time
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="it reads the CPU clocks of threads"),
+    pytest.mark.skipif(sys.platform != "linux", reason="reading another thread's CPU clock needs Linux"),
 ]
 
 

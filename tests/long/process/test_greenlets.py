@@ -154,7 +154,7 @@ def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str,
 
 @pytest.mark.slow
 @pytest.mark.gate
-@pytest.mark.skipif(sys.platform != "linux", reason="threads are counted in /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="counting native threads needs Linux's /proc")
 @libraries
 @pytest.mark.parametrize(
     "way", ["patched first", "patched later", "reconnects", "dials", "postgresql", "mariadb"]

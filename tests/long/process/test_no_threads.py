@@ -11,7 +11,9 @@ import pytest
 from redbolt.local import LocalNode
 from tests.support.programs import finish, program
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become a user without threads")
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0, reason="switching to a user with a thread limit needs root"
+)
 LOCK_TYPES = ("Lock", "ReentrantLock")
 
 
