@@ -41,6 +41,11 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
+      - name: Build the interpreter on which instruction counts are enforced
+        if: matrix.stage == 'meter'
+        run: |
+          .ci/python "$HOME/python"
+          echo "$HOME/python/bin" >>"$GITHUB_PATH"
       - name: Install micromamba # the image ubuntu-24.04 has $CONDA; check that before you choose another
         run: |
           "$CONDA/bin/conda" create -q -y -p "$HOME/micromamba" --override-channels -c conda-forge micromamba

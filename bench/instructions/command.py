@@ -53,7 +53,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "--check",
         action="store_true",
-        help="fail if a share is a tenth above the accepted one, or a quarter in a contended row",
+        help="fail if a share is a tenth above the one accepted for this interpreter, or a quarter in a"
+        " contended row",
     )
     add(
         "--lower",
@@ -154,6 +155,13 @@ def check(counts: Mapping[str, Count], accepted: Mapping[str, float]) -> int:
     failed = [count for count in counts.values() if count.fails(accepted)]
     for count in failed:
         print(f"bench: {report.failure(count, accepted)}", file=sys.stderr)
+    if shares.reference() != shares.interpreter():
+        print(
+            f"bench: the accepted shares are not enforced: they were recorded with {shares.reference()},"
+            f" and this is {shares.interpreter()}. Use --lower to record shares for this interpreter",
+            file=sys.stderr,
+        )
+        return 0
     return 1 if failed else 0
 
 
@@ -189,10 +197,11 @@ def run(args: argparse.Namespace) -> int:
         count_again(counts, accepted)
     publish(counts, accepted, args.json)
 
+    own = shares.read(shares.interpreter())
     if args.lower:
-        record(accepted, shares.lowered(accepted, counts.values()))
+        record(own, shares.lowered(own, counts.values()))
     elif args.raises:
-        record(accepted, shares.raised(accepted, counts.values()))
+        record(own, shares.raised(own, counts.values()))
     return check(counts, accepted) if args.check else 0
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import platform
 from collections.abc import Iterable, Iterator, Mapping
 
 import redis
 
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
-from bench.instructions.shares import Count
+from bench.instructions.shares import Count, interpreter
 from redbolt.local import find_server, server_version
 
 FUNCTIONS = 40
@@ -19,8 +18,7 @@ FUNCTIONS = 40
 
 def builds() -> str:
     """Name what the counts depend on, besides redbolt."""
-    python = f"{platform.python_implementation()} {platform.python_version()} on {platform.machine()}"
-    return f"{python}, redis-py {redis.__version__}, {server_version(find_server())}"
+    return f"{interpreter()}, redis-py {redis.__version__}, {server_version(find_server())}"
 
 
 def table(counts: Iterable[Count], accepted: Mapping[str, float]) -> Iterator[str]:

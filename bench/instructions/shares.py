@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import platform
+import sysconfig
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,11 +69,29 @@ def raised(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, 
     return {**accepted, **{name: max(share, accepted.get(name, 0)) for name, share in shares.items()}}
 
 
-def read() -> dict[str, float]:
-    return json.loads(ACCEPTED.read_text())
+def interpreter() -> str:
+    """Name this build of Python. Shares are comparable only between runs on the same build."""
+    name = f"{platform.python_implementation()} {platform.python_version()} on {platform.machine()}"
+    is_optimised = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    return f"{name} (PGO)" if is_optimised else name
+
+
+def _by_interpreter() -> dict[str, dict[str, float]]:
+    return json.loads(ACCEPTED.read_text()) if ACCEPTED.exists() else {}
+
+
+def reference() -> str:
+    """Name the interpreter to compare with: this one if it has accepted shares, or else the one of CI."""
+    recorded = _by_interpreter()
+    return interpreter() if interpreter() in recorded else next(iter(recorded))
+
+
+def read(name: str | None = None) -> dict[str, float]:
+    """Return the accepted shares of an interpreter; by default, those of the `reference`."""
+    return _by_interpreter().get(name or reference(), {})
 
 
 def write(accepted: Mapping[str, float]) -> None:
-    """Write the shares in the order of the table, without those of rows that no longer exist."""
+    """Write this interpreter's shares in the order of the table, without rows that no longer exist."""
     ordered = {name: accepted[name] for name in ROWS if name in accepted}
-    ACCEPTED.write_text(json.dumps(ordered, indent=2) + "\n")
+    ACCEPTED.write_text(json.dumps(_by_interpreter() | {interpreter(): ordered}, indent=2) + "\n")

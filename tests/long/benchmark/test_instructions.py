@@ -1,6 +1,7 @@
 """``python -m bench instructions`` without valgrind: what it makes of given counts."""
 
 import json
+import re
 
 import pytest
 
@@ -78,6 +79,30 @@ def test_the_check_allows_a_tenth_and_counts_only_once(meter, capsys, name):
     assert f"{name} is 11% above its accepted share" in capsys.readouterr().err
     assert len(meter.runs) == 2
     assert changed() == {}
+
+
+@pytest.mark.gate
+def test_another_interpreter_is_only_reported_until_it_has_its_own_shares(meter, monkeypatch, capsys):
+    recorded_with = shares.interpreter()
+    monkeypatch.setattr(shares.platform, "python_version", lambda: "3.99.0")
+
+    assert meter("--check", counts=[{LOCK: 600}]) == 0
+    errors = capsys.readouterr().err
+    assert f"{LOCK} is 20% above" in errors
+    assert f"not enforced: they were recorded with {recorded_with}" in errors
+
+    meter("--lower", counts=[{LOCK: 400}])
+    assert meter("--check") == 1
+    assert shares.read(recorded_with)[LOCK] == 0.5
+
+
+@pytest.mark.gate
+def test_ci_builds_the_interpreter_of_the_accepted_shares():
+    root = shares.ACCEPTED.parents[2]
+    version = re.search(r"^version=(.+)", (root / ".ci/python").read_text(), re.MULTILINE)[1]
+
+    assert list(shares.read(f"CPython {version} on x86_64")) == CHECKED
+    assert ".ci/python" in (root / ".github/workflows/ci.yml").read_text()
 
 
 def test_a_build_that_is_slower_for_the_peer_too_passes(meter):
