@@ -4,18 +4,24 @@ import asyncio
 import subprocess
 import sys
 from contextlib import suppress
+from itertools import pairwise
 
 import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._redis.commands import RELEASE
-from redbolt._redis.quorum import YES
+from redbolt._base.clock import now_ns
+from redbolt._redis.commands import EXISTS, RELEASE
+from redbolt._redis.quorum import FAULT, YES
+from redbolt._waiting.server_queue import Ticket
 from tests.support.actors import each_way
-from tests.support.clients import eventually, raw
+from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.middlebox import Middlebox
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
+from tests.support.resp import OK
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import serve
 from tests.support.waiting import settled
 
 
@@ -140,6 +146,51 @@ def test_a_delete_does_not_wait_behind_another_delete(engine_of, valkey):
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
         proxy.reset_connections()
         unanswered.result()
+
+
+def test_release_is_not_retried_on_a_second_dropped_connection(engine_of, clock):
+    """Connection 0 still works when the release times out on connection 1, and is dropped afterwards."""
+    with ScriptedNode([serve(lambda _: None)], [serve(lambda _: None)], answer=by_name(PING=OK)) as node:
+        engine = engine_of(node.url)
+        query = InBackground(lambda: ask(engine, EXISTS, limit=600))
+        eventually(node.received)
+        assert said(ask(engine, RELEASE, TOKEN, limit=0.2 / SLACK)) == [FAULT]
+        node.peers[0].send(b":0\r\n")
+        query.result()
+
+        def retries():
+            clock(0.1)
+            return [one.connection for one in node.received() if TOKEN in one.argv and one.connection != 1]
+
+        assert 0 not in eventually(retries)
+
+
+@each_way
+def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys, monkeypatch):
+    """A recently contended lock is free, but one server has not answered the token's last release."""
+    joins = []
+
+    def record_join(*arguments, join=Ticket.join):
+        joins.append(now_ns())
+        return join(*arguments)
+
+    servers = sorted(valkeys, key=lambda server: server.port)[:3]  # the first has the queue
+    lock = actors.lock_on(urls_of(servers), node_timeout=30, blocking_timeout=30)
+    assert lock.acquire(token="job-17")
+    eventually(lambda: raw(servers[2], "EXISTS", "name"))
+    servers[2].pause()
+    lock.release()
+    lock._wait_queue.note_contention(now_ns() + 60 * 10**9)
+    monkeypatch.setattr(Ticket, "join", record_join)
+
+    waiter = InBackground(lambda: lock.acquire(token="job-17") and lock.release() is None)
+    try:
+        eventually(lambda: len(joins) >= 20, 15)
+    finally:
+        servers[2].resume()
+    assert waiter.result()
+    # Each backoff is an eighth of the time waited so far. A slow machine only makes the gaps longer.
+    assert all(later - at >= (at - joins[2]) // 8 for at, later in pairwise(joins[2:20]))
 
 
 @each_way

@@ -259,6 +259,16 @@ def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, cl
 # ---- posted writes ----
 
 
+def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
+    """A delayed write could follow the release of its token."""
+    clock(3600)
+    engine = engine_of(valkey.url)
+    attempt(engine, b"first", b"first")
+    engine.post(ACQUIRE, KEY, (TOKEN, b"60000"))
+    clock(-3600)  # a delayed command would now wait for an hour
+    eventually(lambda: raw(valkey, "GET", KEY) == TOKEN)
+
+
 def withholding_the_write(answer):
     """Answers the SET of TOKEN only together with its delete."""
     withheld = []

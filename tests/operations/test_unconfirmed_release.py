@@ -87,8 +87,17 @@ def test_a_process_never_meets_its_own_released_token(actors, valkey, proxy, kin
     assert attempt.result(20)
 
 
+@pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("kind", ["Lock", "RedLock", "ReentrantLock", "Semaphore"])
-def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, caplog):
+def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, caplog, monkeypatch):
+    """The "lost" event follows "released", even if the reply is processed before `release` returns."""
+
+    def process_reply_first(state, start=unconfirmed._start_thread):
+        if actors.api == "threads":  # a task's reply is read only after it has returned to the event loop
+            eventually(lambda: not state.pending[0].is_unanswered)
+            unconfirmed._look_at_replies(state)
+        start(state)
+
     losses, events = [], []
     lock = new(actors, valkey.url, kind, on_lost=lambda lease, reason: losses.append(reason))
     holder = actors.new()
@@ -96,7 +105,11 @@ def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, capl
     try:
         assert holder.do(lock.acquire)
         raw(valkey, "FLUSHALL")
-        holder.do(lock.release)
+        with monkeypatch.context() as patch:
+            stopped_ns = unconfirmed.now_ns()
+            patch.setattr(unconfirmed, "now_ns", lambda: stopped_ns)
+            patch.setattr(unconfirmed, "_start_thread", process_reply_first)
+            holder.do(lock.release)
         eventually(lambda: losses, 15)
     finally:
         stop()

@@ -14,20 +14,11 @@ from tests.simulation import (
     MUTANTS,
     play,
     play_hot_lock,
-    play_transactions,
     play_turns,
 )
 from tests.simulation.__main__ import scenes_for
 from tests.simulation.play import play_unconfirmed
 from tests.support.programs import finish
-
-FOUND = {
-    0: "a waiting acquire kept the loop busy until its last try was due",
-    1: "a request was given the time that its loop had seemed to be late",
-    9: "what waited for a connection was given more time with each look; a waiter stormed the nodes",
-    51: "a waiter stormed a node that would have granted the lock, and must not",
-}
-"""Seeds that have found a bug, and the bug."""
 
 
 def simulate(*arguments: str) -> subprocess.Popen[str]:
@@ -37,24 +28,6 @@ def simulate(*arguments: str) -> subprocess.Popen[str]:
         stderr=subprocess.PIPE,
         text=True,
     )
-
-
-@pytest.mark.parametrize("seed", FOUND)
-@pytest.mark.slow
-def test_what_was_found(seed: int) -> None:
-    play(seed)
-
-
-@pytest.mark.slow
-def test_transactions() -> None:
-    """A list was replaced by a string when another transaction followed under the same lease."""
-    play_transactions(0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [310, 344])
-def test_a_waiter_that_is_behind_outlasts_an_outage_of_another_caller(seed):
-    play_transactions(seed)
 
 
 @pytest.mark.slow

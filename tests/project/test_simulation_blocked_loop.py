@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.simulation import play_blocked_loop
+from redbolt import LockError
+from redbolt._pure.node_state import NodeState
+from tests.simulation import Violation, play_blocked_loop
 from tests.simulation.blocked_loop import BlockedLoop
 from tests.simulation.play import NAME
 
@@ -48,5 +50,12 @@ def test_a_server_that_is_stopped_for_longer_than_the_lease_may_keep_a_token():
 
 
 @pytest.mark.slow
-def test_a_server_is_not_taken_for_full_when_all_connections_are_dropped():
+def test_a_server_is_not_taken_for_full_when_all_connections_are_dropped(monkeypatch):
     assert play_blocked_loop(485).seen["silent loss"]
+
+    # The seed must still reach the fault: it fails if a connection that has timed out counts as working.
+    monkeypatch.setattr(
+        NodeState, "has_working_socket", lambda node: any(c.works() for c in node.connections)
+    )
+    with pytest.raises((Violation, LockError)):
+        play_blocked_loop(485)

@@ -67,14 +67,3 @@ def test_a_released_lock_is_free_soon_after_a_fault(kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_release_that_is_not_sent_again_is_found(kind):
     assert any("still have a released token" in text for text in violations(kind, "release-sent-once"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [137, 139, 203])
-def test_a_waiter_whose_token_is_pending_does_not_rejoin_the_queue_in_a_busy_loop(seed):
-    assert play_recovery(seed).events < 30_000
-
-
-@pytest.mark.slow
-def test_a_release_is_not_retried_on_a_second_dropped_connection():
-    assert play_recovery(98).seen["releases checked"]

@@ -213,6 +213,17 @@ async def test_a_post_goes_alone_when_nothing_comes(engine_of) -> None:
 
 
 @on_loop
+async def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
+    clock(3600)
+    asker = Asker(engine_of(valkey.url))
+    await asker.attempt(b"first", b"first")
+    await turns()
+    asker.line.post(ACQUIRE, KEY, (TOKEN, b"60000"))
+    clock(-3600)  # a delayed command would now wait for an hour
+    await soon(lambda: raw(valkey, "GET", KEY) == TOKEN)
+
+
+@on_loop
 async def test_a_posted_write_is_executed_and_a_delete_follows_it(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     asker = Asker(engine)
