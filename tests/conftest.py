@@ -11,9 +11,9 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -22,25 +22,23 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base import clock as _clock
-from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for
-from redbolt._holders import loss_notifier as losses
 from redbolt._local import server_program
-from redbolt._waiting import outage, table, wait_loop
+from redbolt._waiting import wait_loop
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import WAYS, Actors
 from tests.support.clients import (
-    Client,
-    agents,
-    describe_process,
-    eventually,
-    fd_count,
-    thread_count,
     urls_of,
 )
 from tests.support.event_loops import LOOPS
+from tests.support.isolation import (
+    SharedServers,
+    forget_earlier_tests,
+    moved_clock,
+    no_leaks,
+    unchanged_signals,
+)
 from tests.support.proxy import FaultProxy
-from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.server_clock import ServerClock
 from tests.support.tasks import Tasks
@@ -132,58 +130,36 @@ def _five_valkeys() -> Iterator[LocalNodes]:
 
 
 @pytest.fixture
-def _used_servers() -> dict[LocalNode, int]:
-    """The shared servers that this test uses, and their process ids at its start."""
-    return {}
-
-
-def _revive(nodes: Iterable[LocalNode]) -> dict[LocalNode, int]:
-    """Resume or restart the servers, and let the library connect without a delay. Returns the process ids."""
-    for node in nodes:
-        if node.alive:
-            node.resume()
-        else:
-            node.start(empty=True)
-    _forget_backoffs()
-    return {node: node.pid for node in nodes}
-
-
-def _clean(nodes: LocalNodes, used: dict[LocalNode, int]) -> LocalNodes:
-    used.update(_revive(nodes))
-    for node in nodes:
-        with Client(node) as client:
-            assert client.ask("FLUSHALL") == OK
-            assert client.ask("SCRIPT", "FLUSH") == OK
-    return nodes
-
-
-def _forget_backoffs() -> None:
-    for next_connect_ns in _process._next_connects.values():
-        next_connect_ns[0] = 0
+def _used_servers() -> SharedServers:
+    return SharedServers()
 
 
 @pytest.fixture
-def nodes(_five: LocalNodes, _used_servers: dict[LocalNode, int]) -> LocalNodes:
+def nodes(_five: LocalNodes, _used_servers: SharedServers) -> LocalNodes:
     """Five empty servers, of each kind in turn. A test may pause, kill and restart them."""
-    return _clean(_five, _used_servers)
+    _used_servers.use(_five)
+    return _five
 
 
 @pytest.fixture
-def node(nodes: LocalNodes) -> LocalNode:
+def node(_five: LocalNodes, _used_servers: SharedServers) -> LocalNode:
     """The first of the `nodes`."""
-    return nodes[0]
+    _used_servers.use([_five[0]])
+    return _five[0]
 
 
 @pytest.fixture
-def valkeys(_five_valkeys: LocalNodes, _used_servers: dict[LocalNode, int]) -> LocalNodes:
+def valkeys(_five_valkeys: LocalNodes, _used_servers: SharedServers) -> LocalNodes:
     """Five empty Valkey servers, for tests in which the kind of server makes no difference."""
-    return _clean(_five_valkeys, _used_servers)
+    _used_servers.use(_five_valkeys)
+    return _five_valkeys
 
 
 @pytest.fixture
-def valkey(valkeys: LocalNodes) -> LocalNode:
+def valkey(_five_valkeys: LocalNodes, _used_servers: SharedServers) -> LocalNode:
     """The first of the `valkeys`."""
-    return valkeys[0]
+    _used_servers.use([_five_valkeys[0]])
+    return _five_valkeys[0]
 
 
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
@@ -332,26 +308,10 @@ def engine_of(engine_kind: str) -> Callable[..., Engine]:
     return make
 
 
-@contextmanager
-def _moved_clock() -> Iterator[Callable[[float], None]]:
-    offset = 0
-
-    def move(seconds: float) -> None:
-        nonlocal offset
-        offset += int(seconds * 1e9)
-        _clock.set_offset_ns(offset)
-
-    try:
-        yield move
-    finally:
-        _clock.set_offset_ns(0)
-        _forget_backoffs()  # these times are on the moved clock, and would delay new connections
-
-
 @pytest.fixture
 def clock() -> Iterator[Callable[[float], None]]:
     """Move the library's clock: ``clock(seconds)`` adds to its offset, which is reset after the test."""
-    with _moved_clock() as move:
+    with moved_clock() as move:
         yield move
 
 
@@ -385,8 +345,8 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _agents_running(_five_valkeys: LocalNodes) -> None:
-    """Start both agents, so that the baseline includes their threads and descriptors."""
+def _engines_loaded(_five_valkeys: LocalNodes) -> None:
+    """Use both engines, so that the baseline includes their process-wide descriptors."""
     for engine_kind in sorted({*KINDS, "pure"}):  # some tests use the pure engine in any case
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
@@ -397,71 +357,8 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _forgets_earlier_tests() -> None:
-    """Tests share servers and names of locks, and the library remembers some things by these. For example,
-    the turns of many tests would add up to a run, after which a lock yields and sends a further script.
-    """
-    for each in list(table._tables.values()):
-        each.streaks.clear()
-        each.leases.clear()
-    outage._outages.clear()
-
-
-@pytest.fixture(autouse=True)
-def _leaves_signals_alone() -> Iterator[None]:
-    """Check that a test restores the signal handlers. Later tests, and their programs, would get its own."""
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-    yield
-    changed = [number for number, handler in before.items() if signal.getsignal(number) is not handler]
-    for number in changed:
-        signal.signal(number, before[number])
-    assert changed == [], "the test has changed how this process handles signals"
-
-
-@contextmanager
-def _without_lingering() -> Iterator[None]:
-    """Let the thread that reports lost leases end at once if it has no lease, and not after a second."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(losses, "_LINGER_NS", 1_000_000)
-        for each in list(losses._all.values()):
-            each.wake_event.wake()
+def _leaves_nothing(_used_servers: SharedServers) -> Iterator[None]:
+    """Isolate each test from the others; see `tests.support.isolation`."""
+    forget_earlier_tests()
+    with no_leaks(_used_servers), unchanged_signals():
         yield
-
-
-@pytest.fixture(autouse=True)
-def _leaves_nothing(_agents_running: None, _used_servers: dict[LocalNode, int]) -> Iterator[None]:
-    """Check that the number of descriptors and threads returns to the baseline after every test.
-
-    For a second, a closed engine tries to reach nodes to which it owes an undo. That must not go on in the
-    next test: the shared servers get their undos now, and for all other nodes the second is cut short.
-    """
-    gc.collect()
-    descriptors, threads = fd_count(), thread_count()
-    yield
-    was_restarted = _revive(_used_servers) != _used_servers
-    redbolt.close()
-    gc.collect()
-    if was_restarted:
-        with suppress(AssertionError):  # a leak is reported below
-            eventually(lambda: not any(map(agents, KINDS)), 1)
-
-    def settled() -> Any:
-        assert fd_count() <= descriptors
-        assert thread_count() <= threads
-        return True
-
-    try:
-        with _without_lingering():
-            eventually(settled, 0.05)
-    except AssertionError:
-        with _moved_clock() as move:
-            move(-1)  # so that the second is still over when the clock is reset
-            redbolt.close()  # again, for connections that a background thread was using the first time
-            gc.collect()
-            move(2)
-            try:
-                eventually(settled, 5, "descriptors and threads are back at the baseline")
-            except AssertionError as leak:
-                leak.add_note(describe_process())
-                raise
-    gc.freeze()  # pytest keeps a report of each test, and a scan of thousands takes longer than a test

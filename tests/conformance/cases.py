@@ -23,7 +23,7 @@ def variants_on(deployment, number, callers=CALLERS):
 def cases(name, needs, fits, features, lacks, kinds_of_callers):
     """A quick run has each common rule for each type; the engine and the kind of caller take turns. Of a rule
     for a feature it has one case for each engine, as of any other test. The gate has each rule for each type
-    on the databases and on ZooKeeper.
+    on the databases and on ZooKeeper, and the CPU-heavy memory rules for each type.
     """
     for deployment, (number, lock_type) in product(DEPLOYMENTS, enumerate(TYPES)):
         if not ({lock_type.needs, needs} <= deployment.offers and fits(lock_type)):
@@ -33,17 +33,19 @@ def cases(name, needs, fits, features, lacks, kinds_of_callers):
             continue
         variants = variants_on(deployment, number + len(name), kinds_of_callers)
         for engine, callers in variants:
-            markers = list(deployment.markers)
+            markers = [getattr(pytest.mark, marker) for marker in deployment.markers]
             is_its_turn = (engine, callers) == variants[(number + len(name)) % len(variants)]
             if is_its_turn and not (markers or features or lacks):
-                markers.append("every_case")
+                markers.append(
+                    pytest.mark.every_case if needs != "flat memory" else pytest.mark.gate(whole=True)
+                )
             if is_its_turn and "redis" not in deployment.offers:
-                markers += ["gate", "every_case"]
+                markers += [pytest.mark.gate, pytest.mark.every_case]
             yield pytest.param(
                 engine,
                 (deployment, lock_type, callers),
                 id=f"{deployment.fixture}-{lock_type.name}-{callers}-{engine}",
-                marks=[getattr(pytest.mark, marker) for marker in markers],
+                marks=markers,
             )
 
 

@@ -122,7 +122,6 @@ def ports():
 def trial(maker, ports, caplog):
     caplog.set_level(logging.WARNING, "redbolt")
     yield Trial(maker, ports, caplog)
-    warn_once.cache_clear()
     redbolt.close()
 
 
@@ -147,13 +146,14 @@ def outcomes_of(trial, make):
     def settings(options):
         return make(options).settings
 
-    assert settings({}) == settings({})  # or each option would seem to arrive
+    defaults = settings({})
+    assert defaults == settings({})  # or each option would seem to arrive
     outcomes = {}
     for option in sorted(OPTIONS, key=NEEDS.__contains__):
         needed = NEEDS.get(option, {})
         if all(outcomes[name] == "arrived" for name in needed):
             attempt = partial(settings, {**needed, option: SAMPLES[option]})
-            outcomes[option] = trial.outcome(option, settings(needed), attempt)
+            outcomes[option] = trial.outcome(option, settings(needed) if needed else defaults, attempt)
 
     assert outcomes["prefix"] == "arrived"
     return {

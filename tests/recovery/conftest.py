@@ -55,7 +55,7 @@ def trial_of(request, tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def _agents_running():
+def _engines_loaded():
     """In this folder, redbolt runs only in other processes."""
 
 
