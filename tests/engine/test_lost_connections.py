@@ -12,14 +12,14 @@ import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
 from redbolt._redis.commands import EXISTS, RELEASE
-from redbolt._redis.quorum import FAULT, YES
+from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._waiting.server_queue import Ticket
 from tests.support.actors import each_way
 from tests.support.clients import SLACK, eventually, raw, urls_of
+from tests.support.event_loops import Asker, names, on_loop, soon, turns
 from tests.support.middlebox import Middlebox
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
-from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import serve
 from tests.support.waiting import settled
@@ -148,21 +148,23 @@ def test_a_delete_does_not_wait_behind_another_delete(engine_of, valkey):
         unanswered.result()
 
 
-def test_release_is_not_retried_on_a_second_dropped_connection(engine_of, clock):
-    """Connection 0 still works when the release times out on connection 1, and is dropped afterwards."""
-    with ScriptedNode([serve(lambda _: None)], [serve(lambda _: None)], answer=by_name(PING=OK)) as node:
+@on_loop
+async def test_release_is_not_retried_on_a_second_dropped_connection(engine_of):
+    """A connection that worked after the timeout may have been dropped since, so it gets a PING first."""
+    with ScriptedNode([serve(by_name(EVAL=None))], answer=by_name(PING=b"+PONG\r\n")) as node:
         engine = engine_of(node.url)
-        query = InBackground(lambda: ask(engine, EXISTS, limit=600))
-        eventually(node.received)
-        assert said(ask(engine, RELEASE, TOKEN, limit=0.2 / SLACK)) == [FAULT]
-        node.peers[0].send(b":0\r\n")
-        query.result()
+        asker = Asker(engine)
+        await asker.ask(EXISTS)
+        assert said(await asker.ask(RELEASE, TOKEN, limit=0.5 / SLACK)) == [FAULT]
+        await turns()
+        eventually(lambda: said(ask(engine, EXISTS)) == [NO])
 
         def retries():
-            clock(0.1)
-            return [one.connection for one in node.received() if TOKEN in one.argv and one.connection != 1]
+            return [one for one in node.received() if TOKEN in one.argv and one.connection > 0]
 
-        assert 0 not in eventually(retries)
+        retry, *_ = await soon(retries)
+        commands = names(node, retry.connection)
+        assert commands[: commands.index(retry.name)][-1:] in ([], ["PING"])
 
 
 @each_way

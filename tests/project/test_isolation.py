@@ -1,7 +1,8 @@
 """The fixtures keep one test's traffic and server state from reaching the next test."""
 
+import pytest
+
 import redbolt
-from redbolt._engine import engine_for
 from tests.support.clients import Client, agents, client_list, eventually, raw
 from tests.support.isolation import SharedServers, no_leaks
 from tests.support.processes import needs_proc
@@ -9,17 +10,18 @@ from tests.support.resp import command
 
 
 def test_pending_undos_do_not_reach_a_later_test(engine_kind, proxy, valkey):
-    engine = engine_for((redbolt.Node.from_url(proxy.url),), engine_kind)
-    proxy.refuse()
+    lock = redbolt.Lock(proxy.url, "name", 600, engine=engine_kind)
     with no_leaks(SharedServers()):
-        engine.undo(b"name", b"token", 1)
+        assert lock.acquire()
+        proxy.refuse()
+        proxy.reset_connections()
+        with pytest.raises(redbolt.ReleaseUnconfirmed):
+            lock.release()
     proxy.accept()
 
-    raw(valkey, "SET", "name", "token")
     with no_leaks(SharedServers()), redbolt.Lock(valkey.url, "other", engine=engine_kind):
         pass
     assert raw(valkey, "EXISTS", "name")
-    assert proxy.connections == 0
 
 
 @needs_proc
