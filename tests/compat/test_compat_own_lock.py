@@ -148,10 +148,13 @@ async def test_a_client_by_sentinels_finds_its_server_itself_for_tasks(valkey: L
 
 
 def test_a_cluster_client_without_servers_is_left_to_its_own_lock() -> None:
+    class OwnScripts(Lock):
+        """A class keeps the scripts of its first client, so these fake ones must not reach `Lock`."""
+
     for module in (redis, valkey):
         cluster: Any = object.__new__(module.RedisCluster if module is redis else module.ValkeyCluster)
         cluster.register_script = lambda text: text
-        lock = Lock(cluster, "name")
+        lock = OwnScripts(cluster, "name")
         assert type(lock).do_acquire.__wrapped__ is module.lock.Lock.do_acquire
 
 

@@ -36,6 +36,7 @@ class Hammer:
         self.faults: Counter[str] = Counter()
         """How often each cause was reported."""
         self._stop = threading.Event()
+        self._in_cycle = [threading.Lock() for _ in range(THREADS)]
         locks = [
             self._actors.lock_on(urls, f"name {number}", 10, blocking=False, node_timeout=1.0 * SLACK)
             for number in range(THREADS)
@@ -47,8 +48,9 @@ class Hammer:
     def _work(self, number: int, lock: Any) -> None:
         while not self._stop.is_set():
             try:
-                lock.acquire()
-                lock.release()
+                with self._in_cycle[number]:
+                    lock.acquire()
+                    lock.release()
                 self.cycles[number] += 1
             except redbolt.LockError as error:
                 self.faults[str(error.causes) or str(error)] += 1
@@ -65,6 +67,14 @@ class Hammer:
         for thread in self._threads:
             thread.join()
         self._actors.close()
+
+    @contextlib.contextmanager
+    def resting(self):
+        """No request is in flight during this block."""
+        with contextlib.ExitStack() as stack:
+            for mutex in self._in_cycle:
+                stack.enter_context(mutex)
+            yield
 
     def served(self) -> None:
         """Wait until each thread has done some more cycles."""
@@ -129,13 +139,14 @@ def test_all_locks_of_a_process_connect_at_one_pace(valkeys: LocalNodes, kinds: 
 def test_one_connect_finds_out_whether_a_node_is_there(engine_kind: str, valkeys: LocalNodes) -> None:
     """All connections end, and new ones get no reply. The threads do not each try to connect."""
     with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url], engine_kind, "threads") as hammer:
-        before = len(proxy.accepted)
-        proxy.swallow()
-        proxy.reset_connections()
-        eventually(lambda: len(proxy.accepted) > before)
-        time.sleep(0.3)
+        with hammer.resting():  # a reply that is read after the reset would mark the node as available
+            before = len(proxy.accepted)
+            proxy.swallow()
+            proxy.reset_connections()
+            started = time.monotonic()
+        eventually(lambda: len(proxy.accepted) >= before + 4)
         accepted = proxy.accepted[before:]
-        took = time.monotonic() - accepted[0]
+        took = accepted[-1] - started
         assert len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
         proxy.heal()
         hammer.served()
