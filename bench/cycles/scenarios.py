@@ -17,6 +17,7 @@ from redis.utils import HIREDIS_AVAILABLE
 
 from bench.baselines.baseline import Baseline, ReentrantBaseline
 from bench.harness.environments import Unavailable
+from bench.harness.names import section_id
 from bench.harness.runner import (
     Plan,
     Row,
@@ -103,6 +104,7 @@ class Scenario:
     def __init__(self, setup: Setup, title: str) -> None:
         self.setup = setup
         self.title = title
+        self.id = section_id(title)
         self.plan = setup.plan
         self.rows: list[Row] = []
         self.missing: list[Result] = []
@@ -160,10 +162,11 @@ class Scenario:
     def outcome(self, step: Callable[[], None]) -> Result:
         """Call `run`; if it fails, return a result that says so."""
         try:
-            return self.run(step)
+            return {"id": self.id, **self.run(step)}
         except Exception as error:
             why = f"broken off: {type(error).__name__}: {error}"
             return {
+                "id": self.id,
                 "title": self.title,
                 "rows": [{"row": "all", "missing": why, "targets": [], "wrong": True}],
             }

@@ -19,6 +19,7 @@ import redbolt
 from bench.harness import environments
 from bench.harness.cores import Cores, can_pin
 from bench.harness.delay import delayed
+from bench.harness.names import section_id
 from bench.harness.report import head
 from bench.overview.screen import WIDTH, Section, draw, verdict
 from bench.overview.sections import Run
@@ -52,10 +53,22 @@ def run(
         top = head(urls, "", "", argv)
 
     lines = f"redbolt {top['redbolt']}; {top['python']}; {top['servers'].partition(';')[0]}", top["machine"]
-    draw(Console(file=sys.stderr if json_to == "-" else sys.stdout, width=WIDTH), lines, sections, FOOT)
+    draw(
+        Console(file=sys.stderr if json_to == "-" else sys.stdout, width=WIDTH),
+        lines,
+        [*sections.values()],
+        FOOT,
+    )
     if json_to:
         _write(json_to, top, sections)
-    return 0
+
+    rows = [row for section in sections.values() for row in section.rows]
+    if failed := [row for row in rows if row.kind == "ours" and row.value is None]:
+        print(
+            f"bench: {len(failed)} of redbolt's rows failed; the first error: {failed[0].text}",
+            file=sys.stderr,
+        )
+    return int(bool(failed))
 
 
 def _peer() -> str:
@@ -65,16 +78,16 @@ def _peer() -> str:
         return ""
 
 
-def _measure(steps: Steps, only: re.Pattern[str] | None) -> list[Section]:
-    """Measure the selected sections, and announce each on stderr."""
+def _measure(steps: Steps, only: re.Pattern[str] | None) -> dict[str, Section]:
+    """Measure the selected sections, announce each on stderr, and return them by id."""
     names = [name for name in steps if only is None or only.search(name)]
     if not names:
         raise environments.Unavailable(f"--rows matches none of the sections: {'; '.join(steps)}")
 
-    sections = []
+    sections = {}
     for number, name in enumerate(names, 1):
         print(f"bench: measuring {number}/{len(names)}: {name}", file=sys.stderr, flush=True)
-        sections.append(steps[name]())
+        sections[section_id(name)] = steps[name]()
     return sections
 
 
@@ -138,13 +151,14 @@ def _cleaned(urls: Sequence[str], prefix: str) -> Iterator[None]:
                     client.delete(*keys[start : start + 1000])
 
 
-def _write(json_to: str, top: dict[str, str], sections: Sequence[Section]) -> None:
+def _write(json_to: str, top: dict[str, str], sections: dict[str, Section]) -> None:
     figures = [
         {
+            "id": name,
             "title": section.title,
             "rows": [asdict(row) | {"verdict": verdict(section, row)} for row in section.rows],
         }
-        for section in sections
+        for name, section in sections.items()
     ]
     text = json.dumps({"head": top, "sections": figures}, indent=1)
     if json_to == "-":

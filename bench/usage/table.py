@@ -15,6 +15,7 @@ import redis.asyncio
 import redbolt.asyncio
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least
+from bench.harness.names import is_selected
 from bench.harness.runner import Row, Slice, figures, p50, rate, ratios, summary
 
 __all__ = ["Form", "Table"]
@@ -60,7 +61,7 @@ class Table(Scenario):
         wanted = {
             name
             for form in self._forms.values()
-            if form.engine in setup.engines and setup.rows.search(f"{title}: {form.name}")
+            if form.engine in setup.engines and is_selected(setup.rows, title, form.name)
             for name in (form.name, form.peer, Baseline.name)
         }
         for name, form in self._forms.items():

@@ -19,6 +19,7 @@ import redis
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least
 from bench.harness import environments
 from bench.harness.delay import delayed
+from bench.harness.names import is_selected
 from bench.harness.runner import summary
 from bench.usage.sales import STOCK, audit
 from bench.workers.pools import Sell, gunicorn, processes
@@ -73,7 +74,7 @@ class Workers(Scenario):
         self.count, self.delay, self.http = count, delay, http
         self.few: Workers | None = None
         self.passes: dict[str, list[Measured]] = {}
-        self.names = [name for name in ours if setup.rows.search(f"{self.title}: {name}")]
+        self.names = [name for name in ours if is_selected(setup.rows, self.title, name)]
         if RESERVE in self.names and "transaction" not in self.names:
             self.names.insert(0, "transaction")
         self.names += [REDIS_PY, LUA] if self.names else []

@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from bench.manual import ROOT
 from tests.long.benchmark.helpers import bench
 from tests.support.clients import raw
@@ -37,6 +39,7 @@ def test_overview_fits_in_60_lines_of_100_columns():
 def test_nested_blocks_report_22_round_trips_by_default_and_2_unconfirmed():
     [section] = json.loads(bench(f"{SHORT} --rows nested --json -").stdout)["sections"]
 
+    assert section["id"] == "nested-blocks"
     trips = {row["name"]: row["text"].partition("; ")[2] for row in section["rows"]}
     assert trips == {"default": "22 trips", "confirm_reentry=False": "2 trips"}
     assert [bool(row["verdict"]) for row in section["rows"]] == [False, True]
@@ -75,3 +78,16 @@ def test_a_server_that_cannot_be_reached_is_one_line():
     [line] = bench(f"--quick --nodes {url}", status=1).stderr.splitlines()
 
     assert url in line
+
+
+FAILING_LOCKS = """
+import redbolt
+def refuse(lock):
+    raise redbolt.NodesUnavailable("the server is unavailable")
+redbolt.ReentrantLock.__enter__ = refuse
+"""
+
+
+@pytest.mark.gate
+def test_exit_code_is_1_if_rows_fail():
+    assert "2 of redbolt's rows failed" in bench(f"{SHORT} --rows nested", FAILING_LOCKS, status=1).stderr
