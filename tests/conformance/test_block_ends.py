@@ -15,6 +15,7 @@ from operator import call, methodcaller
 import pytest
 import uvloop
 
+from redbolt import LockNotOwned
 from redbolt._holders.blocks import release_block
 from redbolt._operations import unconfirmed
 from tests.conformance.cases import rule
@@ -234,9 +235,30 @@ def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_
         monkeypatch.setattr(f"redbolt.{module}.release_block", release_after_next_request)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(Context().run, stack.enter_context, lock).result(LIMIT)
-        held_before = pool.submit(Context().run, lambda: lock.held).result(LIMIT)
         stack.close()
-    assert seen == [(held_before, False)]
+    assert seen == [(False, False)]
+    assert scene.is_free()
+
+
+@rule(fits=has_plain_exclusive_block, callers=["threads"])
+def test_next_request_of_a_pool_thread_cannot_use_the_lock_of_an_open_block(scene):
+    lock, stack = scene.lock(scene.name), ExitStack()
+
+    def next_request():
+        assert not lock.acquire(blocking=False)
+        assert not lock.held
+        assert not lock.left()
+        with pytest.raises(LockNotOwned):
+            lock.release()
+        if hasattr(lock, "verify"):
+            with pytest.raises(LockNotOwned):
+                lock.verify(None)
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(Context().run, stack.enter_context, lock).result(LIMIT)
+        pool.submit(Context().run, next_request).result(LIMIT)
+        assert not scene.is_free()
+        pool.submit(Context().run, stack.close).result(LIMIT)
     assert scene.is_free()
 
 
