@@ -67,6 +67,22 @@ def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
         lock.release()
 
 
+def new_loops(path: str, engine_kind: str, old: str, new: str) -> None:
+    """After a failover, each job has a new event loop, while an idle connection leads to the old primary."""
+
+    async def job() -> None:
+        async with redbolt.asyncio.Lock(URL, "name", engine=engine_kind, blocking=False, node_timeout=5):
+            assert raw(new, "EXISTS", "name")
+
+    has(path, port_of(old))
+    with redbolt.Lock(URL, "start-up", engine=engine_kind):
+        pass
+    has(path, port_of(new))
+    raw(old, "REPLICAOF", "127.0.0.1", port_of(new))
+    for _ in range(3):
+        asyncio.run(job())
+
+
 def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> dict[str, Any]:
     """The name resolves to two servers, and the first one is a replica."""
     raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
@@ -166,5 +182,15 @@ def unresolved(path: str, engine_kind: str, api: str, url: str, answer: str) -> 
 
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
-    scenarios = silent, refusing, moving, replica_first, replaced, additional, alternating, unresolved
+    scenarios = (
+        silent,
+        refusing,
+        moving,
+        new_loops,
+        replica_first,
+        replaced,
+        additional,
+        alternating,
+        unresolved,
+    )
     main({scenario.__name__: scenario for scenario in scenarios})
