@@ -141,8 +141,8 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     for node in list(valkeys)[2:]:
         node.resume()
     text = str(caught.value)
-    assert "2 of 5 nodes answered" in text
-    assert "2 of them that the lock is taken" in text
+    assert "3 of 5 servers are unavailable" in text
+    assert "the lock is taken on 2" in text
     assert "needs 3" in text
     assert caught.value.lock_name == "name"
     assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in list(valkeys)[2:]}
@@ -317,3 +317,12 @@ def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
 def test_a_hang_up_in_the_tls_handshake_hints_at_the_client_limit(text):
     error = NodesUnavailable("no quorum", "name", {"host:6380": f"ConnectionError: {text} (_ssl.c:992)."})
     assert "max number of clients" in str(error)
+
+
+def test_outage_error_counts_the_servers_that_are_down(make, valkeys) -> None:
+    servers = list(valkeys)[:3]
+    for server in servers[1:]:
+        server.kill()
+    for _ in range(3):  # later attempts fail before the healthy server has answered
+        with pytest.raises(NodesUnavailable, match="2 of 3 servers are unavailable, and a quorum needs 2"):
+            make([server.url for server in servers]).acquire(blocking=False)

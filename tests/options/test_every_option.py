@@ -174,8 +174,8 @@ def test_as_a_default_of_connect(maker, trial):
     outcomes = outcomes_of(trial, partial(trial.make, {}))
     for option in OPTIONS:
         is_own = option in maker.options and maker.kind not in ("locked", "once", "leader")
-        if option in ("fence", "confirm_reentry") or (option, maker.kind) == ("keep", "idempotent"):
-            is_own = False  # all locks share one signature, and connect's keep is for stocks
+        if option in ("fence", "confirm_reentry"):
+            is_own = False  # all locks share one signature
         if outcomes.get(option) == "dropped" and not is_own and does_not_apply(maker, option):
             del outcomes[option]
 

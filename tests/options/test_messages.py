@@ -193,6 +193,8 @@ def test_factory_defaults_that_do_not_apply_log_no_warning(warnings, api):
     waiting.rate_limiter("api", "1/s")
     api.Locker(waiting)
     redbolt.idempotent(api.connect(URL, keep=60), "pay:{order}", keep="24h")
+    api.connect(URL, keep=60).idempotent("pay:{order}", keep="24h")
+    api.connect(URL, keep=60).locked("order")(print)
     redbolt.locked(api.connect(URL, blocking_timeout=5), "order", busy="skip")(print)
     for kind in (api.ReentrantLock, api.FairLock, api.FencedLock, partial(api.Semaphore, permits=2)):
         kind(api.connect(URL, fence=True), "order")

@@ -248,7 +248,7 @@ def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
     else:
         free[-1].kill()
         free = free[:-1]
-        with pytest.raises(NodesUnavailable, match="2 of them that the lock is taken; it needs 3") as caught:
+        with pytest.raises(NodesUnavailable, match="the lock is taken on 2, and a quorum needs 3") as caught:
             locks.take("key")
         assert set(caught.value.causes) == addresses(servers[-1:])
     all_answer(free, 0, "DBSIZE")

@@ -57,7 +57,9 @@ def test_acquire_under_fault_succeeds_with_quorum_or_raises_and_leaves_no_key(fi
         with within(T + E), pytest.raises(NodesUnavailable) as caught:
             lock.acquire()
         check_causes(field, caught.value)
-        assert f"of {field.of} nodes answered; it needs {field.quorum}" in str(caught.value)
+        failed = len(caught.value.causes)
+        counted = f"{failed} of {field.of} servers (is|are) unavailable, and a quorum needs {field.quorum}"
+        assert caught.match(counted if field.of > 1 else "the server is unavailable")
         assert lock.lease is None
     assert not lock.held
     assert lock.left() == 0.0

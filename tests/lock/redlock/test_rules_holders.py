@@ -91,7 +91,7 @@ def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(field
     field.strike()
     with within(T + E), pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
-    told = r"(2 of 5 nodes answered, 1|3 of 5 nodes answered, 2) of them that the lock is taken; it needs 3"
+    told = r"2 of 5 servers are unavailable, the lock is taken on [12], and a quorum needs 3"
     with check_of_time():
         assert re.search(told, str(caught.value))
         assert set(caught.value.causes) == field.addresses()
