@@ -16,7 +16,8 @@ from typing import ClassVar
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import QuorumLock
 from redbolt._lock.sync import SyncLock
-from redbolt._operations.reenter import force_unlock, hold_count
+from redbolt._operations.eviction import force_unlock
+from redbolt._operations.reenter import hold_count
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
@@ -71,11 +72,15 @@ class ReentrantLock(SyncLock):
     def force_unlock(self) -> bool:
         """Release the lock regardless of its holder, and wake the waiters. The holder is not notified.
 
+        On several servers, it also deletes the keys that the holder restores meanwhile. If a server does not
+        answer, that check takes an additional ``node_timeout``.
+
         Returns:
             Whether the lock was held. A key of another type is not changed.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
+            LockError: the holder keeps restoring its keys.
         """
         engine = self._lock_engine
         return run(force_unlock(self, engine, self._current_caller()), engine)

@@ -1,5 +1,5 @@
 """The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
-`hot_lock`, `turns`, `blocked_loop` and `recovery` say what is run and checked.
+`hot_lock`, `turns`, `blocked_loop`, `recovery` and `restores` say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -15,6 +15,7 @@ from .late_undos import play_late_undos
 from .mutants import MUTANTS
 from .play import play
 from .recovery import play_recovery
+from .restores import play_restores
 from .scene import Outcome
 from .transactions import play_transactions
 from .turns import play_turns
@@ -29,6 +30,7 @@ __all__ = [
     "play_hot_lock",
     "play_late_undos",
     "play_recovery",
+    "play_restores",
     "play_transactions",
     "play_turns",
 ]

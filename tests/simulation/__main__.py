@@ -27,6 +27,7 @@ from . import (
     play_hot_lock,
     play_late_undos,
     play_recovery,
+    play_restores,
     play_transactions,
     play_turns,
 )
@@ -35,6 +36,7 @@ from .mutants import (
     LATE_UNDO_MUTANTS,
     QUEUE_MUTANTS,
     RECOVERY_MUTANTS,
+    RESTORE_MUTANTS,
     TRANSACTION_MUTANTS,
     TURN_MUTANTS,
 )
@@ -66,6 +68,7 @@ def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
             play_turns,
             play_blocked_loop,
             play_recovery,
+            play_restores,
         ]
     if mutant in TURN_MUTANTS:
         return [play_turns]
@@ -73,6 +76,8 @@ def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
         return [play_blocked_loop]
     if mutant in RECOVERY_MUTANTS:
         return [play_recovery]
+    if mutant in RESTORE_MUTANTS:
+        return [play_restores]
     if mutant in QUEUE_MUTANTS:
         return [play_hot_lock]
     if mutant in LATE_UNDO_MUTANTS:

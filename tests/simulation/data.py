@@ -105,6 +105,7 @@ class Commands:
     def do_del(self, *keys: bytes) -> Reply:
         found = [key for key in keys if self.server.get(key) is not None]
         for key in found:
+            self.server.note_delete(self.peer, key, self.sent_ns)
             self.server.store(self.peer, key, None)
         return len(found)
 
@@ -175,6 +176,8 @@ class Commands:
         rest = dict(self._value(key, dict))
         if rest.pop(field, None) is None:
             return 0
+        if not rest:
+            self.server.note_delete(self.peer, key, self.sent_ns)
         self._change(key, rest or None)
         return 1
 

@@ -2,6 +2,7 @@
 
 -   Two leases of different holders are never valid at the same time.
 -   While a lease is valid, a quorum of the nodes has its token (unless a node has lost its data).
+-   While a lease is valid, no command deletes a confirmed copy of its token.
 -   No client deletes or overwrites the key of another one.
 -   After a release has begun, no command is sent that writes its token.
 -   Calls end in time, and send a bounded number of commands.
@@ -74,6 +75,7 @@ class Play(Simulation):
             server = Server(self.world, 20_000 + number, rate, native)
             server.grants_own = mutant == "own-key"
             server.on_write = self.on_write
+            server.on_delete = self.on_delete
             self.calm(server)
         self.begun_ns = self.world.now
         self.world.on_event = self.look
@@ -106,6 +108,13 @@ class Play(Simulation):
             self.late[token] = (
                 f"{token!r} was released at {released}, and a write of it was sent at {sent_ns}"
             )
+
+    def on_delete(self, peer: Socket, value: Any) -> None:
+        if self.forgets:  # a write within the restart grace is acknowledged, but is undone on purpose
+            return
+        for lease in self.leases:
+            if lease.value == value and lease.held:
+                raise Violation(f"{lease} is valid, and a confirmed copy of its token is deleted")
 
     def got(self, lease: Lease | None) -> None:
         """Record that a client has acquired the lock."""

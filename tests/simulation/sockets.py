@@ -34,6 +34,8 @@ class Socket:
         self._resets_on_close = False
         self._stalled: deque[Callable[[], object]] | None = None  # the messages that a stall holds back
         self.is_lost = False
+        self.bytes_down = 0  # sent by the server
+        self._reads = [(0, 0)]  # the total bytes that the client had read, and when; until it gave up
         world.sockets[self.fd] = self
 
     # ---- called by the library ----
@@ -101,6 +103,8 @@ class Socket:
             data = self._inbox.popleft()
             if len(data) > size:
                 self._inbox.appendleft(data[size:])
+            if not self.given_up_ns:
+                self._reads.append((self._reads[-1][0] + min(len(data), size), self.world.now))
             return data[:size]
         if self._error:
             raise ConnectionResetError(self._error, "Connection reset by peer")
@@ -152,6 +156,7 @@ class Socket:
         assert server is not None
         if not data or self.closed_ns:
             return
+        self.bytes_down += len(data)
         self._last_down = max(self._last_down, world.now + server.down_ns() + world.distances_ns[self.port])
 
         def come() -> None:
@@ -160,6 +165,10 @@ class Socket:
                 self._stir()
 
         world.at(self._last_down, lambda: self._through(come))
+
+    def was_read_before(self, offset: int, when_ns: int) -> bool:
+        """Whether the client had read the reply that begins at this offset before that time."""
+        return any(total > offset and read_ns < when_ns for total, read_ns in self._reads)
 
     def reset_by_server(self) -> None:
         """Reset the connection at once, before data that is still on its way to the client."""

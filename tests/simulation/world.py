@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from heapq import heappop, heappush
 from random import Random
@@ -15,7 +15,7 @@ from .data import NEVER_MS, Commands, Failure, Reply, packed
 if TYPE_CHECKING:
     from .sockets import Socket
 
-__all__ = ["MS", "Server", "Violation", "World"]
+__all__ = ["MS", "Server", "Violation", "World", "tokens_in"]
 
 MS: Final = 1_000_000
 _LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
@@ -25,6 +25,11 @@ _RECEIPT: Final = b"redisson_unlock_latch:"  # such a key belongs to one release
 
 def _push(*parts: Reply) -> bytes:
     return b">" + packed(list(parts), True)[1:]
+
+
+def tokens_in(value: Any) -> Container[bytes]:
+    """The tokens in the value of a lock's key: the string, or the fields of the hash."""
+    return value.keys() if isinstance(value, dict) else [value]
 
 
 class Violation(AssertionError):
@@ -106,6 +111,8 @@ class Server:
         pushes: whether its messages and notifications arrive.
         on_command: called with each connection and command; returns the error that refuses it, if any.
         on_create: called with each connection that creates a key, before it gets its reply.
+        on_delete: called with the connection and the value whenever a client deletes a confirmed copy, that
+            is, a value whose write was acknowledged to its writer before the delete was sent.
         on_publish: called with each subscriber, the message, and a function that sends it.
         forgot_ns: when it last lost its data.
         pops: how many blocking pops have ended at a door that was "opened", and at one that was "shut".
@@ -128,6 +135,8 @@ class Server:
         self.on_command: Callable[[Socket, list[bytes]], Failure | None] = lambda peer, words: None
         self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
+        self.on_delete: Callable[[Socket, Any], object] = lambda peer, value: None
+        self._writers: dict[bytes, tuple[Socket, int]] = {}  # by key, with the offset of the reply
         self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back
@@ -234,12 +243,24 @@ class Server:
     def store(self, peer: Socket | None, key: bytes, value: Any, end_ms: int = NEVER_MS) -> None:
         """Set or delete a key."""
         if value is not None:
-            if peer is not None and self.get(key) is None:
+            old = self.get(key)
+            if peer is not None and old is None:
                 self.on_create(peer)
+            if peer is None:
+                self._writers.pop(key, None)
+            elif tokens_in(old) != tokens_in(value):
+                self._writers[key] = peer, peer.bytes_down
             self.keys[key] = value, end_ms
         elif self.keys.pop(key, None) is None:
             return
         self._tell(key, peer)
+
+    def note_delete(self, peer: Socket | None, key: bytes, sent_ns: int) -> None:
+        """Call `on_delete` if the key that is about to be deleted is a confirmed copy."""
+        if peer is not None and key in self._writers:
+            writer, offset = self._writers[key]
+            if writer.was_read_before(offset, sent_ns):
+                self.on_delete(peer, self.get(key))
 
     def _tell(self, key: bytes, writer: Socket | None) -> None:
         for peer in self._readers.pop(key, ()):

@@ -48,7 +48,7 @@ def hold(actors, urls, style):
 
 @each_way
 @pytest.mark.parametrize("style", ["extend", "re-entry", "manager"])
-def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, style):
+def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, style, clock):
     extend, release = hold(actors, urls_of(servers), style)
     for server in servers:
         eventually(lambda: keys_on(servers) == [1, 1, 1])
@@ -56,6 +56,7 @@ def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, s
             pass
         server.kill()
         server.start(empty=True)
+        clock(1)
         assert extend()
     release()
     eventually(lambda: keys_on(servers) == [0, 0, 0])
@@ -63,10 +64,13 @@ def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, s
 
 @each_way
 @pytest.mark.parametrize("style", ["extend", "re-entry", "manager"])
-def test_extension_restores_the_key_on_a_server_slower_than_the_quorum(actors, servers, proxies, style):
+def test_extension_restores_the_key_on_a_server_slower_than_the_quorum(
+    actors, servers, proxies, style, clock
+):
     extend, release = hold(actors, urls_of(proxies), style)
     eventually(lambda: raw(servers[2], "DEL", "name"))
     proxies[2].delay(up=0.03)
+    clock(1)
     assert extend()
     eventually(lambda: keys_on(servers) == [1, 1, 1])
     release()

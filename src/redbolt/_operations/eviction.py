@@ -1,0 +1,86 @@
+"""Forced unlocks. On several servers, they also delete the keys that the holder restores in the meantime."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._engine.outcomes import unavailable_error
+from redbolt._holders.callers import Caller, lease_of
+from redbolt._operations import leases
+from redbolt._operations.lock_object import RedisLock
+from redbolt._redis.commands import HOLDER_QUERIES, REENTRANT_UNDO, RELEASE, TYPE
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED, REFUSED, YES
+from redbolt._redis.timeouts import longest_ns
+from redbolt.errors import quoted
+
+__all__ = ["confirm_eviction", "force_unlock"]
+
+_MAX_CHECKS: Final = 10
+_DELETES: Final = {"string": RELEASE, "hash": REENTRANT_UNDO}
+
+
+def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
+    """Release the lock, whoever holds it. Returns whether it was held."""
+    spec = lock._lock_spec
+    lease = lease_of(lock, caller)
+    tokens = _tokens((yield from _read(engine, spec))) if spec.quorum < len(engine.nodes) else []
+
+    votes = engine.votes()
+    command, args = lock._lock_layout.force_unlock()
+    yield Request(votes, command, lock._server_key, args, spec.quorum, spec.node_timeout_ns)
+    if votes.verdict not in (GRANTED, REFUSED):
+        raise unavailable_error(engine, votes, spec, "cannot free")
+
+    if lease is not None:
+        lease.end()
+        leases.forget(lock, lease)
+    for token, _ in Counter(filter(None, tokens)).most_common(1):
+        yield from confirm_eviction(engine, spec, token)
+    return votes.verdict == GRANTED
+
+
+def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[None]:
+    """Delete a token until no server that answers has it. The keys of the next holder stay.
+
+    Raises:
+        NodesUnavailable, SetupError: the servers that do not answer could be a quorum.
+        LockError: the holder keeps restoring the token.
+    """
+    has_waited = False
+    for _ in range(_MAX_CHECKS):
+        votes = yield from _read(engine, spec)
+        unknown = len(engine.nodes) - votes.yes
+        if token in _tokens(votes):
+            delete = _DELETES[spec.redis_type]
+            yield Request(engine.votes(), delete, spec.key, (token,), votes.yes, spec.node_timeout_ns)
+            has_waited = False
+        elif unknown >= spec.quorum:
+            raise unavailable_error(engine, votes, spec, "cannot free")
+        elif unknown and not has_waited:
+            # A restore that is still in flight could form a quorum with the servers that do not answer.
+            yield Sleep(now_ns() + longest_ns(spec.node_timeout_ns))
+            has_waited = True
+        else:
+            return
+
+    message = f"cannot free {quoted(spec.key)}: its holder keeps restoring the key. Stop the holder's process"
+    raise spec.errors.LockError(message, spec.key)
+
+
+def _read(engine: Sender, spec: LockSpec) -> Operation[Votes]:
+    """Read the token on every server. The query is pipelined after TYPE, which always succeeds."""
+    query = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
+    votes = engine.votes(pack_command(query), 1)
+    votes.awaits_all = True
+    yield Request(votes, TYPE, spec.key, (), len(engine.nodes) - spec.quorum + 1, spec.node_timeout_ns)
+    return votes
+
+
+def _tokens(votes: Votes) -> list[bytes]:
+    answers = zip(votes.outcomes(), votes.replies(), strict=True)
+    return [replies[0] for (vote, _), replies in answers if vote == YES and isinstance(replies[0], bytes)]

@@ -1,0 +1,52 @@
+"""Decides which extensions look for lost keys; `redbolt._operations.restore` then restores them."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._engine.registry import on_close
+from redbolt._redis.timeouts import longest_ns
+from redbolt.lease import Lease
+
+__all__ = ["can_await_all", "claim_lease_restore", "claim_restore"]
+
+_INTERVAL_NS: Final = 1_000_000_000
+
+
+@lru_cache(maxsize=4096)
+def _next_restore_ns(key: bytes, token: bytes) -> list[int]:
+    """A cell with the earliest time of a token's next restore. `Locker` has no lease to store it in."""
+    return [0]
+
+
+def claim_restore(key: bytes, token: bytes) -> bool:
+    """Return True at most once a second for each token."""
+    now = now_ns()
+    cell = _next_restore_ns(key, token)
+    if now < cell[0]:
+        return False
+    cell[0] = now + _INTERVAL_NS
+    return True
+
+
+def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
+    """Whether a lease's next extension should ask every server for the token, and restore it."""
+    if spec.quorum == len(engine.nodes):
+        return False
+    available = ~engine.unavailable() & ((1 << len(engine.nodes)) - 1)
+    if available.bit_count() <= spec.quorum:  # the extension succeeds only if all of these have the token
+        return False
+
+    was_just_written = now_ns() < lease.acquired_ns + _INTERVAL_NS and not available & ~lease.maybe_written
+    return not was_just_written and claim_restore(lease.key, lease.value)
+
+
+def can_await_all(spec: LockSpec, validity_ns: int) -> bool:
+    """Whether a request may wait for all servers: one server's timeout must not use up the validity."""
+    return longest_ns(spec.node_timeout_ns) <= validity_ns // 2
+
+
+on_close(_next_restore_ns.cache_clear)
