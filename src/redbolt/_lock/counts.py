@@ -21,6 +21,7 @@ from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
 from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
+from redbolt._waiting.turns import LONG_TURN_NS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 
@@ -129,7 +130,10 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
     if free == count:  # no permits were available, so there may be waiters; the hold time is unknown
         *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
-        count_turns(semaphore, 1, max(ended_ns, now_ns() - STREAK_NS // STREAK_TURNS))
+        now = now_ns()
+        if ended_ns and (now - ended_ns) * STREAK_TURNS > LONG_TURN_NS:  # a whole streak would take too long
+            semaphore._wait_queue.yield_turn(0)
+        count_turns(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_TURNS))
     return free
 
 
