@@ -220,7 +220,7 @@ def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
     return Plan(args.passes or base.passes, args.seconds or base.seconds, args.cycles or base.limit)
 
 
-def worker_tables(args: argparse.Namespace, setup: Setup) -> list[workers.Workers]:
+def worker_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Scenario]:
     """Return the tables of worker processes, which have a plan of their own."""
     setup = replace(setup, plan=plan(args, QUICK_WORKERS if args.quick else FULL_WORKERS))
     return workers.tables(
@@ -332,7 +332,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         progress.end()
 
         notes = [] if args.asyncio is None else [aio.NOTE]
-        notes += dict.fromkeys(each.note for each in scenarios if isinstance(each, (Table, workers.Workers)))
+        notes += dict.fromkeys(each.note for each in scenarios if hasattr(each, "note"))
         publish(top, results, args.json, *notes, targets=args.targets)
         if stopped:
             return 130

@@ -17,11 +17,14 @@ servers: list[str] = []
 
 
 def pay(request: HttpRequest, order: int) -> JsonResponse:
-    with redbolt.Lock(servers[0], f"lock:order:{order}"):
-        if order in charged:
-            return JsonResponse({"error": "this order is paid"}, status=409)
-        charged.append(order)
-        return JsonResponse({"paid": order})
+    try:
+        with redbolt.Lock(servers[0], f"lock:order:{order}", blocking_timeout=2):
+            if order in charged:
+                return JsonResponse({"error": "this order is paid"}, status=409)
+            charged.append(order)
+            return JsonResponse({"paid": order})
+    except redbolt.LockTimeout:
+        return JsonResponse({"error": "this order is being processed"}, status=409)
 
 
 urlpatterns = [path("orders/<int:order>/pay", pay)]

@@ -97,6 +97,9 @@ class Shop:
     def hot_lock(self) -> redbolt.Lock:
         return redbolt.Lock(self.client, HOT, node_timeout=TIMEOUT)
 
+    def hot_reentrant_lock(self) -> redbolt.ReentrantLock:
+        return redbolt.ReentrantLock(self.client, HOT, node_timeout=TIMEOUT)
+
     def hot_python_redis_lock(self) -> Any:
         import redis_lock
 
@@ -223,6 +226,13 @@ _ROWS = [
         CLIENT, "RateLimiter, new name", lambda shop: shop.new(redbolt.RateLimiter, "5/s").acquire(), _SCRIPT
     ),
     Row(CLIENT, "hot Lock", _with(Shop.hot_lock), _LOCK, rivals_lock=Shop.hot_lock),
+    Row(
+        CLIENT,
+        "hot ReentrantLock",
+        _with(Shop.hot_reentrant_lock),
+        _LOCK,
+        rivals_lock=Shop.hot_reentrant_lock,
+    ),
     Row(
         CLIENT,
         "hot transaction",

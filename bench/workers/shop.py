@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -19,7 +20,19 @@ import redis
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
 
-__all__ = ["LUA", "LUA_WITH_ID", "OURS", "PEER", "REDIS_PY", "REDLOCK_PY", "RESERVE", "TAKE", "Sale", "Shop"]
+__all__ = [
+    "LUA",
+    "LUA_WITH_ID",
+    "OURS",
+    "PEER",
+    "REDIS_PY",
+    "REDLOCK_PY",
+    "RESERVE",
+    "TAKE",
+    "Hold",
+    "Sale",
+    "Shop",
+]
 
 TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
 OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
@@ -27,6 +40,7 @@ REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock
 LUA_WITH_ID = "Lua script with an order id"
 REDLOCK_PY = "redlock-py"
 LEASE = 30  # seconds, for the peers: redbolt's default
+BETWEEN_REQUESTS = 0.002  # seconds
 SCRIPT_WITH_ID = """
 local before = redis.call('get', KEYS[2])
 if before then return tonumber(before) end
@@ -44,6 +58,14 @@ class Sale(NamedTuple):
     pid: int
     left: int
     at: float
+
+
+class Hold(NamedTuple):
+    """When a buyer asked for the lock, entered the block and left it, by the monotonic clock."""
+
+    asked: float
+    entered: float
+    left: float
 
 
 @contextmanager
@@ -89,14 +111,36 @@ class Shop:
             client.delete(*keys)
 
     @cached_property
+    def clients(self) -> list[Any]:
+        """A redis-py client for each server."""
+        return [redis.Redis.from_url(url) for url in self.urls]
+
+    @cached_property
+    def locks(self) -> dict[str, Callable[[], Any]]:
+        """For each row that uses a plain ``with`` block, a function that creates its lock."""
+        import redlock  # imported late: other benchmarks load redlock-ng, whose module has the same name
+
+        clients = self.clients
+        client = clients[0]
+        name = f"{self.stock}:lock"
+        locks: dict[str, Callable[[], Any]] = {
+            "Lock": partial(redbolt.Lock, client, name, **self.options),
+            "ReentrantLock": partial(redbolt.ReentrantLock, client, f"{name}:reentrant", **self.options),
+            "RedLock": partial(redbolt.RedLock, clients, f"{name}:quorum", **self.options),
+            REDIS_PY: partial(client.lock, name, LEASE),
+            REDLOCK_PY: partial(_redlock_py, redlock.Redlock(clients), f"{name}:redlock-py"),
+        }
+        if self.packages:
+            sys.path.append(self.packages)
+            locks[PEER] = partial(importlib.import_module("redis_lock").Lock, client, name, expire=LEASE)
+        return locks
+
+    @cached_property
     def sellers(self) -> dict[str, Callable[[], int]]:
         """For each row, a function that sells one piece and returns how many are left."""
-        import redlock  # here: other benchmarks load redlock-ng, whose module has the same name
-
-        clients = [redis.Redis.from_url(url) for url in self.urls]
-        client: Any = clients[0]
-        stock, name, sell = self.stock, f"{self.stock}:lock", partial(deduct, self.stock)
-        lock = partial(redbolt.Lock, client, name, **self.options)
+        client = self.clients[0]
+        stock, sell = self.stock, partial(deduct, self.stock)
+        lock = self.locks["Lock"]
         goods, item = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
         ids = map(f"{os.getpid()}-{{}}".format, count())
         script_with_id = client.register_script(SCRIPT_WITH_ID)
@@ -115,16 +159,6 @@ class Shop:
             with new_lock():
                 return sell(client)
 
-        locks: dict[str, Callable[[], Any]] = {
-            "Lock": lock,
-            "ReentrantLock": partial(redbolt.ReentrantLock, client, f"{name}:reentrant", **self.options),
-            "RedLock": partial(redbolt.RedLock, clients, f"{name}:quorum", **self.options),
-            REDIS_PY: partial(client.lock, name, LEASE),
-            REDLOCK_PY: partial(_redlock_py, redlock.Redlock(clients), f"{name}:redlock-py"),
-        }
-        if self.packages:
-            sys.path.append(self.packages)
-            locks[PEER] = partial(importlib.import_module("redis_lock").Lock, client, name, expire=LEASE)
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
@@ -132,7 +166,7 @@ class Shop:
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),
-            **{row: partial(under, new_lock) for row, new_lock in locks.items()},
+            **{row: partial(under, new_lock) for row, new_lock in self.locks.items()},
         }
 
     def sell(self, row: str, until: float) -> list[tuple[int, int, float]]:
@@ -142,6 +176,23 @@ class Shop:
         while sales[-1][2] < until:
             sales.append((pid, sell(), time.monotonic()))
         return sales
+
+    def hold_in_threads(self, row: str, threads: int, seconds: float, until: float) -> list[Hold]:
+        """Let each thread hold a row's lock for ``seconds`` at a time, until ``until`` and at least once."""
+        new_lock = self.locks[row]
+
+        def buy(_: int) -> list[Hold]:
+            holds: list[Hold] = []
+            while (asked := time.monotonic()) < until or not holds:
+                with new_lock():
+                    entered = time.monotonic()
+                    time.sleep(seconds)
+                    holds.append(Hold(asked, entered, time.monotonic()))
+                time.sleep(BETWEEN_REQUESTS)
+            return holds
+
+        with ThreadPoolExecutor(threads) as pool:
+            return [hold for holds in pool.map(buy, range(threads)) for hold in holds]
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
         body = b"%d %d" % (os.getpid(), self.sellers[unquote(environ["QUERY_STRING"])]())

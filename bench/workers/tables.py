@@ -23,6 +23,7 @@ from bench.harness.names import is_selected
 from bench.harness.runner import summary
 from bench.usage.sales import STOCK, audit
 from bench.workers.pools import Sell, gunicorn, processes
+from bench.workers.saturated import LOADS, Saturated
 from bench.workers.shop import LUA, LUA_WITH_ID, OURS, PEER, REDIS_PY, RESERVE, TAKE, Sale, Shop
 
 __all__ = ["Workers", "curves", "tables"]
@@ -189,20 +190,24 @@ class Workers(Scenario):
         yield at_least(LEAST_SHARE, "the largest share", row["share"])
 
 
-def tables(setup: Setup, short: bool, plotted: bool = False, can_delay: bool = False) -> list[Workers]:
+def tables(
+    setup: Setup, short: bool, plotted: bool = False, can_delay: bool = False
+) -> list[Workers | Saturated]:
     """Return the tables that have selected rows. Installs python-redis-lock, or notes why it is left out."""
     names = (*OVER_PEER, TAKE) if short else OURS
     ours = [name for name in names if name != "RedLock" or len(setup.urls) > 1]
     counts = PLOTTED if plotted else (MANY,) if short else (FEW, MANY)
     near = {count: Workers(setup, count, ours) for count in counts}
     near[MANY].few = near.get(FEW)
-    chosen = [*near.values()]
+    chosen: list[Workers | Saturated] = [*near.values()]
     if not short and can_delay:
         chosen.append(Workers(setup, DISTANT, ours, DELAY))
     if not short and find_spec("gunicorn"):
         chosen.append(Workers(setup, MANY, ours, http=True))
     elif not short:
         near[MANY].leave_out("gunicorn", "it is not installed")
+    if not short and can_delay:
+        chosen += [Saturated(setup, load) for load in LOADS]
     if not (chosen := [table for table in chosen if table.names]):
         return []
     try:

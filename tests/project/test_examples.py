@@ -24,6 +24,10 @@ SHOWS = {
         *(f"{form} .* 50 carts sold, 10 tables and 2 chairs left: exact"
           for form in ("threads, transaction", "threads, update", "asyncio, update")),
     ],
+    "sql_stock.py": [
+        "database alone: 20 of 20", "transaction inside the lock: 20 of 20", "until the commit: 20 of 20",
+        "lock inside the transaction: .* oversold",
+    ],
     "web_shop.py": [
         "1 over the limit", "buyers own 47 chairs", "chairs left: 0",
         "SQLite: 50 chairs added, 3 broken, 48 sold, 1 returned, 0 left",

@@ -32,6 +32,7 @@ LAYERS = [
     "_operations",
     "_transaction",
     "_lock",
+    "_until_commit",
     "_stock",
     "_jobs",
     "_idempotent",

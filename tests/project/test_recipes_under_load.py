@@ -196,7 +196,9 @@ def test_each_user_gets_the_limit_from_all_workers_together(recipe, valkey, tmp_
 
 
 @pytest.mark.parametrize(
-    ("statement", "setup"), [("body = ", ""), ('return JsonResponse({"paid"', DJANGO)], ids=["wsgi", "django"]
+    ("statement", "setup"),
+    [('status, body = "200', ""), ('return JsonResponse({"paid"', DJANGO)],
+    ids=["wsgi", "django"],
 )
 def test_gunicorn_with_a_scheduler(recipe, valkey, tmp_path, statement, setup):
     (tmp_path / "shop.py").write_text(recipe(statement) + setup)
@@ -325,11 +327,3 @@ def test_fastapi_recipe_holds_the_lock_while_a_dependency_commits(recipe, valkey
 
     asyncio.run(pay_all("http://127.0.0.1", httpx.ASGITransport(app)))
     assert len(sold) == 20
-
-
-@pytest.mark.gate
-def test_database_stock_example_sells_exactly_its_stock(valkey, forced_engine, capsys, caplog):
-    (example,) = blocks("docs/stock-in-a-database.md")
-    load(example.code.replace("redis://localhost:6379", valkey.url))
-    assert capsys.readouterr().out == "sold: 20\n"
-    assert caplog.messages == []

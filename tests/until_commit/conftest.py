@@ -11,3 +11,13 @@ def database(request):
     server.end_sessions()
     server.admin("DROP TABLE IF EXISTS items, orders")
     return server
+
+
+@pytest.fixture
+def shop(api, forced_engine, valkey, tmp_path):
+    from tests.until_commit.sessions import Shop  # the tests on Windows have no SQLAlchemy
+
+    made = Shop(api, valkey, tmp_path / "shop")
+    with made.runner:
+        yield made
+        made.run(made.session.close())

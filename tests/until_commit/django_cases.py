@@ -2,6 +2,7 @@
 
 import gc
 import os
+import pickle
 import threading
 import unittest
 from contextlib import suppress
@@ -10,7 +11,7 @@ from unittest.mock import patch
 import django
 import pytest
 from django.conf import settings
-from django.db import InterfaceError, OperationalError, connection, connections, transaction
+from django.db import DatabaseError, InterfaceError, OperationalError, connection, connections, transaction
 from django.db.transaction import TransactionManagementError, atomic
 from django.test import TestCase
 
@@ -97,12 +98,15 @@ class InAtomic:
         assert not is_locked()
 
     def test_lost_lease_rolls_back(self):
-        with pytest.raises(redbolt.LockLost, match="before the commit"), atomic():
+        with pytest.raises(redbolt.LockLost, match="before the commit") as caught, atomic():
             buy(timeout=100)
             buy("other", timeout=1000)
             transaction.on_commit(self.fail)
             clock.set_offset_ns(101 * 10**9)
         assert (orders(), is_locked("other")) == (0, False)
+        assert isinstance(caught.value, DatabaseError)
+        copy = pickle.loads(pickle.dumps(caught.value))
+        assert (type(copy), copy.lock_name, str(copy)) == (redbolt.LockLost, "item", str(caught.value))
         eventually(lambda: not is_locked())
 
     def test_plain_block_warns_and_names_the_function(self):
@@ -152,11 +156,54 @@ class InProduction(InAtomic, unittest.TestCase):
             assert (orders(), is_locked()) == (0, False)
 
     def test_interrupted_commit_leaves_the_lock_to_expire(self):
-        with patch.object(connections["default"], "_commit", side_effect=KeyboardInterrupt):
-            with pytest.raises(KeyboardInterrupt), atomic():
-                lease = buy()
-        assert lease._abandoned
+        for error in KeyboardInterrupt, TimeoutError:
+            with patch.object(connections["default"], "_commit", side_effect=error):
+                with self.assertLogs("redbolt") as logs, pytest.raises(error), atomic():
+                    lease = buy()
+            assert lease._abandoned
+            assert "left to expire" in logs.output[0]
+            assert raw(URL, "DEL", "item") == 1
+
+    def test_commit_that_loses_its_connection_leaves_the_lock_to_expire(self):
+        def time_out():
+            connection.connection.close()
+            raise OperationalError("timed out")
+
+        with patch.object(connections["default"], "_commit", time_out):
+            with self.assertLogs("redbolt"), pytest.raises(OperationalError), atomic():
+                buy()
         assert raw(URL, "DEL", "item") == 1
+
+    @unittest.skipIf(connection.vendor == "sqlite", "SQLite has no network connection to lose")
+    def test_connection_lost_before_the_commit_releases(self):
+        with self.assertNoLogs("redbolt"), pytest.raises(django.db.Error), atomic():
+            buy()
+            connection.connection.close()
+        assert not is_locked()
+
+    def test_second_open_database_warns_once_unless_using_is_given(self):
+        with atomic("other"), atomic():
+            with self.assertNoLogs("redbolt"):
+                hold_until_commit(redbolt.Lock(URL, "item"), using="default")
+            with self.assertLogs("redbolt") as logs:
+                buy()
+                buy()
+        (message,) = logs.output
+        assert all(word in message for word in ("'default'", "'other'", "using="))
+
+    def test_error_outside_a_transaction_names_the_open_database(self):
+        with atomic("other"), pytest.raises(TransactionManagementError, match=r"'default'.*'other'.*using="):
+            buy()
+
+    def test_call_inside_the_callers_own_block_raises_at_once(self):
+        with redbolt.Lock(URL, "item"), atomic(), pytest.raises(redbolt.LockError, match="wait for itself"):
+            buy()
+
+    def test_plain_lock_works_without_djangos_private_attribute(self):
+        with patch.dict(vars(connections)):
+            del connections._connections
+            with redbolt.Lock(URL, "item") as lock:
+                assert lock.held
 
     def test_forbidden_commit_or_rollback_in_atomic_keeps_the_lock(self):
         with atomic():

@@ -23,3 +23,10 @@ def test_lock_ends_with_the_transaction_on_sqlite(forced_engine, valkey, tmp_pat
 @pytest.mark.gate
 def test_lock_ends_with_the_transaction_on_a_server(valkey, database):
     check_cases(valkey, database.url)
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_cacheops_still_invalidates_after_a_lost_lease(valkey, tmp_path):
+    command = [sys.executable, "-m", "tests.until_commit.cached_shop", valkey.url, tmp_path / "shop"]
+    assert subprocess.check_output(command, text=True, timeout=120) == "20\n"

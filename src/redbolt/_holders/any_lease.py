@@ -56,6 +56,8 @@ class AnyLease(Protocol):
     """A `redbolt.Lease` or a `redbolt._sessions.claims.Claim`. In this package, "lease" stands for both.
 
     Attributes:
+        key: the lock's name on the servers.
+        acquired_ns: when it was acquired.
         owner: the number of the thread or task that holds it.
         count: how often it was acquired and not released.
         blocks: how many of these holds belong to open ``with`` blocks.
@@ -63,6 +65,8 @@ class AnyLease(Protocol):
         _caller, _holder_key: where it is stored; see `redbolt._holders.callers.store_lease`.
     """
 
+    key: bytes
+    acquired_ns: int
     owner: int
     count: int
     blocks: int

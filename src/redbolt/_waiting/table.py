@@ -15,7 +15,7 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["MAX_STREAKS", "STREAK_NS", "STREAK_TURNS", "QueueKey", "Table", "table_for"]
+__all__ = ["MAX_STREAKS", "STREAK_NS", "STREAK_TURNS", "QueueKey", "Table", "all_leases", "table_for"]
 
 QueueKey: TypeAlias = tuple[bytes, Engine]
 """The key of a queue in a table: the lock's key and its engine."""
@@ -102,6 +102,13 @@ def table_for(servers: Servers, command: Command) -> Table:
     with _lock:
         table = _tables.setdefault((addresses_of(servers), command.index), Table(servers, command))
     return table
+
+
+def all_leases() -> list[Lease]:
+    """Return the latest lease of each exclusive lock, on all servers."""
+    tables = [table for known in _tables.valuerefs() if (table := known()) is not None]
+    leases = [listed() for table in tables for listed in table.leases.copy().values()]
+    return [lease for lease in leases if lease is not None]
 
 
 def _after_fork() -> None:

@@ -204,3 +204,23 @@ def test_with_sentinels_and_a_failover(rivals, monkeypatch):
         eventually(lambda: raw(replica, "ZCARD", TICKETS) == 3, 10)
         group.fail_over()
         serve_in_any_order(line)
+
+
+@pytest.mark.parametrize("lock_type", ["ReentrantLock", "FencedLock", "WriteLock"])
+def test_only_a_plain_reentrant_lock_takes_the_fast_path_and_all_reenter(rivals, monkeypatch, lock_type):
+    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
+    rivals.lock_type = lock_type
+    holder, other = rivals.holder(), rivals.waiter()
+    holder.release()
+    other.holds()
+    holder.acquire()
+    rivals.listed(2)
+    assert (holder.lock._wait_queue.ticket_cache is not None) == (lock_type == "ReentrantLock")
+
+    other.release()
+    holder.holds().acquire().holds()
+    other.acquire()
+    rivals.listed(2)
+    assert b"2" in rivals.ask("HVALS", "name")
+    holder.release()
+    rivals.serve(holder, other)

@@ -1,0 +1,134 @@
+"""The tables of ``python -m bench workers`` in which threaded workers want more than one lock can serve."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import chain, pairwise
+from operator import methodcaller
+from statistics import median
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
+from bench.harness.delay import delayed
+from bench.harness.names import is_selected
+from bench.harness.runner import summary
+from bench.workers.pools import start
+from bench.workers.shop import PEER, REDIS_PY, Hold, Shop
+
+__all__ = ["LOADS", "Saturated"]
+
+OURS = "Lock", "ReentrantLock"
+WARM_UP = 0.7  # seconds of contention before each slice
+NOTE = """\
+Each thread sleeps while it holds the lock, and asks again 2 ms after its release. In a perfect queue, a buyer
+waits for one sale of every other thread. No two holds may overlap."""
+
+
+class Load(NamedTuple):
+    """The number of buyers, and the hold time and added round-trip time in seconds."""
+
+    processes: int
+    threads: int
+    hold: float
+    delay: float = 0.0005
+
+
+LOADS = {
+    Load(4, 4, 0.002): (2.2, 1.4, REDIS_PY),
+    Load(4, 4, 0.02): (1.3, 0.93, PEER),
+}
+"""The targets of each load: the p99 wait relative to a perfect queue, and the sales relative to a peer."""
+SPEEDS = {REDIS_PY: "speed_redis_py", PEER: "speed_peer"}
+
+
+class Measured(NamedTuple):
+    """The figures of one slice. ``tail`` is the p99 wait divided by the wait in a perfect queue."""
+
+    sales: float
+    wait_p99_ms: float
+    tail: float
+
+
+def measured(holds: Sequence[Hold], buyers: int, begin: float, end: float) -> Measured:
+    """Return the figures from ``begin`` to ``end``. Raise RuntimeError if two holds overlap."""
+    ordered = sorted(holds, key=lambda hold: hold.entered)
+    if any(later.entered < earlier.left for earlier, later in pairwise(ordered)):
+        raise RuntimeError("two buyers held the lock at once")
+
+    rate = sum(begin <= hold.entered < end for hold in holds) / (end - begin)
+    # With very short slices, no buyer may have arrived after the warm-up.
+    counted = [hold for hold in holds if hold.asked >= begin] or holds
+    waits = sorted(hold.entered - hold.asked for hold in counted)
+    p99 = waits[len(waits) * 99 // 100]
+    return Measured(rate, p99 * 1000, p99 * rate / (buyers - 1))
+
+
+class Saturated(Scenario):
+    """One load on one lock, for redbolt and its peers."""
+
+    note = NOTE
+    fastest = "free"
+
+    def __init__(self, setup: Setup, load: Load) -> None:
+        buyers = f"{load.processes} x {load.threads} threads"
+        super().__init__(setup, f"{buyers}, {load.hold * 1000:g} ms holds, +{load.delay * 1000:g} ms RTT")
+        self.load = load
+        self.passes: dict[str, list[Measured]] = {}
+        self.names = [name for name in OURS if is_selected(setup.rows, self.title, name)]
+        self.names += [REDIS_PY] if self.names else []
+        self._shop = Shop(setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.forced else {})
+
+    def add_peer(self, packages: str) -> None:
+        """Add the row of python-redis-lock, which is installed in this folder."""
+        self._shop.packages = packages
+        self.names.append(PEER)
+
+    @property
+    def steps(self) -> int:
+        return len(self.names) * self.plan.passes
+
+    def run(self, step: Callable[[], None]) -> Result:
+        processes, threads, hold, delay = self.load
+        failed: dict[str, Result] = {}
+        with ExitStack() as stack:
+            urls = delayed(stack, delay, [str(urlsplit(self._shop.urls[0]).port)])
+            ask = start(stack, [replace(self._shop, urls=urls)] * processes)
+            for number in range(self.plan.passes):
+                for name in self.names[:: -1 if number % 2 else 1]:
+                    begin = time.monotonic() + WARM_UP
+                    end = begin + 2 * self.plan.seconds  # long holds need more time for a percentile
+                    try:
+                        replies = ask(methodcaller("hold_in_threads", name, threads, hold, end), end)
+                        figures = measured([*chain(*replies)], processes * threads, begin, end)
+                        self.passes.setdefault(name, []).append(figures)
+                    except RuntimeError as error:
+                        failed[name] = {
+                            "row": name,
+                            "missing": f"failed: {error}",
+                            "targets": [],
+                            "wrong": True,
+                        }
+                    step()
+        rows = [failed.get(name) or self.figures(name) for name in self.names]
+        return {"title": self.title, "rows": rows + self.missing}
+
+    def figures(self, name: str) -> Result:
+        """Return the result of one row, with its targets."""
+        mine = self.passes[name]
+        row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
+        for peer, key in SPEEDS.items():
+            pairs = zip(mine, self.passes.get(peer, ()), strict=False)
+            if speeds := [one.sales / theirs.sales for one, theirs in pairs if theirs.sales]:
+                row[key] = summary(speeds)
+        has_targets = name in OURS and "native" in self.setup.engines
+        return row | {"targets": [*self._targets(row)] if has_targets else []}
+
+    def _targets(self, row: Result) -> Iterator[Result]:
+        tail, speed, peer = LOADS[self.load]
+        yield at_most(tail, "a perfect queue's wait", row["tail"])
+        if SPEEDS[peer] in row:
+            yield at_least(speed, peer, row[SPEEDS[peer]]["median"])

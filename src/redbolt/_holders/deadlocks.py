@@ -1,0 +1,96 @@
+"""Warns when a caller that holds one lock has waited 30 seconds, without a limit, for another.
+
+Two callers that take two locks in opposite order wait forever, because both leases are renewed. No process
+can see the whole cycle, so the warning only says that this may be the cause.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from typing import Final
+
+from redbolt._base import process
+from redbolt._base.clock import NEVER
+from redbolt._base.long_waits import STUCK_NS
+from redbolt._holders.any_lease import AnyLease
+from redbolt._holders.callers import Caller
+from redbolt._holders.requests import all_transaction_leases, current_request
+from redbolt._waiting.table import all_leases
+from redbolt.errors import quoted
+
+__all__ = ["DeadlockCheck", "lease_sources", "multi_lock_began_ns"]
+
+lease_sources: Final[list[Callable[[], Iterable[AnyLease]]]] = [all_leases]
+"""One function per backend that lists this process's leases, without semaphore permits."""
+multi_lock_began_ns: Final = ContextVar("redbolt_multi_lock_began_ns", default=NEVER)
+"""When the current ``MultiLock`` acquire began. It sorts its locks, so they cannot deadlock one another."""
+
+_log = logging.getLogger("redbolt")
+
+
+class _Snapshot:
+    """The leases of this process, by holder. A waiter acquires nothing else, so all waits that began before
+    a snapshot can share it.
+    """
+
+    def __init__(self) -> None:
+        self.number = process.number()
+        self.reported: set[bytes] = set()  # many waiters for one lock cause one warning
+        self._leases: defaultdict[object, list[weakref.ref[AnyLease]]] = defaultdict(list)
+        for source in lease_sources:
+            for lease in source():
+                self._leases[lease.owner].append(weakref.ref(lease))
+        for request, lease in all_transaction_leases():
+            self._leases[request].append(weakref.ref(lease))
+
+    def leases_of(self, caller: Caller) -> Iterator[AnyLease]:
+        """Yield the leases of the running caller and of its database transaction."""
+        for lease in *self._listed(caller.owner), *caller.reentrant.copy().values():
+            if lease.owner == caller.owner and caller.is_inside(lease):
+                yield lease
+        yield from self._listed(current_request(caller.owner))
+
+    def _listed(self, holder: object) -> list[AnyLease]:
+        return [lease for known in self._leases.get(holder, ()) if (lease := known()) is not None]
+
+
+class DeadlockCheck:
+    """The check for one unlimited wait for the lock ``key``, which began at ``started_ns``."""
+
+    __slots__ = ("_caller", "_due_ns", "_key", "_number")
+
+    _snapshot: _Snapshot | None = None
+
+    def __init__(self, key: bytes, caller: Caller, started_ns: int) -> None:
+        self._key = key
+        self._caller = caller
+        self._due_ns = started_ns + STUCK_NS
+        self._number = process.number()
+
+    def poll(self, now: int) -> int:
+        """Run the check if it is due. Return the time at which the waiter should call again."""
+        if now >= self._due_ns:
+            self._due_ns = NEVER
+            self._warn_if_holding()
+        return self._due_ns
+
+    def _warn_if_holding(self) -> None:
+        snapshot = DeadlockCheck._snapshot
+        if snapshot is None or snapshot.number < self._number:
+            snapshot = DeadlockCheck._snapshot = _Snapshot()
+
+        for lease in snapshot.leases_of(self._caller):
+            is_other = lease.key != self._key and lease.acquired_ns < multi_lock_began_ns.get()
+            if is_other and lease.held and self._key not in snapshot.reported:
+                snapshot.reported.add(self._key)
+                _log.warning(
+                    "still waiting for lock %s after 30 s, while holding lock %s. This caller may be"
+                    " deadlocked with one that takes them in the opposite order: acquire both with a"
+                    " MultiLock, or set blocking_timeout",
+                    quoted(self._key),
+                    quoted(lease.key),
+                )

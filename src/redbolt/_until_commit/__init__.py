@@ -1,0 +1,1 @@
+"""The internals of ``hold_until_commit`` for Django and SQLAlchemy."""

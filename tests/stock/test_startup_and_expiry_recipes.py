@@ -1,0 +1,67 @@
+"""The recipes of docs/running-a-stock.md for loading counts and closing orders, under contention."""
+
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+
+import redbolt
+from tests.support.clients import eventually
+from tests.support.docs import block_with
+
+pytestmark = pytest.mark.usefixtures("forced_engine")
+
+
+def recipe(text, valkey):
+    names = {}
+    exec(block_with("docs/running-a-stock.md", text).replace("redis://localhost:6379", valkey.url), names)
+    return names
+
+
+def test_workers_that_start_during_a_sale_load_the_count_once(valkey):
+    names = recipe("def load", valkey)
+    stock = redbolt.Stock(valkey.url)
+
+    def start_and_sell(number):
+        names["load"]({"lamp": 20})
+        with suppress(redbolt.OutOfStock):
+            return (stock.take if number % 2 else stock.reserve)({"lamp": 1}, id=f"order-{number}")
+
+    with names["client"], ThreadPoolExecutor(8) as workers:
+        with pytest.raises(redbolt.OutOfStock):
+            stock.take({"lamp": 1})
+        assert not names["is_loaded"]("lamp")
+        assert sum(map(bool, workers.map(start_and_sell, range(60)))) == 20
+        assert (names["is_loaded"]("lamp"), stock.available("lamp")) == (True, 0)
+
+
+def test_only_expired_orders_are_closed_while_payments_arrive(valkey):
+    names = recipe("def close_expired", valkey)
+    stock = names["stock"]
+    stock.add({"chair": 50})
+    racing = [f"order-{number}" for number in range(30)]
+    for order in "open", "abandoned", "paid", *racing:
+        stock.reserve({"chair": 1}, id=order, ttl="1h")
+    stock.confirm("paid")
+    stock.extend("abandoned", 0.001)
+
+    def pay_at_the_deadline(order):
+        stock.extend(order, 0.002)
+        with suppress(redbolt.OrderEnded):
+            stock.confirm(order)
+            return order
+
+    with closing(sqlite3.connect(":memory:")) as database, ThreadPoolExecutor(4) as webhooks:
+        database.execute("CREATE TABLE orders (id TEXT, state TEXT DEFAULT 'unpaid')")
+        orders = "open", "abandoned", "paid", "not reserved yet", *racing
+        database.executemany("INSERT INTO orders (id) VALUES (?)", zip(orders))
+        payments = webhooks.map(pay_at_the_deadline, racing)
+        names["close_expired"](database)
+        expired = {"abandoned", *racing} - set(payments)
+
+        eventually(lambda: stock.order("abandoned").state == "expired")
+        names["close_expired"](database)
+        assert {
+            order for (order,) in database.execute("SELECT id FROM orders WHERE state = 'closed'")
+        } == expired

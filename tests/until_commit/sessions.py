@@ -1,0 +1,67 @@
+"""A shop with a SQLAlchemy session, for tests that cover Session and AsyncSession alike."""
+
+import asyncio
+import inspect
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
+
+import redbolt
+import redbolt.asyncio.sqlalchemy
+from tests.support.clients import raw
+
+only_threads = pytest.mark.parametrize("api", ["threads"], indirect=True)
+only_tasks = pytest.mark.parametrize("api", ["tasks"], indirect=True)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id = mapped_column(sa.Integer, primary_key=True)
+
+
+class Shop:
+    """A session of either kind. Each awaited call runs in a task of its own."""
+
+    def __init__(self, api, valkey, path):
+        self.url, self.runner = valkey.url, asyncio.Runner()
+        self.engine = sa.create_engine(f"sqlite:///{path}", poolclass=sa.NullPool)
+        Base.metadata.create_all(self.engine)
+        self.api = redbolt if api == "threads" else redbolt.asyncio
+        if api == "threads":
+            self.session = self.sync_session = Session(self.engine)
+        else:
+            self.session = AsyncSession(
+                create_async_engine(f"sqlite+aiosqlite:///{path}", poolclass=sa.NullPool)
+            )
+            self.sync_session = self.session.sync_session
+
+    def run(self, result):
+        async def wait():
+            return await result
+
+        return self.runner.run(wait()) if inspect.isawaitable(result) else result
+
+    def hold(self, lock=None, **options):
+        lock = lock or self.api.Lock(self.url, "item", **options)
+        return self.run(self.api.sqlalchemy.hold_until_commit(lock, self.session))
+
+    def buy(self, lock=None, **options):
+        lease = self.hold(lock, **options)
+        self.session.add(Order())
+        return lease
+
+    def commit(self):
+        self.run(self.session.commit())
+
+    def is_locked(self):
+        return bool(raw(self.url, "EXISTS", "item"))
+
+    def orders(self):
+        with self.engine.connect() as connection:
+            return connection.scalar(sa.text("SELECT count(*) FROM orders"))

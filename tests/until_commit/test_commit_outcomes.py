@@ -1,0 +1,140 @@
+"""After a failed or cancelled commit, the lock is released only if the outcome is known."""
+
+import asyncio
+import sqlite3
+from unittest.mock import patch
+
+import anyio
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+import redbolt
+from redbolt._until_commit.commits import await_result
+from redbolt.sqlalchemy import hold_until_commit
+from tests.support.clients import eventually, raw
+from tests.support.proxy import FaultProxy
+from tests.until_commit.sessions import only_tasks
+from tests.until_commit.settings import sqlalchemy_url
+
+
+class SoftTimeLimitExceededError(Exception):
+    """Like Celery's, which a signal handler raises wherever the task is."""
+
+
+def driver(shop, method, effect):
+    return patch.object(shop.sync_session.bind.dialect, method, side_effect=effect)
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError, SoftTimeLimitExceededError, TimeoutError])
+def test_interrupted_commit_leaves_the_lock_to_expire(shop, error, caplog):
+    lease = shop.buy()
+    with driver(shop, "do_commit", error), pytest.raises(error):
+        shop.commit()
+    shop.run(shop.session.close())
+    assert shop.is_locked()
+    assert lease._abandoned
+    assert "lock 'item' is left to expire" in caplog.text
+
+
+def test_driver_timeout_that_is_not_a_disconnect_leaves_the_lock_to_expire(shop):
+    shop.buy()
+    timeout = sqlite3.OperationalError("timed out")
+    with driver(shop, "do_commit", timeout), driver(shop, "do_rollback", timeout):
+        with pytest.raises(sa.exc.OperationalError):
+            shop.commit()
+    assert shop.is_locked()
+
+
+def test_rejected_commit_releases(shop, caplog):
+    shop.hold()
+    for statement in (
+        "PRAGMA foreign_keys = ON",
+        "CREATE TABLE lines (id int REFERENCES orders DEFERRABLE INITIALLY DEFERRED)",
+        "INSERT INTO lines VALUES (7)",
+    ):
+        shop.run(shop.session.execute(sa.text(statement)))
+    with pytest.raises(sa.exc.IntegrityError):
+        shop.commit()
+    assert not shop.is_locked()
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("cause", ["listener", "invalidated"])
+def test_failure_before_the_commit_is_sent_releases(shop, cause):
+    shop.hold()
+    if cause == "listener":
+        sa.event.listen(shop.sync_session.bind, "commit", lambda _: 1 / 0)
+    connection = shop.run(shop.session.connection())
+    if cause == "invalidated":
+        shop.run(connection.invalidate())
+    with pytest.raises((ZeroDivisionError, sa.exc.PendingRollbackError)):
+        shop.commit()
+    assert not shop.is_locked()
+
+
+def test_failure_after_the_commit_releases(shop):
+    shop.buy()
+    sa.event.listen(shop.sync_session, "after_commit", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        shop.commit()
+    assert (shop.orders(), shop.is_locked()) == (1, False)
+
+
+@only_tasks
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_cancelled_commit_gets_two_seconds_to_finish(shop, clock, library, hangs):
+    lease = shop.buy()
+    do_commit = shop.sync_session.bind.dialect.do_commit
+    cancels = []
+
+    def slow_commit(connection):
+        cancels.pop()()
+        for _ in range(5):  # the cancellation arrives
+            await_result(asyncio.sleep(0))
+        if hangs:
+            clock(2)
+            await_result(asyncio.Event().wait())
+        assert shop.is_locked()
+        do_commit(connection)
+
+    async def request():
+        with anyio.CancelScope() as scope:
+            cancels.append(scope.cancel if library == "anyio" else asyncio.current_task().cancel)
+            with pytest.raises(asyncio.CancelledError):
+                await shop.session.commit()
+
+    with driver(shop, "do_commit", slow_commit):
+        shop.run(request())
+    assert (shop.orders(), lease.held) == (not hangs, hangs)
+    eventually(lambda: shop.is_locked() == hangs)
+
+
+@only_tasks
+def test_session_listeners_run_in_the_task_that_commits(shop):
+    tasks = []
+    sa.event.listen(shop.sync_session, "after_commit", lambda _: tasks.append(asyncio.current_task()))
+
+    async def request():
+        await shop.session.commit()
+        assert tasks == [asyncio.current_task()]
+
+    shop.buy()
+    shop.run(request())
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.gate
+def test_read_timeout_during_the_commit_keeps_the_lock(valkey, mariadb):
+    with FaultProxy(("127.0.0.1", mariadb.port)) as proxy:
+        url = sqlalchemy_url(mariadb.url_of(port=proxy.port))
+        engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args={"read_timeout": 2})
+        with Session(engine) as session:
+            hold_until_commit(redbolt.Lock(valkey.url, "item"), session)
+            session.scalar(sa.text("SELECT 1"))
+            proxy.hold()
+            with pytest.raises(sa.exc.OperationalError):
+                session.commit()
+    assert raw(valkey, "EXISTS", "item")

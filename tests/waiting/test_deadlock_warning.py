@@ -1,0 +1,86 @@
+"""The warning for a caller that holds one lock and waits long for another."""
+
+import pytest
+
+from redbolt._base.clock import NEVER
+from redbolt._holders.deadlocks import DeadlockCheck
+from tests.support.actors import each_way
+from tests.support.clients import eventually, urls_of
+from tests.support.databases import postgresql  # noqa: F401
+from tests.waiting.test_long_waits import LEASE, LOCKS, module_of
+
+pytestmark = [each_way, pytest.mark.usefixtures("forced_engine")]
+
+
+@pytest.fixture
+def warnings_of_wait(actors, clock, monkeypatch, caplog):
+    """Let callers wait for a lock, in order, for over 30 s. Return the warnings about an opposite order."""
+    due = {}
+    poll = DeadlockCheck.poll
+
+    def record(self, now):
+        due[self] = poll(self, now)
+        return due[self]
+
+    def run(blocker, wanted, *callers):
+        holder = actors.new()
+        assert holder.do(blocker.acquire)
+        waits = []
+        for caller in callers:
+            waits.append(caller.start(wanted.acquire))
+            eventually(lambda: len(due) == len(waits))
+        clock(30)
+        eventually(lambda: set(due.values()) == {NEVER})
+
+        holder.do(blocker.release)
+        for caller, wait in zip(callers, waits, strict=True):
+            assert wait.result(20)
+            caller.do(wanted.release)
+        return [message for message in caplog.messages if "opposite order" in message]
+
+    monkeypatch.setattr(DeadlockCheck, "poll", record)
+    return run
+
+
+@pytest.fixture
+def account(actors, valkeys):
+    return module_of(actors).Lock(valkeys[0].url, "other account", **LEASE)
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_a_holder_behind_other_waiters_is_warned(actors, valkeys, account, warnings_of_wait, kind):
+    held = LOCKS[kind](module_of(actors), urls_of(valkeys))
+    caller = actors.new()
+    assert caller.do(held.acquire)
+    messages = warnings_of_wait(account, account, actors.new(), caller)
+    caller.do(held.release)
+
+    assert len(messages) == (kind != "Semaphore")  # a permit usually just limits concurrency
+    assert all("'other account'" in text and "'item'" in text and "may" in text for text in messages)
+
+
+@pytest.mark.parametrize("kind", ["RedLock", "FairLock", "write", "Semaphore", "MultiLock"])
+def test_a_wait_for_any_type_of_lock_is_covered(actors, valkeys, account, warnings_of_wait, kind):
+    wanted = LOCKS[kind](module_of(actors), urls_of(valkeys))
+    caller = actors.new()
+    assert caller.do(account.acquire)
+    assert len(warnings_of_wait(wanted, wanted, caller)) == 1
+    caller.do(account.release)
+
+
+def test_the_members_of_a_multi_lock_cause_no_warning(actors, valkeys, warnings_of_wait):
+    last = module_of(actors).Lock(valkeys[0].url, "z", **LEASE)
+    both = LOCKS["MultiLock"](module_of(actors), urls_of(valkeys))
+    assert warnings_of_wait(last, both, actors.new()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.gate
+@pytest.mark.parametrize("engine_kind", ["pure"])
+def test_sql_locks_are_covered(actors, postgresql, warnings_of_wait):  # noqa: F811
+    held, wanted = (module_of(actors, ".sql").Lock(postgresql.url, name, timeout=3000) for name in "ab")
+    caller = actors.new()
+    assert caller.do(held.acquire)
+    assert len(warnings_of_wait(wanted, wanted, caller)) == 1
+    caller.do(held.release)
