@@ -18,11 +18,13 @@ _CONTENDED_TURN_NS: Final = 16_000_000
 _ROUND_TRIPS_PER_TURN: Final = 14
 
 
-def turn_limit_ns(is_contended: bool, round_trip_ns: int) -> int:
+def turn_limit_ns(is_contended: bool, handoffs: int, round_trip_ns: int) -> int:
     """Return the age at which a turn allows no more hand-offs. The limit grows with the round-trip time,
     because passing the lock to another process takes more round trips than a hand-off.
     """
-    return max(_CONTENDED_TURN_NS if is_contended else LONG_TURN_NS, _ROUND_TRIPS_PER_TURN * round_trip_ns)
+    # The first hand-off gets twice the time, because it saves as much per sale as all later ones together.
+    contended_ns = _CONTENDED_TURN_NS if handoffs else 2 * _CONTENDED_TURN_NS
+    return max(contended_ns if is_contended else LONG_TURN_NS, _ROUND_TRIPS_PER_TURN * round_trip_ns)
 
 
 def updated_round_trip_ns(estimate_ns: int, sample_ns: int) -> int:

@@ -39,7 +39,7 @@ def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
     holder = queued_holder(rivals, max_handoffs=max_handoffs)
     other = rivals.waiter()
     colleague = colleague_of(rivals, holder)
-    clock(0.02)
+    clock(0.04)
     rivals.serve(holder, *((other, colleague) if max_handoffs == 16 else (colleague, other)))
 
 
@@ -49,7 +49,7 @@ def test_a_long_transaction_ends_the_turn(rivals, clock, monkeypatch):
     holder.do(lambda: holder.got.result().__setitem__("{name}stock", 1))
     other = rivals.waiter()
     colleague = colleague_of(rivals, holder)
-    clock(0.02)
+    clock(0.04)
     holder.commit()
     rivals.serve(other, colleague)
 
@@ -61,7 +61,7 @@ def test_the_turn_is_longer_on_a_distant_server(rivals, clock):
     ticket.round_trip_ns = 10_000 * MS
     other = rivals.waiter()
     colleague = colleague_of(rivals, holder)
-    clock(0.02)
+    clock(0.04)
     rivals.serve(holder, colleague, other)
 
 
