@@ -51,11 +51,12 @@ FULL_WORKERS, QUICK_WORKERS = Plan(passes=3, seconds=1.0), Plan(passes=1, second
 EMBEDDED = 5
 OPEN_FILES = 4096
 OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
-"""Without a command, any other option asks for the detailed tables."""
+"""Without a command, these options run the overview; any other option selects the detailed tables."""
 COMMANDS = """\
 commands:
   overview      the main comparisons, in under two minutes (the default). Accepts --nodes and
-                --engine; if named, also --json, --rows and --seconds (scales all slices; default: 4)
+                --engine; when given explicitly, also --json, --rows and --seconds
+                (scales all measurement slices; default: 4)
   tables        detailed tables for single locks (the default if any other option is given)
   usage         a new lock object and name per call, and rate limiters; half a minute.
                 --passes and --seconds scale its passes and slices
@@ -90,7 +91,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--rows",
         type=pattern,
         metavar="REGEX",
-        help='run only the redbolt rows whose "table: row" matches, and their peers; '
+        help='run only the redbolt rows whose "table: row" matches, and the rows they are compared with; '
         "with overview, only the sections whose name in the progress messages matches",
     )
     add("--quick", action="store_true", help="run the tables in about one minute instead of seven")
@@ -130,7 +131,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="measure TLS, Sentinel, cluster and added round-trip time; about two minutes",
     )
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
-    add("--nodes", nargs="+", metavar="URL", help="standalone primaries; one-node rows use the first")
+    add("--nodes", nargs="+", metavar="URL", help="standalone primaries; single-server rows use the first")
     add("--unix", action="store_true", help="connect to the embedded servers over Unix sockets")
     add(
         "--pin",
@@ -138,12 +139,17 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="CPU pinning: servers on separate cores (apart), all on one core (together), none (free), "
         "or chosen per scenario (best); default: best, with embedded servers",
     )
-    add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
+    add(
+        "--passes",
+        type=int,
+        metavar="N",
+        help=f"runs of each row; default: {FULL.passes}; quick: {QUICK.passes}",
+    )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"slice length; default: {FULL.seconds}; quick: {QUICK.seconds}",
+        help=f"length of one measurement slice; default: {FULL.seconds}; quick: {QUICK.seconds}",
     )
     add(
         "--cycles",
@@ -155,14 +161,14 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--json",
         type=json_file,
         metavar="FILE",
-        help="write all figures; - for stdout, the table then goes to stderr",
+        help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
     add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
     add(
         "--plot",
         metavar="FILE.svg",
         type=Path,
-        help="plot the latency distribution, or with workers, sales and fairness",
+        help="plot the latency distribution; the workers command plots sales and fairness instead",
     )
     args = parser.parse_args(argv)
     given = {name for name, value in vars(args).items() if value != parser.get_default(name)}
@@ -177,15 +183,15 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     if args.tables and any(others):
         parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --sql, --ways, --asyncio")
     if args.plot and args.tables == "sales":
-        parser.error(f"{args.tables} has no --plot")
+        parser.error(f"{args.tables} does not support --plot")
     if args.plot and args.tables == "usage" and args.rows:
-        parser.error("the plot of usage has fixed rows: leave out --rows")
+        parser.error("usage --plot always shows the same rows: omit --rows")
     if args.cycles and args.tables == "workers":
-        parser.error("workers sell for a time: give --seconds instead of --cycles")
+        parser.error("the workers benchmark runs for a fixed time: use --seconds instead of --cycles")
     if args.unix and args.nodes:
-        parser.error("--unix is for the embedded servers; give --nodes unix:// URLs")
+        parser.error("--unix applies only to embedded servers; with --nodes, use unix:// URLs")
     if args.types + args.zookeeper + args.sql + args.ways + (args.asyncio is not None) > 1:
-        parser.error("--types, --zookeeper, --sql, --ways and --asyncio are different runs")
+        parser.error("--types, --zookeeper, --sql, --ways and --asyncio are mutually exclusive")
     if any(value is not None and value <= 0 for value in (args.passes, args.seconds, args.cycles)):
         parser.error("--passes, --seconds and --cycles must be above 0")
     if args.plot and (why := unfit(args.plot)):
@@ -194,7 +200,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def pattern(text: str) -> re.Pattern[str]:
-    """Compile the argument of ``--rows``. A row's name also matches as it is, with its parentheses."""
+    """Compile the ``--rows`` pattern. It also matches literally, because row names contain parentheses."""
     try:
         return re.compile(f"{text}|{re.escape(text)}", re.IGNORECASE)
     except re.error as error:
@@ -221,7 +227,7 @@ def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
 
 
 def worker_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Scenario]:
-    """Return the tables of worker processes, which have a plan of their own."""
+    """Return the worker-process tables, which have their own default pass count and slice length."""
     setup = replace(setup, plan=plan(args, QUICK_WORKERS if args.quick else FULL_WORKERS))
     return workers.tables(
         setup, args.quick, plotted=bool(args.tables and args.plot), can_delay=not (args.nodes or args.unix)
@@ -237,7 +243,7 @@ def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
 
 
 def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
-    """Yield the default scenarios of acquiring and releasing, as far as these nodes allow them."""
+    """Yield the default acquire/release scenarios that can run on these servers."""
     yield OneNode(setup)
     if len(setup.urls) > 1:
         yield ManyNodes(setup)
@@ -249,7 +255,7 @@ def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
 def choose(
     args: argparse.Namespace, setup: Setup, nodes: LocalNodes | None, stack: ExitStack
 ) -> Iterator[Scenario]:
-    """Yield the scenarios that these nodes allow; the stack closes them."""
+    """Yield the selected scenarios that can run on these servers. ``stack`` closes them."""
 
     def closed(scenario: Scenario) -> Scenario:
         return stack.enter_context(closing(scenario))
@@ -326,7 +332,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
             progress.begin(scenario.title)
             try:
                 results.append(scenario.outcome(progress.step))
-            except KeyboardInterrupt:  # the report shows what is finished
+            except KeyboardInterrupt:  # still report the finished scenarios
                 stopped = True
                 break
         progress.end()
@@ -356,7 +362,7 @@ def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
     try:
         scale = (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS
         return command.run(args.nodes or (), scale, args.rows, args.json, argv)
-    except (redis.RedisError, RuntimeError) as error:  # a server has refused or failed, or a worker says so
+    except (redis.RedisError, RuntimeError) as error:  # a server or a worker reported an error
         raise environments.Unavailable(" ".join(str(error).split())) from error
 
 

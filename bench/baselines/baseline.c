@@ -21,7 +21,7 @@
 enum {
     MAX_NODES = 16,
     TOKEN = 32,              /* hex digits of 128 random bits */
-    RANDOM = 256,            /* the maximum of one getentropy call */
+    RANDOM = 256,            /* the most bytes that one getentropy call returns */
     REPLIES = 32,
     MAX_UNANSWERED = 128,    /* a node with more replies pending is skipped until it answers */
     ANSWER_WITHIN_MS = 2000,
@@ -35,7 +35,7 @@ struct command {
 
 struct node {
     int32_t fd;
-    int32_t taking_part;     /* in the current cycle */
+    int32_t taking_part;     /* whether the node takes part in the current cycle */
     int32_t unanswered;
     int32_t reply_at;        /* offset of the next byte in the expected replies */
     struct command release;
@@ -44,8 +44,8 @@ struct node {
 struct baseline {
     int32_t count;
     int32_t quorum;
-    int32_t acquired;        /* end of the replies to an acquire */
-    int32_t released;        /* end of the replies to the release after it */
+    int32_t acquired;        /* offset in `replies` where the acquire replies end */
+    int32_t released;        /* offset in `replies` where the release replies end */
     char replies[REPLIES];   /* the replies of a node in a cycle; `?` matches any byte */
     struct command acquire;
     struct node nodes[MAX_NODES];
@@ -63,7 +63,7 @@ static int64_t now_ns(void)
 
 static int fail(struct baseline *b, int node, const char *what, int error)
 {
-    snprintf(b->error, sizeof b->error, "node %d: %s%s%s", node, what, error ? ": " : "",
+    snprintf(b->error, sizeof b->error, "server %d: %s%s%s", node, what, error ? ": " : "",
              error ? strerror(error) : "");
     return -1;
 }
@@ -100,7 +100,7 @@ static int take(struct baseline *b, int i, int flags)
         return fail(b, i, "closed the connection", 0);
     for (ssize_t j = 0; j < got; j++) {
         if (n->unanswered == 0)
-            return fail(b, i, "a reply that nobody asked for", 0);
+            return fail(b, i, "unsolicited reply", 0);
         char expected = b->replies[n->reply_at];
         if (bytes[j] != expected && expected != '?') {
             char what[80];
@@ -142,7 +142,7 @@ static int quorum(struct baseline *b, struct pollfd *polled)
     for (int votes = 0; votes < b->quorum;) {
         int ready = poll(polled, (nfds_t)b->count, ANSWER_WITHIN_MS);
         if (ready == 0)
-            return fail(b, 0, "no quorum has answered", 0);
+            return fail(b, 0, "timed out waiting for a quorum", 0);
         if (ready < 0 && errno != EINTR)
             return fail(b, 0, "poll", errno);
         for (int i = 0; ready > 0 && i < b->count; i++) {

@@ -1,4 +1,4 @@
-"""The C baselines as rows. Builds baseline.c, connects its sockets and packs its commands."""
+"""Benchmark rows for the C baselines. Builds baseline.c, connects its sockets and packs its commands."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ BUILD_DIR = SOURCE.parents[2] / "build" / "bench"
 FLAGS = ("-std=c11", "-D_GNU_SOURCE", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC")
 TOKEN = b"0" * 32
 CYCLES_PER_SECOND = 200_000
-"""More than one connection can reach; it sets the size of the buffer of durations."""
+"""An upper bound on the cycle rate of one connection, used to size the buffer of durations."""
 
 
 class Command(ctypes.Structure):
@@ -91,7 +91,7 @@ def build(build_dir: Path = BUILD_DIR, source: Path = SOURCE) -> Path:
         try:
             subprocess.run([*command, str(source), "-o", str(fresh)], check=True)
         except FileNotFoundError as error:
-            error.add_note("the baseline needs a C compiler: install cc, or name one in CC")
+            error.add_note("the baseline needs a C compiler: install cc, or set the CC environment variable")
             raise
         fresh.replace(library)
     return library
@@ -132,7 +132,7 @@ def connect(client: redis.Redis) -> socket.socket:
     """Open a blocking socket to the client's node, authenticated and with its database selected."""
     options = client.get_connection_kwargs()
     if options.get("ssl") or client.connection_pool.connection_class is redis.SSLConnection:
-        raise ValueError("the baseline speaks no TLS: give it redis:// or unix:// URLs")
+        raise ValueError("the baseline does not support TLS: use redis:// or unix:// URLs")
     if path := options.get("path"):
         sock = socket.socket(socket.AF_UNIX)
         sock.connect(path)
@@ -155,7 +155,7 @@ def connect(client: redis.Redis) -> socket.socket:
 
 
 def known_form(client: redis.Redis, command: Form, *args: bytes) -> Sequence[Part]:
-    """Return the first variant of a command that this node knows: the one that redbolt uses there."""
+    """Return the first command variant that the server supports, which is the variant that redbolt uses."""
     client.execute_command(*fill(command.variants[-1], *args))  # loads the script
     for form in command.variants:
         try:
@@ -163,11 +163,11 @@ def known_form(client: redis.Redis, command: Form, *args: bytes) -> Sequence[Par
         except redis.ResponseError:
             continue
         return form
-    raise RuntimeError(f"the node knows no form of the command {command.name!r}")
+    raise RuntimeError(f"the server supports no variant of the command {command.name!r}")
 
 
 class Baseline:
-    """Cycles of one lock on one node, or of one RedLock on several, in C."""
+    """Runs acquire/release cycles in C: a plain lock on one server, or a RedLock on several."""
 
     name = "C baseline"
     acquired = b"+OK\r\n"
@@ -196,7 +196,7 @@ class Baseline:
             self.released_by = self.released_by or release[0].decode()
 
     def cycle(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
-        """Return the commands that acquire, equal for all nodes, and the one that releases on this node."""
+        """Return the acquire commands, which are the same for all servers, and this server's release."""
         acquire = fill(ACQUIRE.variants[0], key, TOKEN, b"%d" % LEASE_MS)
         return [acquire], fill(known_form(client, RELEASE, key, TOKEN), key, TOKEN)
 
@@ -209,7 +209,7 @@ class Baseline:
         done = self._library.baseline_run(self._baseline, int(seconds * 1e9), room, address)
         elapsed_ns = perf_counter_ns() - start
         if done < 0:
-            raise RuntimeError(f"the baseline broke off: {self._baseline.error.decode(errors='replace')}")
+            raise RuntimeError(f"the baseline failed: {self._baseline.error.decode(errors='replace')}")
         return Slice(took_ns[:done], done / elapsed_ns * 1e9)
 
     def close(self) -> None:
@@ -218,7 +218,7 @@ class Baseline:
 
 
 class ReentrantBaseline(Baseline):
-    """Cycles of one reentrant lock, in C. It sends the same scripts and the same latch as redbolt."""
+    """Runs reentrant lock cycles in C, with the same scripts and the same unlock latch key as redbolt."""
 
     name = "C baseline, reentrant"
     acquired = b":?\r\n:1\r\n"

@@ -51,12 +51,12 @@ struct command {
 struct node {
     int32_t fd;
     int32_t unanswered;         /* pending replies */
-    int32_t expected;           /* the replies to the current request */
-    int32_t yes;                /* whether all of them so far are a yes */
-    int32_t line_length;        /* of the partly received reply */
+    int32_t expected;           /* number of replies to the current request */
+    int32_t yes;                /* whether all of those replies so far were positive */
+    int32_t line_length;        /* length of the partly received reply */
     char line[32];
     struct command drop;        /* deletes the key if it contains our token */
-    struct command pass_on;     /* the same, and on the first node the notification */
+    struct command pass_on;     /* like `drop`; on the first node it also notifies the waiter */
 };
 
 struct contender {
@@ -89,7 +89,7 @@ static void sleep_ns(int64_t ns)
 
 static int fail(struct contender *c, int node, const char *what, int error)
 {
-    snprintf(c->error, sizeof c->error, "contender %d, node %d: %s%s%s", c->number, node, what,
+    snprintf(c->error, sizeof c->error, "contender %d, server %d: %s%s%s", c->number, node, what,
              error ? ": " : "", error ? strerror(error) : "");
     return -1;
 }
@@ -163,7 +163,7 @@ static int take(struct contender *c, int i, int flags, int *yes, int *no)
         n->line[n->line_length] = 0;
         n->line_length = 0;
         if (n->unanswered-- == 0)
-            return fail(c, i, "a reply that nobody asked for", 0);
+            return fail(c, i, "unsolicited reply", 0);
         int answer = judge(c, i);
         if (answer < 0)
             return -1;
@@ -201,7 +201,7 @@ static int run_round(struct contender *c, enum round what)
         }
         int ready = poll(polled, (nfds_t)c->count, ANSWER_WITHIN_MS);
         if (ready == 0)
-            return fail(c, 0, "no quorum has answered", 0);
+            return fail(c, 0, "timed out waiting for a quorum", 0);
         if (ready < 0 && errno != EINTR)
             return fail(c, 0, "poll", errno);
         for (int i = 0; ready > 0 && i < c->count; i++)
@@ -231,11 +231,11 @@ static int await_word(struct contender *c)
         if (got < 0 && errno == EINTR)
             continue;
         if (got <= 0)
-            return fail(c, 0, "nobody told us", got < 0 ? errno : 0);
+            return fail(c, 0, "no notification received", got < 0 ? errno : 0);
         length += (int32_t)got;
     }
     if (memcmp(bytes, c->told.bytes, (size_t)length))
-        return fail(c, 0, "told something else", 0);
+        return fail(c, 0, "unexpected notification", 0);
     return 0;
 }
 
@@ -273,13 +273,13 @@ static int await_turn(struct contender *c, board b, int64_t turn)
     int64_t end = now_ns() + PATIENCE_NS;
     while (b[HELD] < turn - 1) {
         if (now_ns() > end)
-            return fail(c, 0, "the other contender is gone", 0);
+            return fail(c, 0, "timed out waiting for the other contender to acquire", 0);
         sleep_ns(1 * MILLISECONDS);
     }
     return 0;
 }
 
-/* Waits until the other contender certainly waits, and a random time more. */
+/* Waits until the other contender is blocked on the lock, then sleeps for a random extra time. */
 static int await_waiter(struct contender *c, board b, int64_t turn)
 {
     if (turn >= b[LAST])
@@ -287,7 +287,7 @@ static int await_waiter(struct contender *c, board b, int64_t turn)
     int64_t end = now_ns() + PATIENCE_NS;
     while (b[ASKED] != turn + 1 || now_ns() - b[ASKED_NS] < WAITS_NS || !asleep(b[WAITER])) {
         if (now_ns() > end)
-            return fail(c, 0, "the other contender does not come", 0);
+            return fail(c, 0, "timed out waiting for the other contender to request the lock", 0);
         sleep_ns(MILLISECONDS / 2);
     }
     if (now_ns() > b[UNTIL_NS])
@@ -304,7 +304,7 @@ static int64_t acquire(struct contender *c, board b, int64_t turn)
 {
     int granted = try_once(c);
     if (granted)
-        return granted < 0 ? -1 : fail(c, 0, "two held the lock at once", 0);
+        return granted < 0 ? -1 : fail(c, 0, "both contenders held the lock at once", 0);
     if (c->track.length && give(c, 0, c->told_by, &c->track) < 0)
         return -1;
     b[WAITER] = this_thread();
@@ -315,15 +315,15 @@ static int64_t acquire(struct contender *c, board b, int64_t turn)
     for (int tries = 0; (granted = try_once(c)) == 0; tries++) {
         c->retries++;
         if (tries == MAX_TRIES)
-            return fail(c, 0, "told, and never granted", 0);
+            return fail(c, 0, "could not acquire the lock after the notification", 0);
     }
     int64_t took_ns = now_ns() - b[RELEASED_NS];
     if (granted < 0)
         return -1;
     if (b[RELEASED] != turn - 1 || took_ns < 0)
-        return fail(c, 0, "two held the lock at once", 0);
+        return fail(c, 0, "both contenders held the lock at once", 0);
     if (b[RELEASED_NS] - b[ASKED_NS] < WAITS_NS)
-        return fail(c, 0, "it was released before we waited", 0);
+        return fail(c, 0, "the lock was released before this contender was waiting", 0);
     return took_ns;
 }
 
@@ -333,7 +333,7 @@ static int release(struct contender *c, board b, int64_t turn)
     b[RELEASED_NS] = now_ns();
     b[RELEASED] = turn;
     int released = run_round(c, how);
-    return released ? released : fail(c, 0, "the lock was not there any more", 0);
+    return released ? released : fail(c, 0, "the lock was lost before its release", 0);
 }
 
 /* handoff_baseline.py compares this size with that of its own structure. */

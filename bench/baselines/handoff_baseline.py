@@ -20,7 +20,7 @@ __all__ = ["SOURCE", "TOLD_BY", "Baseline"]
 
 SOURCE = Path(__file__).with_name("handoff.c")
 TOLD_BY = {"message": "pub/sub + SET", "list": "BLPOP + SET"}
-"""How the waiter is notified, and the title of the row."""
+"""Maps each notification method to the title of its row."""
 PATIENCE = 30
 """Seconds within which the notification must arrive."""
 WORD = b"1"
@@ -116,7 +116,7 @@ class Baseline:
         return int(self._contender.retries)
 
     def run(self, board: Board) -> array[int]:
-        """Take every second turn. Returns the durations of the hand-offs to this contender but the first."""
+        """Take every second turn. Return the latency of each hand-off to this contender, except the first."""
         took_ns = array("q", bytes(8 * (board.last + 1)))
         into, _ = took_ns.buffer_info()
         cells = (ctypes.c_int64 * CELLS).from_buffer(board.map)
@@ -125,7 +125,7 @@ class Baseline:
         finally:
             del cells
         if done < 0:
-            raise RuntimeError(f"the baseline broke off: {self._contender.error.decode(errors='replace')}")
+            raise RuntimeError(f"the baseline failed: {self._contender.error.decode(errors='replace')}")
         return took_ns[:done]
 
     def close(self) -> None:

@@ -35,25 +35,25 @@ PEERS: Mapping[str, str] = {
     "aioredlock": "aioredlock",
     "pottery": "pottery AIORedlock",
 }
-"""Peers of RedLock: the name of the library and its environment, and the title of its rows."""
+"""The libraries compared with RedLock. Maps each library (and environment) name to its row title."""
 
 TASKS = 100
 BOUNDS: Mapping[int, Mapping[str, float]] = {
     1: {"asyncio": 1.75, "uvloop": 1.5},
     5: {"asyncio": 1.5, "uvloop": 1.3},
 }
-"""By the number of nodes and the loop: the highest allowed ratio to the baseline."""
+"""The highest allowed ratio to the baseline, by server count and event loop."""
 FASTER = 3.0
 """The lowest allowed speed relative to the fastest peer on the same loop."""
 CROWDED = 1.5
-"""The lowest allowed ratio of cycles/s to those of threads."""
+"""The lowest allowed throughput of tasks, as a multiple of the throughput of threads."""
 
 WORK = 2000
-"""Deductions in all; with fewer, one sale more or less decides how even the contenders stood half-way."""
+"""The total number of deductions. With fewer, a single sale would skew the half-way fairness figure."""
 PASSES, QUICK_PASSES = 5, 1
 """Passes of the stock scenario."""
 LIMIT = 120.0
-"""Seconds that one run of the stock may take."""
+"""The timeout for one run of the stock scenario, in seconds."""
 
 NOTE = """\
 Asyncio rows: one task, unless the title says more; their name ends with the event loop. A peer is compared
@@ -67,9 +67,9 @@ class _Asyncio(Scenario):
     def __init__(self, setup: Setup, title: str) -> None:
         super().__init__(setup, title)
         self.native: dict[str, str] = {}
-        """The loop of each row of the native engine. These rows have targets."""
+        """Maps each native-engine row to its event loop. These rows have targets."""
         self.rivals: dict[str, str] = {}
-        """The loop of each row of a peer."""
+        """Maps each peer library's row to its event loop."""
         self.loops = LOOPS if find_spec("uvloop") else LOOPS[:1]
         if self.loops != LOOPS:
             self.leave_out("uvloop", "it is not installed")
@@ -163,7 +163,7 @@ class ManyTasks(_Asyncio):
         self.plan = type(setup.plan)(setup.plan.passes, 2 * setup.plan.seconds, setup.plan.limit)
         urls = setup.urls[:1]
         self.threads: dict[str, str] = {}
-        """By row of redbolt: the row of the same engine with threads."""
+        """Maps each redbolt asyncio row to the threaded row with the same engine."""
         for engine in setup.engines:
             title = Redbolt.title("Lock", engine)
             with_threads = f"{title}, {THREADS} threads on {THREADS} keys"

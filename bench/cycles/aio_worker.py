@@ -23,7 +23,7 @@ __all__ = ["crowd", "cycles", "main", "serve"]
 
 
 async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -> tuple[array[int], int, int]:
-    """`bench.harness.runner.cycles` as a task. Returns the durations, and when the task began and ended."""
+    """Run the loop of `bench.harness.runner.cycles` in a task. Return the durations, start and end time."""
     acquire, release, clock = lock.acquire, lock.release, perf_counter_ns
     took_ns = array("q")
     add = took_ns.append
@@ -78,7 +78,7 @@ def serve(runner: asyncio.Runner, locks: Sequence[Holder], asked: TextIO, answer
 
 def main() -> None:
     answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # what a library prints must not get into the answers
+    os.dup2(2, 1)  # redirect library output to stderr, so that it cannot corrupt the JSON replies
     begin = json.loads(sys.stdin.readline())
     with ExitStack() as stack:
         try:

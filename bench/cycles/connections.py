@@ -1,4 +1,4 @@
-"""Cycles by different ways to the server: TLS, Sentinel, a cluster, and a network with latency."""
+"""Lock cycles over different connection types: TLS, Sentinel, cluster, and a network with latency."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 __all__ = ["FarAway", "Ways"]
 
 SERVER = "redis-server"
-"""The Valkey of the wheel has no TLS, so all rows use this program."""
+"""The embedded Valkey has no TLS support, so all rows use this server executable."""
 LATENCY = 0.0005
 
 
 class Ways(Scenario):
-    """The same lock over TLS, by Sentinel and in a cluster, each beside a plain connection to the server."""
+    """Compares a lock over TLS with redis-py's, and via Sentinel or a cluster with a direct connection."""
 
     fastest = "together"
     beside = {  # noqa: RUF012
@@ -53,7 +53,7 @@ class Ways(Scenario):
         cluster = enter(LocalCluster(replicas=0, server=SERVER))
         self._add("redbolt by cluster://", cluster.url, "{b}")  # this slot is on the first member
         self._add("redbolt, plain, to the same member", cluster[0].url, "{b}")
-        self._stack.callback(redbolt.close)  # before the servers end
+        self._stack.callback(redbolt.close)  # runs before the servers stop
 
     def _add(self, title: str, url: str, prefix: str = "", **options: Any) -> None:
         self.rows.append(Python(title, redbolt.Lock(url, self.setup.key(), LEASE, prefix=prefix, **options)))
@@ -73,13 +73,13 @@ class Ways(Scenario):
         return row
 
     def close(self) -> None:
-        """Close all connections, and end the servers."""
+        """Close all connections, and stop the servers."""
         super().close()
         self._stack.close()
 
 
 class FarAway(Scenario):
-    """Locks on servers that are half a millisecond away. Five at once must not cost more than one."""
+    """Locks with 0.5 ms of added round-trip time. The delay must cost no more on five servers than on one."""
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"{LATENCY * 1000:g} ms of latency")
@@ -97,7 +97,7 @@ class FarAway(Scenario):
         row: Result = {"row": name, **figures(mine), "targets": []}
         if near is not None and near is not mine:
             added_us = row["p50_us"] - figures(near)["p50_us"]
-            latencies = added_us / 2 / (LATENCY * 1e6)  # an acquire and a release
+            latencies = added_us / 2 / (LATENCY * 1e6)  # a cycle has two requests: acquire and release
             row["notes"] = [f"{latencies:.2f} latencies more for each call"]
             row["targets"].append(at_most(1.5, "one latency", latencies))
         return row

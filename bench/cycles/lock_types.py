@@ -26,13 +26,13 @@ OF_REDISSON = {
     "PlainSemaphore": "semaphore",
     "CountDownLatch": "latch",
 }
-"""The types of redbolt, and what `tests/long/interop/redisson/src/Cycles.java` calls them."""
+"""Maps each redbolt lock type to its name in `tests/long/interop/redisson/src/Cycles.java`."""
 
-WARM_UP = 3.0  # seconds for each type; the cycles are compiled by then
+WARM_UP = 3.0  # seconds for each type; long enough for the JIT to compile the loop
 
 
 class _Redisson:
-    """A row of cycles in Java; all rows share one process, which runs on the cores of this one."""
+    """Runs Redisson lock cycles. All rows share one JVM, which is pinned to the cores of this process."""
 
     def __init__(self, java: PeerProcess, client: JavaRedisson, type: str, key: str) -> None:
         self.name = f"Redisson, {type}"
@@ -40,7 +40,7 @@ class _Redisson:
         self.run(WARM_UP, 0)
 
     def run(self, seconds: float, limit: int) -> Slice:
-        """Run cycles for ``seconds``. Java cannot be told a limit."""
+        """Run cycles for ``seconds``. The Java program does not support ``limit``."""
         if hasattr(os, "sched_getaffinity"):
             for thread in os.listdir(f"/proc/{self._java.pid}/task"):
                 try:
@@ -58,11 +58,11 @@ class _Redisson:
         return Slice(array("q", took_ns), len(took_ns) / sum(took_ns) * 1e9)
 
     def close(self) -> None:
-        """The process ends with the scenario."""
+        """Do nothing: the scenario stops the shared JVM."""
 
 
 class _Types(Scenario):
-    """Its first row for each engine is the one that the others are compared with."""
+    """Compares each lock type with the reference type, ``beside``, on the same engine."""
 
     beside = "Lock"
     most = 1.5
@@ -87,7 +87,7 @@ class _Types(Scenario):
 
 
 class LockTypes(_Types):
-    """Every type that has its data on one node."""
+    """Measures every single-server lock type."""
 
     fastest = "together"
 
@@ -121,12 +121,12 @@ class LockTypes(_Types):
 
     @property
     def versions(self) -> list[str]:
-        """That of Redisson, where it runs."""
+        """The Redisson version, if Redisson is running."""
         return [f"Redisson {self._java.version}"] if self._java else []
 
 
 class LockTypesOnNodes(_Types):
-    """The reentrant lock on a quorum of nodes, beside RedLock."""
+    """Compares ReentrantRedLock with RedLock."""
 
     beside = "RedLock"
 

@@ -42,13 +42,13 @@ Result = dict[str, Any]
 Wrap = Callable[[Callable[[], Row]], Row]
 THREADS = 8
 SPEEDS = {RedisPy.title: "speed_redis_py", RedlockPy.title: "speed_redlock_py"}
-"""The most common libraries, and the name in a result of the speed relative to them."""
+"""Maps the most common libraries to the result key that holds the speedup over them."""
 IDLE = "not measured: it did no cycle, or there was no pass in which all did"
 
 
 @dataclass
 class Setup:
-    """The nodes, engines and plan of a run. The targets for several nodes are for five."""
+    """The servers, engines and plan of a run. The multi-server targets assume five servers."""
 
     urls: list[str]
     engines: Sequence[str]
@@ -95,7 +95,7 @@ class Scenario:
     """Rows that are compared with each other. Rows that cannot run here are listed with the reason."""
 
     fastest = "apart"
-    """Whether the baseline is faster with the servers on other cores (apart) or on its own (together)."""
+    """The CPU pinning that makes the baseline fastest: separate cores ("apart") or one ("together")."""
     drawn = False
     """Whether the plot shows its durations."""
     released_by = ""
@@ -160,7 +160,7 @@ class Scenario:
         return [row.versions for row in self.rows if isinstance(row, Worker)]
 
     def outcome(self, step: Callable[[], None]) -> Result:
-        """Call `run`; if it fails, return a result that says so."""
+        """Call `run`, and turn an exception into a result that reports the failure."""
         try:
             return {"id": self.id, **self.run(step)}
         except Exception as error:
@@ -326,7 +326,7 @@ class OneStopped(Scenario):
 
 
 class ThreadsOnKeys(Scenario):
-    """Threads with a key each, on one node."""
+    """Several threads on one server, each with its own lock."""
 
     fastest = "free"
 

@@ -1,4 +1,4 @@
-"""Cycles of locks on PostgreSQL and MariaDB, whose commits wait for the disk."""
+"""Lock cycles on PostgreSQL and MariaDB, with fsync enabled."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BARE = "two bare statements"
 
 
 class Bare:
-    """The statements of a cycle on a cursor of the driver, without anything around them."""
+    """Runs the acquire and release statements directly on a driver cursor, without library overhead."""
 
     def __init__(self, connection: Any, statements: Any) -> None:
         self._cursor, self._take, self._release = connection.cursor(), statements.take[0], statements.release
@@ -61,7 +61,7 @@ class EachTime:
 
 
 class OnDatabase(Scenario):
-    """The same cycle by redbolt, by its statements alone, and by the advisory locks of peers."""
+    """Compares redbolt's SQL lock with its raw statements and with other libraries' advisory locks."""
 
     fastest = ""
 
@@ -104,7 +104,7 @@ class OnDatabase(Scenario):
         engine = sqlalchemy.create_engine(server.url.replace("://", f"+{driver}://"))
         self._stack.callback(engine.dispose)
         connection = self._stack.enter_context(engine.connect())
-        # Without a timeout, its `with` fails on MariaDB.
+        # Without a timeout, sqlalchemy-dlock's `with` statement fails on MariaDB.
         dlock = EachTime(
             lambda: create_sadlock(
                 connection, "dlock", contextual_timeout=LEASE if driver == "pymysql" else None
@@ -126,5 +126,5 @@ class OnDatabase(Scenario):
         return {"row": name, **figures(slices[name]), "ratio": summary(times), "targets": targets}
 
     def close(self) -> None:
-        """Close all connections, and end the server."""
+        """Close all connections, and stop the server."""
         self._stack.close()

@@ -1,4 +1,4 @@
-"""Cycles of locks on ZooKeeper, beside those on Redis or Valkey."""
+"""Compares lock cycles on ZooKeeper with those on Redis or Valkey."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class OnZooKeeper(Scenario):
 
         for count in (1, 3):
             servers = self._servers.enter_context(ZooKeepers(count))
-            url = servers.url_of(servers.modes().index("follower" if count > 1 else "standalone"))  # for both
+            # Both redbolt and kazoo connect to this server.
+            url = servers.url_of(servers.modes().index("follower" if count > 1 else "standalone"))
             lock = redbolt.zookeeper.Lock(url, "bench", LEASE)
             client = KazooClient(url.removeprefix("zk://"), LEASE)
             client.start()
@@ -41,7 +42,7 @@ class OnZooKeeper(Scenario):
             where = f"{count} server{'s' if count > 1 else ''}"
             self.rows.append(Python(f"ZooKeeper Lock, {where}", lock))
             self.rows.append(Python(f"kazoo Lock, {where}", client.Lock("/kazoo/bench")))
-        self._servers.callback(redbolt.zookeeper.close)  # before its servers end
+        self._servers.callback(redbolt.zookeeper.close)  # runs before the ZooKeeper servers stop
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
         mine, plain = slices[name], slices.get(Redbolt.title("Lock", self.setup.engines[0]))
@@ -54,6 +55,6 @@ class OnZooKeeper(Scenario):
         return row
 
     def close(self) -> None:
-        """Close all connections, and end the servers."""
+        """Close all connections, and stop the servers."""
         super().close()
         self._servers.close()

@@ -7,9 +7,9 @@ random part of its polling interval. The rows run in turn, in short slices. The 
 waiter blocks in recv until the first node notifies it, by a message or by a list element, and then sends SET
 NX to all nodes; see `handoff.c`.
 
-By default contenders and servers run on one core. A hand-off is a chain of steps that wait for each other. On
-several cores most of its time is the wake-up of the cores, which hides the computing time of a row. On one
-core, work that the holder does after its release also counts, if it is done before the waiter runs.
+By default, contenders and servers run on one core. A hand-off is a chain of dependent steps, so on several
+cores most of the time goes into waking cores, which hides the CPU cost of a library. On one core, work that
+the holder does after its release also counts, if it is done before the waiter runs.
 """
 
 from __future__ import annotations
@@ -54,11 +54,26 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--nodes", choices=("1", "5", "both"), default="both", help="default: both")
-    add("--between", choices=(*BETWEEN, "both"), default="both", help="default: both")
+    add("--nodes", choices=("1", "5", "both"), default="both", help="number of servers; default: both")
+    add(
+        "--between",
+        choices=(*BETWEEN, "both"),
+        default="both",
+        help="where the contenders run; default: both",
+    )
     add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
-    add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
-    add("--samples", type=int, metavar="N", help=f"per slice; default: {FULL.limit}; quick: {QUICK.limit}")
+    add(
+        "--passes",
+        type=int,
+        metavar="N",
+        help=f"runs of each row; default: {FULL.passes}; quick: {QUICK.passes}",
+    )
+    add(
+        "--samples",
+        type=int,
+        metavar="N",
+        help=f"hand-offs per slice; default: {FULL.limit}; quick: {QUICK.limit}",
+    )
     add(
         "--seconds",
         type=float,
@@ -82,7 +97,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--json",
         type=json_file,
         metavar="FILE",
-        help="write all figures; - for stdout, the table then goes to stderr",
+        help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
     add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
     args = parser.parse_args(argv)

@@ -24,7 +24,7 @@ GRACE = 90.0
 """Seconds by which a slice may exceed its time; a contender waits up to 30 s for the other one."""
 
 BETWEEN: dict[str, list[list[int]]] = {"processes": [[0], [1]], "threads": [[0, 1]]}
-"""The contenders of each process."""
+"""For each mode, the contender numbers that each process runs."""
 
 
 def _own() -> tuple[list[str], dict[str, str]]:
@@ -100,7 +100,7 @@ class Pair:
             took_ns.extend(done["took_ns"])
             self.gave_up += done["gave_up"]
         if not took_ns:
-            raise RuntimeError(f"{self.name}: the lock was not passed on twice in {seconds:g} s")
+            raise RuntimeError(f"{self.name}: fewer than two hand-offs completed in {seconds:g} s")
         return Slice(took_ns, len(took_ns) / (time.monotonic() - start))
 
     def _answers(self, end: float) -> Iterator[Any]:

@@ -82,7 +82,7 @@ def contender(begun: Mapping[str, Any], board: Board, number: int) -> Contender:
 def main() -> None:
     lines = Lines()
     out = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # what a library prints goes to stderr
+    os.dup2(2, 1)  # redirect library output to stderr
 
     def tell(what: dict[str, Any]) -> None:
         print(json.dumps(what), file=out, flush=True)

@@ -1,4 +1,4 @@
-"""The locks and event loops that the programs of asyncio contenders share.
+"""Lock adapters and event loop factories, shared by the asyncio worker programs.
 
 These programs run in many environments, so modules outside the standard library are imported only on use.
 """
@@ -144,11 +144,11 @@ _BESIDE = {
     "aioredlock": ("aioredis", "hiredis", "uvloop"),
     "pottery": ("redis", "hiredis", "uvloop"),
 }
-"""By library with its own environment: other packages whose versions are reported."""
+"""For each library with its own environment, the other packages whose versions are reported."""
 
 
 def versions(library: str, loop: str) -> str:
-    """Return the versions that the head of a report does not contain already."""
+    """Return the package versions that the report header does not already list."""
     if library in _BESIDE:
         using = ", ".join(f"{package} {version(package)}" for package in _BESIDE[library])
         return f"{library} {version(library)} ({using})"

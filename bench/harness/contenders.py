@@ -1,4 +1,4 @@
-"""The locks of the libraries, and the input from the parent process, for all programs of contenders.
+"""Lock adapters for each library and a reader for the parent's requests, shared by the worker programs.
 
 These programs run in many environments, so modules outside the standard library are imported only on use.
 """
@@ -70,7 +70,7 @@ def warm_up(lock: Holder, library: Library) -> None:
     until = time.monotonic() + WARM_UP
     while not granted(lock, library):
         if time.monotonic() > until:
-            raise TimeoutError(f"a lock that nobody else wants was not granted in {WARM_UP} s")
+            raise TimeoutError(f"could not acquire an uncontended lock within {WARM_UP} s")
     try:
         lock.release()
     except library.unreleased:
@@ -119,7 +119,7 @@ def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
     more = {}
     if not options.get("local_queue", True):
         if "local_queue" not in known:
-            raise Unfit("this redbolt knows no local_queue")
+            raise Unfit("this redbolt version does not support local_queue")
         more["local_queue"] = False
     notes: set[str] = set()
     if options.get("renewed"):

@@ -1,4 +1,4 @@
-"""Puts this process and the servers on chosen cores.
+"""Pins this process and the servers to CPU cores.
 
 If client and servers run on different cores, each message wakes a core. Where idle cores wake slowly (virtual
 machines), that is most of a cycle. On one core, a cycle is the computing time of client and server. Without
@@ -28,7 +28,7 @@ class Cores:
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not can_pin():
-            raise SystemExit("--pin: this system cannot pin, or has only one core")
+            raise SystemExit("--pin: this system does not support CPU pinning, or has only one core")
         self._all = sorted(os.sched_getaffinity(0))
         self._servers = []
         for url in urls:

@@ -1,8 +1,8 @@
-"""Forwards connections to servers, with a delay on the way there: a network for benchmarks.
+"""A TCP proxy that simulates network latency by delaying data on its way to the servers.
 
     python -m bench.harness.delay SECONDS PORT ...
 
-Prints the port that stands for each one given, and ends with its standard input.
+Prints a proxy port for each server port, and exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import ExitStack
 
 
 def forward(source: socket.socket, target: socket.socket, seconds: float) -> None:
-    """Pass on what arrives, each time after a pause."""
+    """Forward data from ``source`` to ``target``, delaying each chunk by ``seconds``."""
     try:
         while data := source.recv(65536):
             if seconds:
@@ -40,7 +40,7 @@ def serve(listener: socket.socket, port: int, seconds: float) -> None:
 
 
 def delayed(stack: ExitStack, seconds: float, ports: Sequence[str]) -> list[str]:
-    """The URLs of the servers, behind a process that delays what is sent to them."""
+    """Start a delaying proxy in front of these server ports, and return the proxy URLs."""
     argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
     process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     stack.callback(process.wait)

@@ -28,7 +28,7 @@ STYLE = {
 }
 ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # inches
 PLOT, RIGHT = 3.7, 1.55  # inches; a wider plot would be shrunk, with its labels, to fit a page
-MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT  # the right edges of the columns, in widths of the plot
+MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT  # the columns' right edges, in plot widths
 BAR_ROW, BAR_HEAD, BAR_LABEL, BAR_PLOT, MARGIN = 0.33, 0.6, 1.65, 2.35, 0.2  # inches
 TINTS = {"ours": OURS[0], "peer": PEERS[0], "limit": "#6e7781"}
 BINS = 220
@@ -114,7 +114,7 @@ def width(label: str) -> float:
 
 
 def machine(data: dict[str, Any]) -> str:
-    return str(data["machine"]).rpartition(",")[0]  # without the kernel
+    return str(data["machine"]).rpartition(",")[0]  # drop the kernel version
 
 
 def figure(data: dict[str, Any]) -> Any:
@@ -183,7 +183,7 @@ def bars(axes: Any, data: dict[str, Any]) -> None:
 
         look = {"color": tint, "weight": "bold"} if row["kind"] == "ours" else {}
         axes.text(-0.03, number, row["label"], ha="right", va="center", size=8.5, linespacing=1, **look)
-        if length > 0.52:  # the figure would not fit behind the bar
+        if length > 0.52:  # the text would not fit to the right of the bar
             axes.text(length - 0.02, number, row["text"], ha="right", va="center_baseline", color="white")
         else:
             axes.text(length + 0.02, number, row["text"], va="center_baseline")

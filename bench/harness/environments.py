@@ -103,7 +103,7 @@ def _run(what: str, command: Sequence[str], folder: Path | None = None) -> None:
     except subprocess.TimeoutExpired:
         raise Unavailable(f"{what} took longer than {PATIENCE} s") from None
     if done.returncode:
-        said = [line.strip() for line in done.stdout.splitlines() if line.strip()] or ["without a word"]
+        said = [line.strip() for line in done.stdout.splitlines() if line.strip()] or ["no output"]
         errors = [line for line in said if line.startswith(("ERROR", "npm error"))]
         why = "; ".join(line[:100] for line in errors[:2] or said[-1:])
         raise Unavailable(f"{what} failed: {why}")

@@ -22,14 +22,14 @@ def require() -> None:
 
 
 def command(dumps: Path, *options: str) -> list[str]:
-    """Return the words that go before a program. Its dumps are named as `dump` says."""
+    """Return the command-line prefix that runs a program under callgrind. See `dump` for the file names."""
     plain_text = ["--compress-strings=no", "--compress-pos=no"]
     output = f"--callgrind-out-file={dumps}"
     return ["valgrind", "--quiet", "--tool=callgrind", "--vgdb=no", *plain_text, output, *options]
 
 
 def dump(dumps: Path, number: int) -> Path:
-    """Return the file of a program's first, second, ... dump."""
+    """Return the path of a program's n-th dump, counting from 1."""
     return Path(f"{dumps}.{number}")
 
 
@@ -48,7 +48,7 @@ def build_switch(folder: Path) -> Path:
 
 @dataclass(frozen=True)
 class Batch:
-    """Some calls of one row, and the dump that has their instructions."""
+    """A batch of calls from one row, and the callgrind dump with their instruction counts."""
 
     calls: int
     dump: Path
@@ -56,21 +56,21 @@ class Batch:
     def per_call(self) -> float:
         summary = re.search(rb"^summary: (\d+)", self.dump.read_bytes(), re.MULTILINE)
         if summary is None or int(summary[1]) == 0:
-            raise Unavailable(f"callgrind has counted nothing in {self.dump.name}")
+            raise Unavailable(f"callgrind counted no instructions in {self.dump.name}")
         return int(summary[1]) / self.calls
 
 
 def per_call(batches: list[Batch], *, contended: bool) -> int:
-    """Return the instructions of a call in the cheapest batch, since a timer that goes off can only add some.
+    """Return the instructions per call in the cheapest batch, since a timer that fires can only add work.
 
-    Contention varies in both directions, so there the median batch counts.
+    With contention the count varies in both directions, so the median batch is used instead.
     """
     choose = statistics.median if contended else min
     return round(choose(batch.per_call() for batch in batches))
 
 
 def by_function(batches: list[Batch]) -> tuple[Counter[str], Counter[str]]:
-    """Return the instructions of all batches: those in each C function, and those in what it calls."""
+    """Return each C function's own instruction count and that of its callees, summed over all batches."""
     own: Counter[str] = Counter()
     called: Counter[str] = Counter()
     for batch in batches:

@@ -1,4 +1,4 @@
-"""Counts the client's rows: one Python process under callgrind runs them all, against ordinary servers."""
+"""Counts client instructions. One Python process under callgrind runs all rows against ordinary servers."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from redbolt._pure import engine as pure
 from redbolt.local import LocalNodes
 
 SERVERS = 5
-"""Only the RedLock row uses more than the first."""
+"""Only the RedLock row uses more than one server."""
 WARM_UP = 80
-"""Calls before the count: they connect, load scripts, and let the interpreter specialize its code."""
+"""Uncounted warm-up calls, which connect, load scripts, and let the interpreter specialize its code."""
 BATCHES = 5
 CALLS = 30
-"""In a batch."""
+"""The number of calls in a batch."""
 
 
 @contextmanager
@@ -43,7 +43,7 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
 
     def result() -> dict[str, list[Batch]]:
         if status := process.wait():
-            raise environments.Unavailable(f"the client under valgrind has ended with status {status}")
+            raise environments.Unavailable(f"the client under valgrind exited with status {status}")
 
         numbers = itertools.count(1)
         return {
@@ -62,7 +62,7 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
 
 
 def _environment() -> dict[str, str]:
-    """Return an environment in which the same code takes the same instructions each time."""
+    """Return environment variables that make instruction counts reproducible."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "REDBOLT_ENGINE": "native"}
     for debugging in ("PYTHONMALLOC", "PYTHONDEVMODE", "PYTHONTRACEMALLOC", "PYTHONASYNCIODEBUG"):
         environment.pop(debugging, None)
@@ -78,7 +78,7 @@ def main(library: str, urls: str, *names: str) -> None:
     """Run the rows, with one dump for each batch."""
     switch = ctypes.PyDLL(library)
     shop = Shop(*urls.split(","))
-    pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often take a connection for idle
+    pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often treat a connection as idle
     gc.freeze()  # a full collection would cost as much as hundreds of calls
     switch.start()
 

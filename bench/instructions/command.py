@@ -1,8 +1,8 @@
 """``python -m bench instructions``: counts client and server CPU instructions for typical calls.
 
-valgrind counts instructions, so a figure is the same on a busy machine as on a quiet one. It differs
-between builds of Python and of the server, so each is also given as a share of a peer's in the same run.
-The client has the native engine, except in the row "Lock, pure". In a "hot" row, three other processes
+valgrind counts instructions, so the results do not depend on machine load. They do depend on the Python and
+server builds, so each count is also given as a "share": its ratio to a reference row (its "peer") in the same
+run. The client uses the native engine, except in the row "Lock, pure". In a "hot" row, three other processes
 contend for the lock.
 """
 
@@ -24,7 +24,7 @@ from bench.instructions.rows import CLIENT, ROWS, SERVER, Row, with_peers
 from bench.instructions.shares import Count
 
 RECOUNTS = 2
-"""How often a contended row is counted again before its share is taken to be too high."""
+"""How many times a contended row is measured again before it is reported as a regression."""
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
@@ -40,7 +40,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         nargs="?",
         const="-",
         metavar="FILE",
-        help="write all figures; without FILE to stdout, the table then goes to stderr",
+        help="write all results as JSON; without FILE, JSON goes to stdout and the table to stderr",
     )
 
     add = parser.add_mutually_exclusive_group().add_argument
@@ -53,19 +53,19 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "--check",
         action="store_true",
-        help="fail if a share is a tenth above the one accepted for this interpreter, or a quarter in a"
+        help="fail if a share exceeds this interpreter's accepted value by over 10%%, or over 25%% in a"
         " contended row",
     )
     add(
         "--lower",
         action="store_true",
-        help="record gains and new rows in bench/instructions/accepted.json; raises no share",
+        help="record improvements and new rows in bench/instructions/accepted.json; never raises a share",
     )
     add(
         "--raise",
         dest="raises",
         action="store_true",
-        help="accept the higher shares of --rows; give the reason in the commit",
+        help="accept higher shares for the rows selected by --rows; explain why in the commit message",
     )
 
     args = parser.parse_args(argv)
@@ -111,7 +111,7 @@ def installed(row: Row) -> bool:
 
 @contextmanager
 def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
-    """Run the rows of the client and those of the server at the same time. Their dumps last for the block."""
+    """Run the client rows and the server rows concurrently. The dumps are deleted when the block exits."""
     with tempfile.TemporaryDirectory(prefix="redbolt-instructions-") as name:
         folder = Path(name)
         with client.counting([row for row in rows if row.side == CLIENT], folder) as wait_for_client:
@@ -126,7 +126,7 @@ def instructions_of(rows: list[Row]) -> dict[str, int]:
 
 
 def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
-    """Count the contended rows that fail again, since they depend on the scheduler; keep the lowest."""
+    """Measure failing contended rows again, since they depend on scheduling, and keep the lowest share."""
     for _ in range(RECOUNTS):
         rows = [count.row for count in counts.values() if count.row.contended and count.fails(accepted)]
         if not rows:
@@ -185,11 +185,11 @@ def run(args: argparse.Namespace) -> int:
 
     rows = args.rows or list(ROWS.values())
     if args.check or args.lower or args.raises:
-        rows = [row for row in rows if row.peer]  # these need no download
+        rows = [row for row in rows if row.peer]  # redbolt's rows need no extra packages
     else:
         rows = [row for row in rows if installed(row)]
     if not rows:
-        raise environments.Unavailable("no row is left to count; only those of redbolt have shares")
+        raise environments.Unavailable("no rows left to measure; only redbolt's rows have shares")
 
     accepted = shares.read()
     counts = shares.of(instructions_of(with_peers(rows)))

@@ -13,11 +13,11 @@ from bench.instructions.shares import Count, interpreter
 from redbolt.local import find_server, server_version
 
 FUNCTIONS = 40
-"""The length of a profile."""
+"""The number of functions that a profile lists."""
 
 
 def builds() -> str:
-    """Name what the counts depend on, besides redbolt."""
+    """Return the Python, redis-py and server versions, which also affect the counts."""
     return f"{interpreter()}, redis-py {redis.__version__}, {server_version(find_server())}"
 
 

@@ -1,4 +1,4 @@
-"""The other processes of a contended row, which take turns with the one that makes the row's calls."""
+"""Background processes that contend for the lock with the measured process in a contended row."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from bench.instructions.rows import ROWS, SOLD, Row, Shop
 ROOT = Path(__file__).parents[2]
 RIVALS = 3
 HOLD = 0.005
-"""Seconds that a rival keeps the lock, so that the others are waiting again when it releases."""
+"""How many seconds a contender holds the lock, so that the others are waiting again when it releases."""
 
 
 @contextmanager
 def contending(row: Row, url: str) -> Iterator[None]:
-    """Run the row's rivals, if it has any. Each has had a turn when the block begins."""
+    """Run the row's contenders, if it has any. Each has held the lock once before the block begins."""
     command = [sys.executable, "-m", __spec__.name, row.name, url]
     with ExitStack() as stack:
         rivals = [
@@ -36,7 +36,7 @@ def contending(row: Row, url: str) -> Iterator[None]:
         yield
 
         if any(rival.poll() is not None for rival in rivals):
-            raise Unavailable(f"a rival in the row {row.name!r} has failed")
+            raise Unavailable(f"a contender process for the row {row.name!r} exited unexpectedly")
 
 
 def take_turn(row: Row, shop: Shop) -> None:
@@ -47,7 +47,7 @@ def take_turn(row: Row, shop: Shop) -> None:
 
 
 def main(name: str, url: str) -> None:
-    """Take turns until the standard input is closed, as it also is when the parent dies."""
+    """Acquire and release repeatedly until stdin is closed, which also happens when the parent dies."""
     row = ROWS[name]
     row.add_package()
     shop = Shop(url)

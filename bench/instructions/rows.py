@@ -22,9 +22,9 @@ HOT = "hot"
 """The name of the lock in the contended rows."""
 SOLD = "sold"
 TIMEOUT = 20
-"""Seconds for an answer. Under valgrind on a busy machine, the usual timeout would add repeated requests."""
+"""The request timeout in seconds. Under valgrind on a busy machine, the default would cause retries."""
 TASK_CALLS = 10
-"""Calls in one run of the event loop, whose own start and end should count for little."""
+"""The number of calls per event loop run, to amortize the cost of starting and stopping the loop."""
 
 SCRIPT = """if tonumber(redis.call('get', KEYS[1])) < 1 then return -1 end
 return redis.call('decrby', KEYS[1], ARGV[1])"""
@@ -50,7 +50,7 @@ def add_one(tx: Any) -> None:
 
 
 class Shop:
-    """What the rows use: clients, items that never run out, and names that never repeat."""
+    """The rows' shared fixtures: clients, items that never sell out, and unique names."""
 
     def __init__(self, url: str, *other_urls: str) -> None:
         self.url = url
@@ -146,12 +146,12 @@ class Shop:
 
 @dataclass(frozen=True)
 class Row:
-    """One usual line of an application.
+    """One typical application call to measure.
 
     Attributes:
         side: whose instructions are counted, `CLIENT` or `SERVER`.
-        peer: the title of the row of that side whose count is the unit of this one; None for a row that is
-            not redbolt's, which has no share and is not checked.
+        peer: the title of the reference row on the same side; this row's count is divided by that row's. None
+            for a row that is not redbolt's, which has no share and is not checked.
         calls: how many calls one `run` makes.
         rivals_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
         package: the environment in bench/pins that the row needs.
@@ -178,7 +178,7 @@ class Row:
         return self.rivals_lock is not None
 
     def add_package(self) -> None:
-        """Make the row's package importable; it is installed if need be. redis-py stays the same."""
+        """Make the row's package importable, installing it if needed. The redis-py version is unchanged."""
         if self.package:
             sys.path.append(environments.site_packages(self.package))
 

@@ -1,4 +1,4 @@
-"""Counts the server's rows: one server under callgrind serves them all, and this process is its client."""
+"""Counts server instructions. One server under callgrind serves all rows, with this process as its client."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from redbolt.local import LocalNodes, find_server
 
 BATCHES = 5
 CALLS = 200
-"""In a batch, and before the first one. The server collects Lua's garbage after every 50 scripts."""
+"""Calls per batch, including the warm-up batch. The server runs Lua's GC after every 50 scripts."""
 OPTIONS = (
     "--dump-before=echoCommand",  # an ECHO ends a batch
-    "--toggle-collect=serverCron",  # what the server does by the clock is left out,
-    "--collect-atstart=yes",  # and all else is counted
+    "--toggle-collect=serverCron",  # exclude the server's periodic background work
+    "--collect-atstart=yes",  # count everything else
 )
 
 
@@ -32,7 +32,7 @@ class Laps:
         self._sold = 0
 
     def run(self, row: Row) -> Batch:
-        """Make the calls of one batch. In a contended row, the turns of the rivals are calls too."""
+        """Run one batch. In a contended row, the other contenders' acquires also count as calls."""
         for _ in range(CALLS // (RIVALS + 1) if row.contended else CALLS):
             row.run(self._shop)
 

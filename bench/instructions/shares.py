@@ -1,4 +1,4 @@
-"""A row's count as a share of its peer's, and the file of the shares that were last accepted."""
+"""Computes each row's share (its instruction count divided by its peer's), and stores the accepted shares."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from bench.instructions.rows import ROWS, Row
 ACCEPTED = Path(__file__).with_name("accepted.json")
 MARGIN = 0.10
 CONTENDED_MARGIN = 0.25
-"""How far a share may be above the accepted one."""
+"""The fraction by which a share may exceed its accepted value."""
 NOISE = 0.03
 CONTENDED_NOISE = 0.10
-"""A smaller gain is not recorded, or the luckiest of all runs would become the standard."""
+"""Smaller improvements are not recorded; otherwise the luckiest run would become the baseline."""
 
 
 @dataclass(frozen=True)
 class Count:
-    """The instructions of one call of a row; and their share of its peer's in that run, if it has a peer."""
+    """A row's instructions per call, and their ratio to its peer's in the same run, if it has a peer."""
 
     row: Row
     instructions: int
@@ -48,7 +48,7 @@ class Count:
 
 
 def of(instructions: Mapping[str, int]) -> dict[str, Count]:
-    """Return the counts of one run, which has the peer of each of its rows."""
+    """Return the counts of one run. ``instructions`` must include the peer of every row."""
     counts = {}
     for name, count in instructions.items():
         row = ROWS[name]
@@ -58,19 +58,19 @@ def of(instructions: Mapping[str, int]) -> dict[str, Count]:
 
 
 def lowered(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
-    """Return the accepted shares with the gains, and with the rows that had none yet."""
+    """Return the accepted shares, updated with clear improvements and new rows."""
     better = [count for count in counts if count.gains(accepted) or count.row.name not in accepted]
     return {**accepted, **{count.row.name: count.share for count in better if count.share is not None}}
 
 
 def raised(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
-    """Return the accepted shares with each share that is higher now."""
+    """Return the accepted shares, updated wherever the measured share is higher."""
     shares = {count.row.name: count.share for count in counts if count.share is not None}
     return {**accepted, **{name: max(share, accepted.get(name, 0)) for name, share in shares.items()}}
 
 
 def interpreter() -> str:
-    """Name this build of Python. Shares are comparable only between runs on the same build."""
+    """Return the name of this Python build. Shares are comparable only between runs on the same build."""
     name = f"{platform.python_implementation()} {platform.python_version()} on {platform.machine()}"
     is_optimised = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
     return f"{name} (PGO)" if is_optimised else name
@@ -81,7 +81,7 @@ def _by_interpreter() -> dict[str, dict[str, float]]:
 
 
 def reference() -> str:
-    """Name the interpreter to compare with: this one if it has accepted shares, or else the one of CI."""
+    """Return the interpreter to compare with: the current one if it has accepted shares, otherwise CI's."""
     recorded = _by_interpreter()
     return interpreter() if interpreter() in recorded else next(iter(recorded))
 

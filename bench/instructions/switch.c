@@ -1,4 +1,4 @@
-/* Lets a Python process under callgrind say what is counted. Loaded with ctypes by bench/instructions/client.py. */
+/* Lets a Python process control callgrind's counters. bench/instructions/client.py loads it with ctypes. */
 
 #include <valgrind/callgrind.h>
 

@@ -1,4 +1,4 @@
-"""Both engines, real nodes, and a lock on one or five of them."""
+"""Fixtures that run each micro-benchmark on both engines, and on one and five real servers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KINDS = ("native", "pure")
 
 @pytest.fixture(params=KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
-    """Each engine; a missing one is an error."""
+    """Return each engine name in turn. A missing engine is an error."""
     name: str = request.param
     choose(name)
     return name
@@ -29,7 +29,7 @@ def _urls() -> Iterator[list[str]]:
 
 @pytest.fixture(params=(1, 5), ids=lambda count: f"{count} node{'s' if count > 1 else ''}")
 def urls(request: pytest.FixtureRequest, _urls: list[str]) -> list[str]:
-    """One node, and five."""
+    """Return the URLs of one server or of five."""
     return _urls[: request.param]
 
 

@@ -26,7 +26,7 @@ class _Votes:
 
 
 class _Instant:
-    """Takes the place of an engine. It grants everything and sends nothing."""
+    """A stub engine that grants every request and sends nothing."""
 
     kind = "instant"
     slot = None
@@ -49,7 +49,7 @@ class _Instant:
 
 @pytest.fixture(params=(True, False), ids=("of a thread", "of the object"))
 def lock(request: pytest.FixtureRequest) -> redbolt.Lock:
-    """A lock with such an engine. Its lease belongs to the thread or to the object."""
+    """Return a lock with the stub engine. Its lease belongs to the thread or to the object."""
     lock = redbolt.Lock(NODE, "bench:micro", timeout=10, thread_local=request.param, engine="pure")
     object.__setattr__(lock, "_lock_engine", _Instant())
     return lock

@@ -1,7 +1,7 @@
 """Packing commands, reading replies and counting votes.
 
-The native engine packs and parses inside a request, so these steps cannot be measured separately. Its reading
-is measured with whole requests to a scripted node, for both engines.
+The native engine packs and parses inside a request, so these steps cannot be measured separately. Reply
+parsing is therefore also measured with whole requests to a scripted server, on both engines.
 """
 
 from __future__ import annotations

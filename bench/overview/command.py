@@ -32,7 +32,7 @@ DELAY = 0.0005  # seconds
 FOOT = "Shorter is better, except for sales. +RTT: added round-trip time. More: `python -m bench --help`."
 
 Steps = dict[str, Callable[[], Section]]
-"""The function that measures each section, by the name that progress messages and ``--rows`` use."""
+"""Maps each section's name, as used by progress messages and ``--rows``, to its measuring function."""
 
 
 def run(

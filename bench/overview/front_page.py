@@ -20,9 +20,9 @@ STOCK_SALES = "Sales per second without a lock"
 TUNED = "redis-py, sleep=0.005"
 
 SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
-"""The rows of a README's table of speeds. Their first two cells are words, and the others are figures."""
+"""Matches the rows of a README's speed table. The first two cells are labels, and the rest are figures."""
 WIDEST_RATIO = 8
-"""No bar is drawn more than this many times as long as the shortest of its panel."""
+"""A bar is truncated at this multiple of the shortest bar in its panel."""
 
 
 class Panel(NamedTuple):
@@ -47,7 +47,7 @@ PANELS = (
 
 
 def section(results: Results, title: str) -> Mapping[str, Any]:
-    """Return the section whose title begins like this."""
+    """Return the section whose title starts with ``title``."""
     [found] = (each for each in results["sections"] if each["title"].startswith(title))
     return found
 
@@ -94,7 +94,8 @@ def _contended(results: Results) -> tuple[str, str, str]:
 
 def _sales(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
     rates = _values(results, title)
-    gain = _factors(rates[ours] / rates[peer]) if rates[peer] else "n/a"  # a trial's slices can be too short
+    # In a trial run, the slices can be too short for the peer to sell anything.
+    gain = _factors(rates[ours] / rates[peer]) if rates[peer] else "n/a"
     return f"{peer}: {rates[peer]:,.0f}", f"{rates[ours]:,.0f}", gain
 
 
@@ -104,7 +105,7 @@ def panels(results: Results) -> list[dict[str, Any]]:
 
 
 def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
-    """Return a bar for each row that has run. Its length is a share of the panel's width."""
+    """Return a bar for each row that has run. Its length is a fraction of the panel's width."""
     rows = section(results, panel.section)["rows"]
     shown = [row for row in rows if row["value"] and re.fullmatch(panel.rows, row["name"])]
     values = [row["value"] for row in shown]
@@ -114,7 +115,7 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
         {
             "label": _label(row),
             "kind": row["kind"],
-            "text": row["text"].rpartition(" / ")[2].replace(" us", " µs"),  # of a wait, only the percentile
+            "text": row["text"].rpartition(" / ")[2].replace(" us", " µs"),  # for waits, show only p99
             "length": min(row["value"] / full_width, 1),
             "is_cut": row["value"] > full_width,
         }

@@ -1,4 +1,4 @@
-"""A block of a reentrant lock that contains nested blocks, and the round trips that it takes."""
+"""Runs nested ``with`` blocks on a reentrant lock, and counts their round trips."""
 
 from __future__ import annotations
 
@@ -32,6 +32,6 @@ def round_trips(client: Any, make_block: Callable[[], Any]) -> int:
         before = client.info("stats")["total_reads_processed"]
         with make_block():
             pass
-        return client.info("stats")["total_reads_processed"] - before - 1  # the second INFO
+        return client.info("stats")["total_reads_processed"] - before - 1  # exclude the second INFO
 
     return min(sample() for _ in range(SAMPLES))

@@ -17,21 +17,21 @@ __all__ = ["Row", "Section", "draw", "verdict"]
 
 WIDTH = 100
 EVEN = 1.05  # a smaller ratio is within the noise
-STANDARD_ERRORS = 3  # so is a difference of fewer standard errors
+STANDARD_ERRORS = 3  # a difference of fewer standard errors is also noise
 UNEVEN = 1.5  # a larger ratio is never called equal, however noisy the run was
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
 @dataclass
 class Row:
-    """One contender. ``value`` gives the bar its length; without one, ``text`` says why it did not run."""
+    """One result. ``value`` sets the bar length; if it is None, ``text`` says why the row did not run."""
 
     name: str
     kind: Literal["ours", "peer", "limit"]
     value: float | None
     text: str
     per_pass: Sequence[float] = ()
-    """The same figure for each pass, or 0 for a pass without one. It shows how noisy the run was."""
+    """The value in each pass, or 0 if a pass has no result. It shows how noisy the run was."""
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Section:
 
 
 def verdict(section: Section, row: Row) -> str:
-    """How a row of redbolt compares: with the best peer if it loses to that, and else with the first."""
+    """Compare a redbolt row with the best peer if that peer wins, and otherwise with the first peer."""
     others = [each for each in section.rows if each.kind == "peer"]
     peers = [each for each in (section.rows[:1] if section.compares_options else others) if each.value]
     if row.kind != "ours" or not row.value or not peers or row in peers:

@@ -30,9 +30,9 @@ GRACE = 30.0
 
 
 class Process:
-    """A worker process that is controlled by lines of JSON. It answers the first one with its versions.
+    """A worker process controlled by JSON lines. It replies to the first line with its package versions.
 
-    `follow` moves it to the cores of this process, so that it runs where a row of this process would.
+    `follow` pins the worker to the cores of this process, so that it is comparable with in-process rows.
     """
 
     def __init__(
@@ -57,13 +57,13 @@ class Process:
             )
         except OSError as error:
             self._said.close()
-            raise Unavailable(f"it cannot be started: {error}") from None
+            raise Unavailable(f"cannot start the worker: {error}") from None
         try:
             self.say({"nodes": [{"url": url, **_address(url)} for url in urls], **begin})
             begun = self.hear(START_WITHIN)
         except RuntimeError as error:
             self.close()
-            raise Unavailable(f"it does not start: {str(error).splitlines()[-1]}") from None
+            raise Unavailable(f"the worker failed during startup: {str(error).splitlines()[-1]}") from None
         except BaseException:
             self.close()
             raise
@@ -93,7 +93,7 @@ class Process:
         try:
             self._process.stdin.write(line)
         except BrokenPipeError:
-            raise self._broken("has ended") from None
+            raise self._broken("has exited") from None
 
     def hear(self, patience: float) -> Any:
         """Return the answer, which must arrive within ``patience`` seconds.
@@ -109,7 +109,7 @@ class Process:
 
     @property
     def output(self) -> int:
-        """The file descriptor of its answers."""
+        """The file descriptor from which the worker's replies are read."""
         assert self._process.stdout
         return self._process.stdout.fileno()
 
@@ -122,7 +122,7 @@ class Process:
                 raise self._broken(f"did not answer for {patience:.0f} s")
             part = os.read(out, 1 << 20)
             if not part:
-                raise self._broken("has ended")
+                raise self._broken("has exited")
             answer += part
         return bytes(answer)
 
@@ -183,7 +183,7 @@ class Peer:
 
     name: str
     many_nodes: bool
-    """Whether it is a peer of RedLock; if not, of Lock."""
+    """True if the library is compared with RedLock, False if with Lock."""
     command: Callable[[], tuple[Sequence[str], Mapping[str, str]]]
     """Installs what is missing, and returns the command and the environment variables of the worker."""
 

@@ -21,8 +21,8 @@ class Contending:
         name: the title of its row, with an explanation if the name is not clear.
         library: its name in `bench.harness.contenders.LIBRARIES`.
         packages: the packages whose versions are reported; the first one names the environment.
-        many_nodes: whether it is a peer of RedLock; if not, of Lock.
-        polls: its polling interval in seconds, or the mean of it; 0 if it is notified.
+        many_nodes: True if the library is compared with RedLock, False if with Lock.
+        polls: its mean polling interval in seconds; 0 if it waits for notifications instead.
         stock: whether `bench.stock` runs it, too.
     """
 

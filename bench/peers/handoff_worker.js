@@ -1,5 +1,5 @@
 "use strict";
-// One contender with node redlock; it is spoken to as bench/handoff/worker.py is, and takes turns as it does.
+// One contender that uses node redlock. It follows the protocol and turn order of bench/handoff/worker.py.
 
 const fs = require("node:fs");
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warmUp } = require("./node_redlock.js");
@@ -34,7 +34,7 @@ class Board {
 async function until(condition, ms) {
   const end = clock() + BigInt(PATIENCE_MS * 1_000_000);
   while (!condition()) {
-    if (clock() > end) throw new Error("the other contender is gone");
+    if (clock() > end) throw new Error("timed out waiting for the other contender");
     await sleep(ms);
   }
 }
@@ -53,8 +53,8 @@ async function contend(lock, board, number) {
     const now = Number(clock());
     if (turn) {
       const released = board.get(RELEASED_NS);
-      if (board.get(RELEASED) !== turn - 1 || released > now) throw new Error("two held the lock at once");
-      if (released - board.get(ASKED_NS) < WAITS_NS) throw new Error("it was released before the other one waited");
+      if (board.get(RELEASED) !== turn - 1 || released > now) throw new Error("two holders at once");
+      if (released - board.get(ASKED_NS) < WAITS_NS) throw new Error("the lock was released too early");
       if (turn > 1) took.push(now - released);
     }
     board.set(HELD, turn);
@@ -65,7 +65,7 @@ async function contend(lock, board, number) {
     }
     board.set(RELEASED_NS, clock());
     board.set(RELEASED, turn);
-    if (!(await lock.release())) throw new Error("it was not released");
+    if (!(await lock.release())) throw new Error("failed to release the lock");
     await sleep(2);
   }
   return { took_ns: took, gave_up: gaveUp };

@@ -19,7 +19,7 @@ __all__ = ["MULTI", "Python", "Redbolt", "RedisPy", "RedlockPy", "Threads"]
 
 
 class Python:
-    """A row around one lock."""
+    """A row that repeatedly acquires and releases one lock object."""
 
     def __init__(self, name: str, lock: Holder) -> None:
         self.name = name
@@ -90,7 +90,7 @@ OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
     ),
     "ReentrantRedLock": lambda urls, key, engine: redbolt.ReentrantRedLock(urls, key, LEASE, engine=engine),
 }
-"""How to make the locks of `python -m bench --types`."""
+"""Lock factories for `python -m bench --types`."""
 
 
 class RedisPy(Python):

@@ -1,5 +1,5 @@
 "use strict";
-// What the programs with node redlock share: connections, versions, lines, and one try.
+// Helpers for the node redlock workers: connections, versions, line-based I/O and a lock adapter.
 
 const { readFileSync } = require("node:fs");
 const readline = require("node:readline");
@@ -18,14 +18,15 @@ function versions() {
   return `${version("redlock")} (${version("ioredis")}, Node ${process.versions.node})`;
 }
 
-/** The clients of some nodes, connected. */
+/** Return a connected client for each URL. */
 async function connect(urls) {
   const clients = urls.map((url) => new Redis(url));
   await Promise.all(clients.map((client) => client.ping()));
   return clients;
 }
 
-/** A lock of one contender; `acquire` and `release` say whether it was done. By default it tries 11 times. */
+/** Return one contender's lock. `acquire` and `release` return whether they succeeded. By default, redlock
+ * makes 11 attempts. */
 function holder(redlock, key) {
   let held;
   return {
@@ -63,7 +64,7 @@ function tell(what) {
   process.stdout.write(`${JSON.stringify(what)}\n`);
 }
 
-/** Hand each line from the parent to `next()`; the process ends with them, whatever it is doing. */
+/** Deliver each line from the parent to `next()`. The process exits as soon as stdin is closed. */
 function lines() {
   const arrived = [];
   const wanted = [];
@@ -76,7 +77,7 @@ function lines() {
 function run(main) {
   main().catch((error) => {
     console.error(error.stack);
-    console.error(String(error)); // last, as in a Python traceback
+    console.error(String(error)); // print the message last, as in a Python traceback
     process.exit(1);
   });
 }

@@ -1,5 +1,5 @@
 "use strict";
-// Runs cycles of node redlock on ioredis; it is spoken to as worker.py is.
+// Runs lock cycles with node redlock on ioredis, using the same protocol as worker.py.
 
 const { readFileSync } = require("node:fs");
 const readline = require("node:readline");
@@ -50,18 +50,18 @@ async function main() {
       begun = words;
       const clients = begun.nodes.map(connect);
       await Promise.all(clients.map((client) => client.ping()));
-      redlock = new Redlock(clients, { retryCount: 0 }); // a refused try is an error, not a pause
+      redlock = new Redlock(clients, { retryCount: 0 }); // a refused attempt fails without a retry
       answer = { versions: `${version("redlock")} (${version("ioredis")}, Node ${process.versions.node})` };
     } else {
       answer = await slice(redlock, begun, words);
     }
     process.stdout.write(`${JSON.stringify(answer)}\n`);
   }
-  process.exit(0); // the connections would keep it alive
+  process.exit(0); // open connections would keep the process alive
 }
 
 main().catch((error) => {
   console.error(error.stack);
-  console.error(String(error)); // last, as in a Python traceback
+  console.error(String(error)); // print the message last, as in a Python traceback
   process.exit(1);
 });

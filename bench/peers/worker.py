@@ -23,7 +23,7 @@ __all__ = ["PER_SECOND", "Limiter", "serve"]
 Node = dict[str, Any]
 Make = Callable[[Sequence[Node], str, int], Holder]
 PER_SECOND = 100_000
-"""The limit of the rate limiters. One caller does not reach it."""
+"""The rate limit for all limiters, set so high that a single caller never reaches it."""
 
 
 def python_redis_lock(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
@@ -44,7 +44,7 @@ def pottery(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
 
 
 class RedlockNg:
-    """redlock-ng. Its module is `redlock`, as that of redlock-py."""
+    """An adapter for redlock-ng. Its module is named `redlock`, like redlock-py's."""
 
     def __init__(self, nodes: Sequence[Node], key: str, lease_ms: int) -> None:
         from redlock import Redlock
@@ -102,7 +102,7 @@ class Glide:
 
 
 class Limiter:
-    """A rate limiter as a lock: a cycle is one call, whose result is true if it is granted."""
+    """Adapts a rate limiter to the lock interface. A cycle is one call, which returns true if allowed."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self._call = call
@@ -128,7 +128,7 @@ def pyrate_limiter(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
     import redis
 
     client = redis.Redis.from_url(nodes[0]["url"])
-    atexit.register(client.delete, key)  # it has no TTL
+    atexit.register(client.delete, key)  # the key has no TTL
     bucket = pyrate.RedisBucket.init([pyrate.Rate(PER_SECOND, pyrate.Duration.SECOND)], client, key)
     limiter = pyrate.Limiter(bucket)
     return Limiter(lambda: limiter.try_acquire(blocking=False))
@@ -150,7 +150,7 @@ PEERS: dict[str, tuple[Make, Sequence[str]]] = {
     "pyrate-limiter": (pyrate_limiter, ("redis", "hiredis")),
     "throttled-py": (throttled_py, ("redis", "hiredis")),
 }
-"""By the name of the distribution: the function that creates its lock, and other packages to report."""
+"""Maps each distribution name to its lock factory and to other packages whose versions are reported."""
 
 
 def serve(lock: Holder, asked: TextIO, answers: TextIO) -> None:
@@ -164,7 +164,7 @@ def serve(lock: Holder, asked: TextIO, answers: TextIO) -> None:
 
 def main(name: str) -> None:
     answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # what the peer prints must not get into the answers
+    os.dup2(2, 1)  # redirect library output to stderr, so that it cannot corrupt the JSON replies
     make, beside = PEERS[name]
     begin = json.loads(sys.stdin.readline())
     lock = make(begin["nodes"], begin["key"], begin["lease_ms"])

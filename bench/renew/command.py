@@ -57,7 +57,12 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("what", nargs="?", choices=("leases", "cycle", "both"), default="both", help="default: both")
-    add("--leases", type=int, metavar="N", help=f"default: {NORM.leases:,}; quick: {QUICK.leases:,}")
+    add(
+        "--leases",
+        type=int,
+        metavar="N",
+        help=f"leases to hold; default: {NORM.leases:,}; quick: {QUICK.leases:,}",
+    )
     add(
         "--lease",
         type=float,
@@ -100,7 +105,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--json",
         type=json_file,
         metavar="FILE",
-        help="write all figures; - for stdout, the table then goes to stderr",
+        help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
     add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
     args = parser.parse_args(argv)
@@ -161,7 +166,7 @@ class RenewedOrFixed(Scenario):
         self.fastest = "together" if count == 1 else "apart"
         what = "Lock" if count == 1 else "RedLock"
         self.fixed: dict[str, str] = {}
-        """By the row with a renewed lease: the row with the fixed one."""
+        """Maps each renewed-lease row to the matching fixed-lease row."""
         for engine in setup.engines:
             fixed, renewed = (Cycle.title(what, engine, renewed) for renewed in (False, True))
             self.fixed[renewed] = fixed
@@ -222,7 +227,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
 
 
 def is_wrong(row: Result) -> bool:
-    """Return whether a row failed, or leases were lost that had to be renewed."""
+    """Return whether a row failed, or lost leases although its targets are binding."""
     return bool(row.get("broke") or row.get("wrong")) or (
         row.get("lost", 0) > 0 and row.get("informs") is False
     )

@@ -22,7 +22,7 @@ __all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "tar
 
 ROOT = Path(__file__).parents[2]
 GRACE = 60.0
-"""Seconds by which a process may exceed its time, and which it has to acquire a thousand locks."""
+"""How many seconds a process may overrun. This is also the time allowed for acquiring 1,000 locks."""
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ def targets(row: Result, size: Size) -> list[Result]:
     if "threads" in row:
         verdicts.append(_at_most(1, "threads beside the main one", max(row["threads"].values()) - 1))
     if "sockets" in row:
-        # One for acquires, and one for renewals.
+        # Each server has one socket for acquires and one for renewals.
         verdicts.append(_at_most(2, "sockets per node", max(row["sockets"].values()) / row["nodes"]))
     return verdicts
 
@@ -165,7 +165,10 @@ def _at_most(bound: float, what: str, measured: float) -> Result:
 
 
 class Leases(Scenario):
-    """Many renewed leases on all nodes, for each engine; and fewer and shorter ones of a peer on one node."""
+    """Holds many renewed leases on all servers with each engine.
+
+    A peer library holds fewer and shorter leases, on one server.
+    """
 
     fastest = "free"
 

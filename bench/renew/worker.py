@@ -139,7 +139,7 @@ class _PythonRedisLock:
                 self.renewed += 1
 
         if lease_s != int(lease_s):
-            raise Unfit("its leases are whole seconds")
+            raise Unfit("python-redis-lock supports only leases of whole seconds")
         # All threads renew at the same time, and a thread that gets no connection loses its lock.
         client = redis.Redis.from_url(urls[0], max_connections=10_000)
         expire = int(lease_s)
@@ -197,10 +197,10 @@ def measured(crowd: Crowd, seconds: float, wait: Callable[[float], None]) -> dic
     """Wait for ``seconds`` while the leases are renewed.
 
     Returns:
-        ``seconds``, the measured time, and for that time: ``cpu_s``, the CPU seconds of all threads of this
-        process; ``renewals``, the successful ones; ``least``, the fewest of one lease; ``failed``, the
-        failed ones. Also ``lost``, the locks lost at the end, and ``sockets`` and ``threads`` at the start
-        and at the end, if the system shows them.
+        A dict with the elapsed ``seconds`` and these figures for that period: ``cpu_s`` is the CPU time of
+        all threads; ``renewals`` and ``failed`` count successful and failed renewals; ``least`` is the lowest
+        renewal count of any lease. ``lost`` counts the locks lost by the end. ``sockets`` and ``threads`` are
+        the counts at the start and at the end, if the system reports them.
     """
     first = sockets(), threads()
     failed, renewed = crowd.failed(), crowd.renewed()
@@ -231,7 +231,7 @@ def hold(crowd: Crowd, key: str, leases: int, wait: Callable[[float], None]) -> 
         end = time.monotonic() + PATIENCE
         while not crowd.acquire(f"{key}:{number}"):
             if time.monotonic() > end:
-                raise TimeoutError(f"a lock that nobody else wants was not granted in {PATIENCE} s")
+                raise TimeoutError(f"could not acquire an uncontended lock within {PATIENCE} s")
         wait(0)
     return time.monotonic() - begin
 
@@ -239,7 +239,7 @@ def hold(crowd: Crowd, key: str, leases: int, wait: Callable[[float], None]) -> 
 def main() -> None:
     parent = Parent()
     out = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # what a library prints goes to stderr
+    os.dup2(2, 1)  # redirect library output to stderr
 
     def tell(what: Mapping[str, Any]) -> None:
         print(json.dumps(what), file=out, flush=True)

@@ -1,7 +1,7 @@
-"""One contender alone, for ``python -m bench stock``: what a transaction costs.
+"""Measures the cost of an uncontended transaction, for ``python -m bench stock``.
 
-It is measured beside an acquire and release, which is the least that a lock costs, and beside a
-``with lock:`` block that reads and writes the stock by redis-py. The three take turns in short slices.
+The transaction is compared with a bare acquire and release, which is the minimum cost of a lock, and with a
+``with lock:`` block that reads and writes the stock through redis-py. The three alternate in short slices.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 
 ENGINES = ("native", "pure")
 PLAN = Plan(passes=6, seconds=0.05)
-"""For each pass of the contended rows."""
+"""This plan runs once for each pass of the contended rows."""
 TITLE = "one contender alone, 1 node"
 LEGEND = """\
 Medians. The ratio is taken within a pass: median over the passes (middle half)."""

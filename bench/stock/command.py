@@ -6,16 +6,16 @@ the rate. With --even a contender stops when it has sold its share, so that each
 Each contender counts its own sales; if their sum exceeds the decrease of the stock, the difference was
 oversold.
 
-In most rows a contender holds the lock while it reads and writes the stock by redis-py. In the rows named
+In most rows a contender holds the lock while it reads and writes the stock with redis-py. In the rows named
 "transactions" it uses redbolt's transactions, and all threads or tasks of a process share one lock object.
 ``python -m bench sales`` compares both forms of transactions with a Lua script.
 
 Just before and after each run, C code acquires and releases an uncontended lock in a loop. "x C baseline" is
-the rate of a row divided by the rate of these cycles. On one node a second table shows what one contender
-alone takes for a transaction, for an acquire and release, and for a block with redis-py calls.
+a row's rate divided by the rate of that loop. With one server, a second table shows the uncontended latency
+of a transaction, of an acquire and release, and of a block with redis-py calls.
 
-With --stop one node is stopped when half of the work is done: the node that redbolt asks first while a lock
-is contended. The stock is on another node.
+With --stop, one server is stopped when half of the work is done: the server that redbolt asks first while a
+lock is contended. The stock is on another server.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ WORK, PASSES = 2000, 5
 QUICK_WORK, QUICK_PASSES = 500, 1
 KINDS = {"threads": {}, "tasks": {"loop": "asyncio"}}
 
-# Of each column: its heading, the key in a row, and the format.
+# Each column is a tuple of its heading, its result key and its format string.
 COLUMNS = (
     ("deductions/s", "deductions", "{:,.0f}"),
     ("x alone", "alone", RANGE),
@@ -80,11 +80,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--contenders", type=int, default=100, metavar="N", help="total threads or tasks; default: 100")
     add("--processes", type=int, default=1, metavar="P", help="worker processes; default: 1")
     add("--work", type=int, metavar="M", help=f"total deductions; default: {WORK}; quick: {QUICK_WORK}")
-    add("--nodes", type=int, choices=(1, 5), default=1, help="a Lock on one, a RedLock on 5; default: 1")
+    add("--nodes", type=int, choices=(1, 5), default=1, help="1 server (Lock) or 5 (RedLock); default: 1")
     add("--passes", type=int, metavar="K", help=f"runs of each row; default: {PASSES}; quick: {QUICK_PASSES}")
     add("--limit", type=float, default=120.0, metavar="S", help="timeout for each run; default: 120")
     add("--even", action="store_true", help="stop each contender once it has sold an equal share")
-    add("--stop", action="store_true", help="stop one of 5 nodes halfway; skips rows that would block")
+    add("--stop", action="store_true", help="stop one of 5 servers halfway; skips rows that would block")
     add(
         "--peers",
         action="store_true",
@@ -103,7 +103,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     if args.stop and args.nodes != 5:
         parser.error("--stop is for --nodes 5")
     if args.stop and args.peers:
-        parser.error("--stop is not for --peers: they hang")
+        parser.error("--stop cannot be combined with --peers: those libraries hang on a stopped server")
     return args
 
 
@@ -160,7 +160,7 @@ def compiled(urls: Sequence[str]) -> Baseline | None:
     try:
         return Baseline(urls, "bench:baseline")
     except (FileNotFoundError, CalledProcessError) as error:
-        print(f"bench: without the C baseline, which needs a C compiler: {error}", file=sys.stderr)
+        print(f"bench: skipping the C baseline, which needs a C compiler: {error}", file=sys.stderr)
         return None
 
 
@@ -170,7 +170,7 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
     if args.peers:
         rows += peers(args.nodes, required=not args.quick)
     with LocalNodes(args.nodes) as nodes:
-        # The last one is the node that redbolt's contenders ask first.
+        # Sort the servers so that the one that redbolt's contenders ask first comes last.
         ordered = sorted(nodes, key=lambda node: Node.from_url(node.url).address, reverse=True)
         urls = [node.url for node in ordered]
         stop = ordered[-1] if args.stop else None

@@ -44,7 +44,7 @@ class Tally:
 
 
 def _prefer(packages: str) -> None:
-    """Import from this folder from now on, also the version of redis-py that the peer is pinned to."""
+    """Give this folder priority for imports, so that the peer also gets its pinned redis-py version."""
     sys.path.insert(0, packages)
     for name in [name for name in sys.modules if name.partition(".")[0] == "redis"]:
         del sys.modules[name]
@@ -56,8 +56,8 @@ class Crowd:
 
     Attributes:
         library: a name in ``LIBRARIES`` of `bench.harness.contenders`, or of `bench.harness.aio_locks`.
-        options: for that library. With ``loop`` the contenders are tasks, with ``transactions`` they sell by
-            these, and ``packages`` is the folder in which a peer is installed.
+        options: the library's options. With ``loop`` the contenders are tasks, and with ``transactions`` they
+            sell in transactions. ``packages`` is the folder in which a peer is installed.
         urls: the nodes of the lock; the stock is on the first.
         key: the key of the lock, and the prefix of the keys for warming up.
         stock: the key of the stock.
@@ -99,7 +99,7 @@ class Crowd:
         return {"tallies": tallies, "notes": self._library.notes, **counts}
 
     def _threads(self) -> Caller:
-        import redis  # a peer has its own
+        import redis  # imported late, because a peer may pin its own version
 
         library = self._library = contenders.LIBRARIES[self.library](self.urls, self.options)
         self._client: Any = redis.Redis.from_url(self.urls[0], max_connections=self.size)
@@ -195,6 +195,7 @@ class NodeCrowd(Crowd):
         return {}
 
     def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
-        self._process.say({"start_ns": str(start_ns), "end_ns": str(end_ns)})  # too long for its numbers
+        # Send strings, because the values may exceed the precision of JavaScript numbers.
+        self._process.say({"start_ns": str(start_ns), "end_ns": str(end_ns)})
         tallies = self._process.hear((end_ns - monotonic_ns()) / 1e9 + PATIENCE)
         return {"tallies": [Tally(**tally) for tally in tallies], "notes": (), "tries": 0, "grants": 0}

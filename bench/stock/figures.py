@@ -1,4 +1,4 @@
-"""The figures of ``python -m bench stock``: those of one run, those over the passes, and their targets."""
+"""Statistics for ``python -m bench stock``: per-run figures, aggregates over all passes, and targets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["figures", "judge", "outage", "targets"]
 
 Runs = Sequence[Result]
 Shape = tuple[int, int, int]
-"""Contenders, processes, nodes."""
+"""The numbers of contenders, processes and servers."""
 
 OVER_PASSES: Mapping[str, Callable[[list[Any]], float]] = {
     **dict.fromkeys(("deductions", "median", "uneven", "uneven_half", "uneven_times", "tries"), median),
@@ -73,11 +73,11 @@ def figures(replies: Runs, start_ns: int, work: int, left: int, even: bool) -> R
 
 
 def outage(replies: Runs, stopped_ns: tuple[int, int] | None, start_ns: int, limit_ns: int) -> Result:
-    """Return the longest time between two sales, from the last one before a node was stopped.
+    """Return the longest gap between sales, starting at the last sale before a server was stopped.
 
     Args:
         stopped_ns: the times before and after the node was stopped; None if the run ended before.
-        limit_ns: the time limit, if it ended the run with stock left; it then counts as a last sale.
+        limit_ns: the deadline, if the run timed out with stock left; it then counts as a final sale.
     """
     sales = _sales(replies)
     before_ns, after_ns = stopped_ns or (start_ns, math.inf)
@@ -88,7 +88,7 @@ def outage(replies: Runs, stopped_ns: tuple[int, int] | None, start_ns: int, lim
 
 
 def _speeds(runs: Runs, others: Runs, key: str = "deductions") -> list[float]:
-    """Return the ratios of the rates within each pass; none unless the others have a rate in each."""
+    """Return the rate ratio for each pass, or an empty list if ``others`` lacks a rate in any pass."""
     if not others or not all(other[key] for other in others):
         return []
     return [run["deductions"] / other[key] for run, other in zip(runs, others, strict=True)]
@@ -124,7 +124,7 @@ def judge(runs: Runs, alone: Runs, locked: bool) -> Result:
 def targets(
     options: Mapping[str, Any], shape: Shape, runs: Runs, others: Mapping[str, Runs]
 ) -> Iterator[Result]:
-    """Yield the targets of a row of redbolt. ``others`` has the runs by library, and those of "alone"."""
+    """Yield the targets of a redbolt row. ``others`` maps each library, and "alone", to its runs."""
 
     def middle(key: str) -> float:
         return float(median(run[key] for run in runs))
@@ -134,7 +134,7 @@ def targets(
         return
     if options.get("engine") != "native" or not options.get("local_queue", True):
         return
-    if options.get("transactions"):  # their targets of speed are in `bench.usage.sales`
+    if options.get("transactions"):  # the throughput targets for transactions are in `bench.usage.sales`
         even = "uneven_times" in runs[0]
         if shape == (100, 4, 1) and not even:  # with even shares all processes sell the same
             yield _at_least(0.6, "processes min/max", middle("process_share"))

@@ -1,4 +1,4 @@
-"""``python -m bench.stock.memory``: how much memory of its server a `Stock` takes, extrapolated."""
+"""``python -m bench.stock.memory``: estimates the server memory that a `Stock` uses, by extrapolation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import redis
 import redbolt
 from redbolt.local import LocalNodes
 
-ORDERS = 31_250  # a million over 32, so that the server's hash tables are as full as with a million
+ORDERS = 31_250  # 1,000,000 / 32, which gives the server's hash tables the same load factor as a million
 ARTICLES, SYNCS = 100_000, 30 * 24
 CART = {"chair": 1, "lamp": 1, "table": 1}
 
@@ -19,7 +19,7 @@ def megabytes(
     prepare: Callable[[redbolt.Stock], object],
     log: str | None = None,
 ) -> float:
-    """By how much ``fill`` raises the memory of a new server."""
+    """Return how many megabytes ``fill`` adds to the memory use of a new server."""
     with LocalNodes() as nodes, redis.Redis.from_url(nodes[0].url) as client:
         stock = redbolt.Stock(client, keep="30d", log=log, node_timeout=10)
         prepare(stock)

@@ -28,11 +28,11 @@ from redbolt.local import LocalNode
 __all__ = ["Entry", "Place", "measure"]
 
 HEAD_START_NS = 50_000_000
-"""Time from the start message to the start, so that all processes start at the same moment."""
+"""The delay between the start message and the run, so that all processes start at the same moment."""
 LOOK = 0.002
 """Seconds between two checks whether half of the stock is sold."""
 SLICE = 0.1
-"""Seconds of the C baseline before and after each run."""
+"""How many seconds the C baseline runs before and after each run."""
 BASELINE = "C baseline, lock cycles"
 
 
@@ -45,7 +45,7 @@ class Entry:
         library, options: its lock; see `Crowd`. The library "none" has no lock, and has to oversell.
         alone: whether one contender does all the work.
         unfit: why the row cannot run; empty if it can.
-        beside: the rows with the same value are compared with the ``alone`` row among them.
+        beside: a group name. Each row is compared with the ``alone`` row of its group.
     """
 
     title: str
@@ -58,7 +58,7 @@ class Entry:
 
 @dataclass(frozen=True)
 class Place:
-    """The setup of a run: nodes, contenders, processes, the size of the stock, and the time limit in seconds.
+    """The setup of a run: nodes, contenders, processes, the size of the stock, and the timeout in seconds.
 
     With ``even`` a contender stops when it has sold its share. The node ``stop`` is stopped when half of the
     work is done; the stock must be on another node.
@@ -77,7 +77,7 @@ def crowds(entry: Entry, place: Place, key: str, stock: str) -> list[Crowd]:
     """Distribute the contenders of a row evenly over its processes."""
     contenders, processes = (1, 1) if entry.alone else (place.contenders, place.processes)
     share = -(-place.work // contenders)
-    # Without a lock the stock also increases again, so the end of the run must not depend on it.
+    # Without a lock, lost updates can raise the stock again, so the run cannot rely on it reaching zero.
     most = 2 * share if entry.library == "none" else share if place.even else place.work
     kind = NodeCrowd if "program" in entry.options else Crowd
     sizes = [len(range(first, contenders, processes)) for first in range(processes)]

@@ -1,4 +1,4 @@
-"""The wait for a busy lock: requests arrive at random at worker processes, and each holds it for 5 ms."""
+"""Measures wait times for a contended lock. Requests reach workers at random, and each holds it for 5 ms."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ __all__ = [
 ]
 
 WORKERS = 16
-RATE = 90  # requests a second, in all
+RATE = 90  # requests per second, over all workers
 HOLD = 0.005  # seconds
 LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
 REDIS_PY, TUNED, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
 HALF = "redis-py, half switched"
-"""Every second worker has called `install`, and the waits are those of the others."""
+"""In this row, half of the workers have called `install`. Only the other half's waits are measured."""
 
 
 class Waits(NamedTuple):
@@ -82,7 +82,7 @@ class Worker:
         return row == INSTALLED or (row == HALF and self.number % 2 == 1)
 
     def warm_up(self, rows: Sequence[str]) -> None:
-        """Connect, and load the scripts, with a lock that nobody else wants."""
+        """Connect and load the scripts, using an uncontended lock."""
         name = self.name
         for row in rows:
             with installed() if self._is_switched(row) else nullcontext():

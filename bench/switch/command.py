@@ -1,4 +1,4 @@
-"""``python -m bench switch``: what each way of switching from redis-py's lock gains, in about two minutes."""
+"""``python -m bench switch``: measures each migration path from redis-py's lock, in about two minutes."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ BUSY_ROWS = busy.REDIS_PY, busy.INSTALLED, busy.COMPAT, busy.HALF
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
-    parser.add_argument("--only", choices=("clients", "busy", "release"), help="one of the three tables")
-    parser.add_argument("--passes", type=int, default=2, metavar="N", help="default: 2")
+    parser.add_argument("--only", choices=("clients", "busy", "release"), help="run only this table")
+    parser.add_argument("--passes", type=int, default=2, metavar="N", help="number of passes; default: 2")
     parser.add_argument(
         "--seconds", type=float, default=6.0, metavar="S", help="slice length of a contended row; default: 6"
     )
-    parser.add_argument("--json", type=json_file, metavar="FILE", help="write all figures; - for stdout")
+    parser.add_argument("--json", type=json_file, metavar="FILE", help="write results as JSON; - for stdout")
     args = parser.parse_args(argv)
     if args.passes <= 0 or args.seconds <= 0:
         parser.error("--passes and --seconds must be above 0")

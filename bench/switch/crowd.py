@@ -19,7 +19,7 @@ from bench.switch.requests import LEASE, Requests, installed
 from redbolt.local import LocalNodes
 
 LOCKS = 640
-"""In each slice, for all callers together."""
+"""The total number of locks per slice, over all callers."""
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The time for a free lock in worker processes that lock only every few seconds, and are idle in between."""
+"""Measures uncontended lock latency in workers that lock only every few seconds, and are otherwise idle."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Worker:
         return Requests(self.row, make, self.prefix)
 
     def lock(self, start: float, cycles: int) -> array[int]:
-        """Wait for this worker's moment in a pass, and return the nanoseconds that each cycle took."""
+        """Sleep until this worker's offset in the pass, run the cycles, and return their times in ns."""
         requests = self._requests
         time.sleep(max(0.0, start + self.offset - time.monotonic()))
         return requests.run(PAUSE, cycles).took_ns

@@ -1,4 +1,4 @@
-"""What ``confirm_release=False`` gains on a free lock whose servers are a network hop away."""
+"""Measures the speedup of ``confirm_release=False`` for an uncontended lock with added round-trip time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ UNCONFIRMED = "confirm_release=False"
 
 @contextmanager
 def _one_round_trip(wire: socket, name: str) -> Iterator[None]:
-    """The least that a client can do. It handles no fault."""
+    """Lock and unlock in one round trip without error handling, as a lower bound for any client."""
     key, token = name.encode(), os.urandom(16).hex().encode()
     wire.sendall(pack([b"SET", key, token, b"NX", b"PX", b"30000"]))
     while not wire.recv(4096).endswith(b"+OK\r\n"):
@@ -37,7 +37,7 @@ def _one_round_trip(wire: socket, name: str) -> Iterator[None]:
 
 
 def measure(urls: Sequence[str], plan: Plan, step: Callable[[], None]) -> dict[str, float]:
-    """The median microseconds of each row. The first URL is the server of the single locks."""
+    """Return each row's median latency in microseconds. Single-server locks use the first URL."""
     with ExitStack() as stack:
         loop = stack.enter_context(closing(asyncio.new_event_loop()))
         client = stack.enter_context(redis.Redis.from_url(urls[0]))

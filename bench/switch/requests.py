@@ -15,14 +15,14 @@ from bench.harness.runner import Slice
 
 __all__ = ["LEASE", "WORK", "Requests", "TaskRequests", "installed"]
 
-LEASE = 30  # seconds, for the peers: redbolt's default
+LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
 WORK = 0.001
-"""Seconds between two requests to a distant server. The relay would else delay one behind the other."""
+"""Seconds between requests through the delaying proxy, which would otherwise queue one behind the other."""
 
 
 @contextmanager
 def installed() -> Iterator[None]:
-    """`redbolt.compat.install` for one slice, so that redis-py's own lock can run in the next."""
+    """Apply `redbolt.compat.install` for one slice, so that redis-py's own lock can run in the next."""
     undo = redbolt.compat.install()
     try:
         yield
@@ -34,10 +34,10 @@ class Requests:
     """A row of `bench.harness.runner`.
 
     Args:
-        name: that of the row.
+        name: the row's name.
         make: returns the lock for a name.
-        prefix: the beginning of each name.
-        setting: is entered for each slice.
+        prefix: the prefix of each lock name.
+        setting: returns a context manager that is entered around each slice.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Requests:
         setting: Callable[[], AbstractContextManager[object]] = nullcontext,
         pause: float = 0.0,
     ) -> None:
-        """``pause`` are the seconds of other work between two requests."""
+        """``pause`` is the time between two requests in seconds, which simulates other work."""
         self._pause = pause
         self.name = name
         self._make = make
@@ -71,11 +71,11 @@ class Requests:
         return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)
 
     def close(self) -> None:
-        """Its clients belong to the caller."""
+        """Do nothing: the caller owns the clients."""
 
 
 class TaskRequests(Requests):
-    """The same for ``async with``, in a loop that the caller owns."""
+    """Like `Requests`, but uses ``async with`` on an event loop that the caller owns."""
 
     def __init__(
         self, name: str, make: Callable[[str], Any], prefix: str, loop: asyncio.AbstractEventLoop

@@ -1,4 +1,4 @@
-"""A free lock after each way of switching, on the kinds of client that applications have."""
+"""Measures an uncontended lock for each migration path from redis-py, on common client types."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Wrapper:
 
 
 def measure(url: str, plan: Plan, step: Callable[[], None]) -> dict[str, dict[str, float]]:
-    """For each kind of client and each way: how many times as fast as redis-py's lock on that client."""
+    """Return the speedup over redis-py's lock on the same client, by client type and migration path."""
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(replicas=0))
         plain = stack.enter_context(redis.Redis.from_url(url))

@@ -26,7 +26,7 @@ from redbolt.compat import redis_py as compat
 __all__ = ["Blocks", "Making", "OnNodes", "OnOwnKeys", "plotted", "tables"]
 
 LEASE = 30
-"""For redis-py's lock and its replacements, which otherwise never expire."""
+"""The lease in seconds for redis-py's lock and its replacements, which otherwise never expire."""
 THREADS = (8, 64, 256)
 ARTICLES = 1000
 REDIS_PY = "redis-py: with client.lock(name)"
@@ -45,7 +45,7 @@ MOST_OF_PLAIN = {
     "sale by update": 2.6,
     "async acquire() and release()": 1.15,
 }
-"""The targets of the other lines, as multiples of the time of a plain ``with`` or ``async with``."""
+"""The highest allowed time for each row, as a multiple of a plain ``with`` or ``async with`` block."""
 NOTE = f"""\
 Rows that show code make a new lock with a new name each time, with default options and garbage collection on.
 redis-py's lock and its replacements get timeout={LEASE}. Sales rotate over {ARTICLES:,} items. Each row is
@@ -76,7 +76,7 @@ def calls(prefix: str, make: Make, **how: Any) -> Call:
 
 
 def cycle(lock: Any) -> Call:
-    """Return a call that acquires and releases a kept lock."""
+    """Return a call that acquires and releases the same lock object each time."""
 
     def call(number: int) -> None:
         lock.acquire()
@@ -91,7 +91,7 @@ def ours(name: str, make: Callable[[str], Row], target: float = 0.0, peer: str =
 
 
 class Blocks(Table):
-    """Every way to a free lock on one node."""
+    """Measures every way to acquire an uncontended lock on one server."""
 
     note = NOTE
 
@@ -306,7 +306,7 @@ class Blocks(Table):
     def run(self, step: Callable[[], None]) -> Result:
         try:
             return super().run(step)
-        finally:  # stocks, fences and numbers of permits do not expire
+        finally:  # stock, fencing counter and permit count keys have no TTL
             client = self.client()
             keys = client.scan_iter(f"*{self.prefix}:*", count=1000)
             while batch := [*islice(keys, 1000)]:
@@ -314,7 +314,7 @@ class Blocks(Table):
 
 
 def bytes_each(make: Call, objects: int = 2000) -> float:
-    """Return the memory that each of many live objects takes from Python's allocators."""
+    """Return the average bytes per live object, as allocated by Python's allocators."""
     gc.collect()
     tracemalloc.start()
     try:
@@ -355,7 +355,7 @@ class Making(Table):
 
 
 class OnNodes(Table):
-    """A new RedLock each time, beside a kept one."""
+    """Compares creating a new RedLock for each call with reusing one object."""
 
     note = NOTE
     fastest = "apart"
@@ -378,7 +378,10 @@ class OnNodes(Table):
 
 
 class _Baselines(Threads):
-    """Hundreds of threads do not begin together, so the sum of their own rates would be too high."""
+    """Computes throughput from the total elapsed time.
+
+    Hundreds of threads do not start together, so the sum of their individual rates would be too high.
+    """
 
     def run(self, seconds: float, limit: int) -> Slice:
         begin = perf_counter()
@@ -387,7 +390,7 @@ class _Baselines(Threads):
 
 
 class OnOwnKeys(Table):
-    """Threads that share a client, and never want the same lock."""
+    """Threads that share a client, and never contend for the same lock."""
 
     note = NOTE
     fastest = "free"
@@ -412,7 +415,7 @@ class OnOwnKeys(Table):
 
 
 def tables(setup: Setup) -> Iterator[Table]:
-    """Yield the tables that these nodes allow."""
+    """Yield the tables that can run on these servers."""
     yield Blocks(setup)
     yield Making(setup)
     if len(setup.urls) > 1:
@@ -422,6 +425,6 @@ def tables(setup: Setup) -> Iterator[Table]:
 
 
 def plotted(slices: dict[str, list[Slice]]) -> dict[str, list[Slice]]:
-    """Return the rows of `Blocks` that the plot shows: the usual line, on both engines."""
+    """Return the rows of `Blocks` that the plot shows: the plain ``with`` block, on both engines."""
     shown = Baseline.name, REDIS_PY, PLAIN, f"{PLAIN}, pure engine"
     return {name: row for name, row in slices.items() if name in shown}

@@ -20,7 +20,7 @@ Call = Callable[[int], Any]
 NUMBERS = count(10_000_000)
 """Shared by all rows, so that no lock name is used twice."""
 TURNS = 3
-"""A slice goes on until the average caller has begun this many calls, so that starvation shows."""
+"""A slice continues until callers have started this many calls on average, to make starvation visible."""
 
 
 class _Period:
@@ -60,8 +60,8 @@ class Caller:
 
     Attributes:
         around: makes the context in which each slice runs. It is not timed.
-        starved: for each slice, the number of callers that had no second turn. The first proves nothing,
-            since every call ends when the others stop.
+        starved: for each slice, the number of callers that made no second call. The first call proves
+            nothing, because even a starved call completes once the other callers stop.
     """
 
     def __init__(self, name: str, call: Call, callers: int = 1) -> None:
@@ -83,7 +83,7 @@ class Caller:
         return period, [period.repeat(self.call)]
 
     def close(self) -> None:
-        """The connections belong to the table."""
+        """Do nothing: the table owns the connections."""
 
 
 class ThreadCallers(Caller):
@@ -94,7 +94,7 @@ class ThreadCallers(Caller):
         self._pool = ThreadPoolExecutor(callers)
 
     def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
-        # A Barrier lets threads go one by one, and those that run would delay the rest.
+        # A Barrier would wake the threads one by one, and the running threads would delay the rest.
         gates: list[SimpleQueue[_Period]] = [SimpleQueue() for _ in range(self.callers)]
         ready: SimpleQueue[None] = SimpleQueue()
 

@@ -1,4 +1,4 @@
-"""A table of ``python -m bench usage``: granted calls of a `RateLimiter`, beside other rate limiters."""
+"""A table of ``python -m bench usage`` that compares allowed `RateLimiter` calls with other libraries."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Rates(Table):
     """One caller repeats a call that is granted at once."""
 
     note = NOTE
-    scale = 5.0, 0.25  # several seconds of short passes, so that grants leave the window meanwhile
+    scale = 5.0, 0.25  # run for several seconds, so that earlier calls expire from the rate window
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(replace(setup, peers=LIMITERS), "a granted call of a rate limiter")
-        self.plan = replace(self.plan, collect=False)  # as in the processes of the peers
+        self.plan = replace(self.plan, collect=False)  # disable GC, as the peers' processes do
         if self.rows:
             self.add_peers([self.url], many_nodes=False)
 
@@ -47,7 +47,7 @@ class Rates(Table):
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
         row: Result = {"row": name, **figures(slices[name]), "targets": []}
-        if all(peer.name in slices for peer in LIMITERS):  # one that is missing may be the fastest
+        if all(peer.name in slices for peer in LIMITERS):  # a missing peer might be the fastest
             fastest = min((peer.name for peer in LIMITERS), key=lambda peer: figures(slices[peer])["p50_us"])
             speed = row["speed_fastest"] = summary(ratios(slices[fastest], slices[name]))
             if (form := self._forms.get(name)) and form.target:

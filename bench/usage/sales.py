@@ -1,4 +1,4 @@
-"""``python -m bench sales``: a flash sale by transactions, beside one Lua script sent by redis-py."""
+"""``python -m bench sales``: compares transactions with a Lua script sent by redis-py, in a flash sale."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class SoldOut(LookupError):
 
 
 def deduct(stock: str, tx: Any) -> int:
-    """Sell one piece, and return how many are left. ``tx`` is a transaction, or a client of redis-py."""
+    """Sell one unit, and return how many are left. ``tx`` is a transaction, or a client of redis-py."""
     left = int(tx[stock])
     if left < 1:
         raise SoldOut("sold out")
@@ -46,10 +46,12 @@ def deduct(stock: str, tx: Any) -> int:
 
 
 def audit(remainders: list[int], left: int) -> None:
-    """Raise an error unless each sale has seen another remainder, and has taken one from the stock."""
+    """Raise an error unless every sale saw a different remaining count and reduced the stock by one."""
     sales, pieces = len(remainders), len(set(remainders))
     if not sales == pieces == STOCK - left:
-        raise RuntimeError(f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} pieces")
+        raise RuntimeError(
+            f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} distinct units"
+        )
 
 
 class Sales(Table):
@@ -126,7 +128,7 @@ class Sales(Table):
 
     @contextmanager
     def _audited(self) -> Iterator[None]:
-        """Fill the stock, and afterwards check it against what the contenders were told."""
+        """Fill the stock, and afterwards check it against the remaining counts that the contenders saw."""
         self._remainders.clear()
         self._auditor.set(self._stock, STOCK)
         try:

@@ -23,7 +23,7 @@ __all__ = ["Form", "Table"]
 
 @dataclass(frozen=True)
 class Form:
-    """One way to do the work of a table.
+    """The definition of one row: a variant of the operation that the table measures.
 
     Attributes:
         make: creates the row from its name.
@@ -49,7 +49,7 @@ class Table(Scenario):
     """Whether rows have many callers, and so are compared by their rates."""
     speed_key = "speed_redis_py"
     scale = 1.0, 0.25
-    """The passes and the length of a slice, as multiples of those of the run."""
+    """The factors by which this table scales the run's pass count and slice length."""
 
     def __init__(self, setup: Setup, title: str) -> None:
         super().__init__(setup, title)

@@ -21,16 +21,16 @@ from bench.workers.shop import LUA, Sale, Shop
 
 __all__ = ["PATIENCE", "Sell", "gunicorn", "processes", "start"]
 
-PATIENCE = 60.0  # seconds for which workers may be late
+PATIENCE = 60.0  # seconds that a worker may overrun its deadline
 Sell = Callable[[str, float], list[Sale]]
-"""Lets all workers sell in the way of a row until a time of the monotonic clock, and at least once."""
+"""Makes all workers sell with a row's method until a monotonic deadline, and at least once."""
 Ask = Callable[[methodcaller, float], list[Any]]
 """Calls a method of the shop in each worker, and returns their replies, which are due at the given time."""
 
 
 def _work(shop: object, pipe: Connection) -> None:
     """Answer each request with its result, or with the text of its error."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
     for request in iter(pipe.recv, None):
         try:
             reply = request(shop)
@@ -40,7 +40,7 @@ def _work(shop: object, pipe: Connection) -> None:
 
 
 def start(stack: ExitStack, shops: Sequence[object]) -> Ask:
-    """Start a worker process for each shop. They end with the stack."""
+    """Start a worker process for each shop. Closing ``stack`` stops them."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([Shop.__module__])
     pipes = []
@@ -67,7 +67,7 @@ def start(stack: ExitStack, shops: Sequence[object]) -> Ask:
 
 
 def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
-    """Start workers that sell without a pause. They end with the stack."""
+    """Start workers that sell continuously. Closing ``stack`` stops them."""
     ask = start(stack, [shop] * count)
 
     def sell(row: str, until: float) -> list[Sale]:
@@ -77,7 +77,7 @@ def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
 
 
 def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
-    """Start sync workers of gunicorn, which end with the stack. Twice as many HTTP clients keep them busy."""
+    """Run gunicorn sync workers until ``stack`` closes. Two HTTP clients per worker keep them busy."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address, fd = listener.getsockname(), listener.fileno()
         options = f"--bind=fd://{fd}", f"--workers={count}", "--preload", "--log-level=error"
@@ -98,7 +98,7 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
             writer.write(f"POST /?{quote(row)} HTTP/1.0\r\nContent-Length: 0\r\n\r\n".encode())
             head, _, body = (await reader.read()).partition(b"\r\n\r\n")
         if head.split()[1:2] != [b"200"]:
-            raise RuntimeError(f"gunicorn has answered {head[:40]!r}")
+            raise RuntimeError(f"unexpected response from gunicorn: {head[:40]!r}")
         pid, left = map(int, body.split())
         return Sale(pid, left, time.monotonic())
 
@@ -116,6 +116,6 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
     started, deadline = set[int](), time.monotonic() + PATIENCE
     while len(started) < count:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"only {len(started)} of {count} workers of gunicorn have answered")
+            raise TimeoutError(f"only {len(started)} of {count} gunicorn workers responded in time")
         started |= {sale.pid for sale in asyncio.run(load(LUA, 0))}
     return lambda row, until: asyncio.run(load(row, until))

@@ -39,7 +39,7 @@ OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERV
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
 LUA_WITH_ID = "Lua script with an order id"
 REDLOCK_PY = "redlock-py"
-LEASE = 30  # seconds, for the peers: redbolt's default
+LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
 BETWEEN_REQUESTS = 0.002  # seconds
 SCRIPT_WITH_ID = """
 local before = redis.call('get', KEYS[2])
@@ -49,11 +49,11 @@ local left = redis.call('decrby', KEYS[1], ARGV[1])
 redis.call('set', KEYS[2], left, 'px', '86400000')
 return left
 """
-"""The fair peer of `redbolt.Stock.take`: it also deducts an order once, and remembers it for a day."""
+"""A like-for-like alternative to `redbolt.Stock.take`: it also deduplicates orders by id for a day."""
 
 
 class Sale(NamedTuple):
-    """Which process has sold a piece, how many were left, and when, by the monotonic clock."""
+    """One sale: the selling process, the remaining stock, and the monotonic time."""
 
     pid: int
     left: int
@@ -81,12 +81,12 @@ def _redlock_py(manager: Any, name: str) -> Iterator[None]:
 
 @dataclass
 class Shop:
-    """The ways to sell; also a WSGI application that takes the name of one as its query.
+    """The selling methods. It is also a WSGI application, whose query string names the method to use.
 
     Attributes:
         urls: the servers. Only RedLock and redlock-py use more than the first.
-        stock: the key of the stock. Its last colon ends the prefix of `redbolt.Stock`.
-        options: for the objects of redbolt.
+        stock: the stock's key. Everything up to and including the last colon is the `redbolt.Stock` prefix.
+        options: keyword arguments for redbolt's objects.
         packages: the folder that has python-redis-lock. It uses the same redis-py as the other rows.
     """
 
@@ -102,11 +102,11 @@ class Shop:
 
     @property
     def orders(self) -> str:
-        """The beginning of the keys that `redbolt.Stock` and the script with an order id create."""
+        """The prefix of the keys that `redbolt.Stock` and the script with an order id create."""
         return f"redbolt_stock:{{{self.prefix}}}:"
 
     def forget_orders(self, client: redis.Redis) -> None:
-        """Delete the keys beside the count. The ids of a day would burden later rows."""
+        """Delete the order records, which would otherwise stay for a day and slow down later rows."""
         if keys := [*client.scan_iter(f"{self.orders}*", 10_000)]:
             client.delete(*keys)
 
@@ -137,7 +137,7 @@ class Shop:
 
     @cached_property
     def sellers(self) -> dict[str, Callable[[], int]]:
-        """For each row, a function that sells one piece and returns how many are left."""
+        """For each row, a function that sells one unit and returns how many are left."""
         client = self.clients[0]
         stock, sell = self.stock, partial(deduct, self.stock)
         lock = self.locks["Lock"]
@@ -170,7 +170,7 @@ class Shop:
         }
 
     def sell(self, row: str, until: float) -> list[tuple[int, int, float]]:
-        """Sell in the way of a row until this time, and at least once. Return the fields of each `Sale`."""
+        """Sell with a row's method until ``until``, and at least once. Return the fields of each `Sale`."""
         pid, sell = os.getpid(), self.sellers[row]
         sales = [(pid, sell(), time.monotonic())]
         while sales[-1][2] < until:

@@ -47,7 +47,7 @@ id is its fair peer: unlike the plain script, it deducts a repeated order once."
 
 
 class Measured(NamedTuple):
-    """Of one slice: sales per second, requests per sale, and the least sales of a worker over the most."""
+    """One slice's sales per second, requests per sale, and ratio of slowest to fastest worker's sales."""
 
     sales: float
     requests: float
@@ -62,7 +62,7 @@ def measured(sales: Sequence[Sale], workers: int, begin: float, end: float, requ
 
 
 class Workers(Scenario):
-    """One number of workers: beside the servers, ``delay`` seconds away from them, or behind HTTP."""
+    """The table for one worker count: on loopback, with ``delay`` seconds of added RTT, or behind HTTP."""
 
     note = NOTE
     fastest = "free"
@@ -112,7 +112,7 @@ class Workers(Scenario):
                 for name in self.names[:: -1 if number % 2 else 1]:
                     try:
                         if number == 0:
-                            sell(name, 0)  # imports and connections
+                            sell(name, 0)  # warm-up: import modules and open connections
                         if name not in failed:
                             self.passes.setdefault(name, []).append(self._slice(sell, name, servers))
                     except RuntimeError as error:
@@ -222,7 +222,7 @@ def tables(
 
 
 def curves(scenarios: Sequence[Scenario]) -> dict[str, list[tuple[int, float, float]]]:
-    """Return the points of the plot by row: workers, sales per second, and the least share."""
+    """Return the points of the plot by row: workers, sales per second, and fairness (slowest / fastest)."""
     points: dict[str, list[tuple[int, float, float]]] = {}
     for table in scenarios:
         if isinstance(table, Workers) and not table.delay and not table.http:
