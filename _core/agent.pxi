@@ -1,6 +1,7 @@
-# The agent: a background C thread, one per process, that never needs the GIL. It reads the replies that requests did
-# not wait for, detects unresponsive nodes, reconnects to them, renews leases, and drains retired connections. The
-# thread sleeps while idle, exits after one idle second, and is restarted on demand.
+# The watchdog (`agent` in identifiers): a background C thread, one per process, that never needs the GIL. It
+# reads the replies that requests did not wait for, detects unresponsive nodes, reconnects to them, renews
+# leases, and drains retired connections. The thread sleeps while idle, exits after one idle second, and is
+# restarted on demand.
 
 cdef pthread_mutex_t agent_mutex    # protects the engine list and the retired connections
 cdef pthread_mutex_t renewal_mutex  # see data.pxd
@@ -10,11 +11,11 @@ cdef RetiredConnection* agent_retired = NULL  # the connections that `take_retir
 cdef pthread_t agent_thread
 cdef int agent_runs = 0
 cdef int agent_stops = 0
-cdef int agent_id = 0               # OS thread id of the agent
-cdef int agent_asked = 0            # `agent_due` was called since the agent last checked whether to exit
-cdef int agent_woken = 0            # the agent was woken and must run once more before exiting (start_mutex)
-cdef int agent_hurries = 0          # the agent exits as soon as it is idle
-cdef int agent_stays = 0            # the agent was asked to exit but still has work
+cdef int agent_id = 0               # OS thread id of the watchdog
+cdef int agent_asked = 0            # `agent_due` was called since the watchdog's last exit check
+cdef int agent_woken = 0            # the watchdog was woken and must run again before exiting (start_mutex)
+cdef int agent_hurries = 0          # the watchdog exits as soon as it is idle
+cdef int agent_stays = 0            # the watchdog was asked to exit but still has work
 cdef int64_t agent_rests_ns = 0     # exit time if no work arrives
 cdef int64_t agent_ends_ns          # exit deadline, once agent_stops is set
 cdef int[2] agent_pipe
@@ -24,9 +25,10 @@ cdef int agent_timer = -1           # timer for that wake-up; keeps counting dur
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 60_000_000_000       # idle timeout of surplus connection sets
 cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # idle timeout of renewal connections
-cdef int64_t REST_NS = 1_000_000_000        # idle time before the agent exits, once surplus connections are closed
-cdef int64_t FORK_NS = 100_000_000          # maximum time that a fork waits for the agent to exit
-cdef int64_t SILENT_NS = 1_000_000_000      # a connection is replaced after both this and its timeout pass in silence
+cdef int64_t REST_NS = 1_000_000_000        # idle time before exiting, once surplus connections are closed
+cdef int64_t FORK_NS = 100_000_000          # maximum time that a fork waits for the watchdog to exit
+# Replace a connection once it has been silent for this long and its timeout has also passed.
+cdef int64_t SILENT_NS = 1_000_000_000
 cdef int64_t CARES_NS = 5_000_000_000       # stop reconnecting to an engine's nodes after this much idle time
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
 cdef int64_t NAP_NS = 1_000_000_000         # maximum sleep, because poll() alone does not count time spent suspended
@@ -34,16 +36,17 @@ cdef int64_t FAREWELL_NS = 100_000_000      # maximum wait at process exit for t
 
 
 cdef int agent_due(int64_t due) noexcept nogil:
-    """Schedule the agent to run no later than ``due``.
+    """Schedule the watchdog to run no later than ``due``.
 
-    This is cheap if the agent is already due by then. Return 0, or an errno if its thread cannot be started.
+    This is cheap if the watchdog is already due by then. Return 0, or an errno if its thread cannot be
+    started.
     """
     rb_store(&agent_asked, 1)
     return 0 if due >= rb_load64(&agent_wakes_ns) else agent_wake()
 
 
 cdef int agent_wake() noexcept nogil:
-    """Wake the agent now. Return 0 or an errno, like `agent_due`."""
+    """Wake the watchdog now. Return 0 or an errno, like `agent_due`."""
     cdef int error = 0
     pthread_mutex_lock(&start_mutex)
     if agent_runs:
@@ -55,18 +58,18 @@ cdef int agent_wake() noexcept nogil:
 
 
 cdef void wake() noexcept nogil:
-    """Write to the agent's wake-up pipe.
+    """Write to the watchdog's wake-up pipe.
 
-    If the application closed the pipe, that already woke the agent. The caller holds start_mutex.
+    If the application closed the pipe, that already woke the watchdog. The caller holds start_mutex.
     """
     global agent_woken
     agent_woken = 1
     if rb_is_ours(agent_pipe[1]) and write(agent_pipe[1], b"!", 1) < 0:
-        return  # the pipe is full, so the agent wakes anyway
+        return  # the pipe is full, so the watchdog wakes anyway
 
 
 cdef int agent_start() noexcept nogil:
-    """Start the agent thread, and return 0 or an errno. The caller holds start_mutex."""
+    """Start the watchdog thread, and return 0 or an errno. The caller holds start_mutex."""
     cdef int error
     global agent_asked, agent_hurries
     if rb_pipe(agent_pipe) != 0:
@@ -111,7 +114,10 @@ cdef void close_timer() noexcept nogil:
 
 
 cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
-    """Whether the agent has been idle long enough to exit. Called when only unused connections are left to close."""
+    """Whether the watchdog has been idle long enough to exit.
+
+    Called when its only remaining work is to close unused connections.
+    """
     cdef int64_t now = rb_now_ns()
     global agent_rests_ns
     if asked or agent_rests_ns > now + REST_NS:  # the clock was moved
@@ -125,7 +131,10 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
 
 
 cdef bint agent_ends() noexcept nogil:
-    """Mark the agent as stopped and return True, unless it was woken during this iteration or is being joined."""
+    """Mark the watchdog as stopped and return True.
+
+    Return False instead if it was woken during this iteration or is being joined.
+    """
     cdef bint ends
     pthread_mutex_lock(&start_mutex)
     ends = not agent_woken and not agent_stops
@@ -139,7 +148,7 @@ cdef bint agent_ends() noexcept nogil:
 
 
 cdef void hurry_agent() noexcept nogil:
-    """Make the agent exit as soon as it is idle."""
+    """Make the watchdog exit as soon as it is idle."""
     pthread_mutex_lock(&start_mutex)
     if agent_runs:
         rb_store(&agent_hurries, 1)
@@ -148,7 +157,7 @@ cdef void hurry_agent() noexcept nogil:
 
 
 cdef void end_before_fork() noexcept nogil:
-    """Stop the agent if it is idle, because Python warns when a multithreaded process forks."""
+    """Stop the watchdog if it is idle, because Python warns when a multithreaded process forks."""
     cdef int64_t until_ns = rb_now_ns() + FORK_NS
     rb_store(&agent_stays, 0)
     hurry_agent()
@@ -169,7 +178,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
     agent_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
-        rb_store64(&agent_wakes_ns, MAX_NS)  # set first: a later `agent_due` then wakes the agent
+        rb_store64(&agent_wakes_ns, MAX_NS)  # set first: a later `agent_due` then wakes the watchdog
         check_pipe()
         asked = rb_load(&agent_asked)
         rb_store(&agent_asked, 0)
@@ -191,7 +200,9 @@ cdef void* agent_body(void* nothing) noexcept nogil:
             e = e.next
         has_surplus = idle_due != MAX_NS
         e = agent_engines
-        while e != NULL:  # after the idle sets: writes for a lease follow earlier unanswered ones
+        # Renew after servicing the idle sets, because a lease's writes must follow its earlier unanswered
+        # writes.
+        while e != NULL:
             renew_leases(e, &fds, &due, &idle_due)
             e = e.next
         see_off_retired(&fds, &due)
@@ -205,7 +216,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         pthread_mutex_unlock(&agent_mutex)
         if ends:
             break
-        if asked:  # run again soon, so that upcoming requests can queue work without waking the agent
+        if asked:  # run again soon, so that upcoming requests can queue work without waking the watchdog
             due = min(due, rb_now_ns() + HELD_NS)
         now = rb_now_ns()
         due = min(due, idle_due, now + NAP_NS)
@@ -256,7 +267,10 @@ cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
 
 
 cdef inline void watch(Text* fds, int fd, short events) noexcept nogil:
-    """Add a descriptor to the agent's next poll(). If out of memory, it is only checked after poll() returns."""
+    """Add a descriptor to the watchdog's next poll().
+
+    If out of memory, it is only checked after poll() returns.
+    """
     cdef pollfd one = pollfd(fd=fd, events=events, revents=0)
     text_add(fds, <char*>&one, sizeof(one))
 
@@ -307,7 +321,7 @@ cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
     cdef ConnectionSet* cs = e.all
     cdef int i
     while cs != NULL:
-        if not cs.of_loop and cs != e.renewal_set:  # a request uses it, and will return it
+        if not cs.of_loop and cs != e.renewal_set:  # a request is using this set, and will return it
             return
         cs = cs.next
     for i in range(e.nodes):
@@ -358,7 +372,8 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     elif conn.state != CLOSED:
         conn_advance(e, NULL, conn, stirring(conn))
     if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
-        if is_doubtful(node, conn) or not node.no_ping:  # check all now, or each dead connection costs a timeout
+        # Probe all connections now; otherwise each dead connection would cost a separate timeout.
+        if is_doubtful(node, conn) or not node.no_ping:
             conn_probe(e, NULL, conn, now, SILENT_NS)
     if conn.step_ns:
         conn_next_step(e, NULL, conn)
@@ -399,7 +414,8 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
     An event loop's connection gets extra time, because its later requests may still be answered. The exception is a
     primary that may have failed over: closing the connection triggers the lookup of its new address.
 
-    ``cs`` is an event loop's connection set, or NULL in the agent. The caller holds the connection's mutex.
+    ``cs`` is an event loop's connection set, or NULL in the watchdog. The caller holds the connection's
+    mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* oldest = slot_at(conn, 0)
@@ -420,7 +436,9 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         limit_ns += min(limit_ns, 2 * SILENT_NS)
     replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
     if now >= replace_ns:
-        rb_add(&node.faults, 1)  # its undos must not move to a connection that was dropped with it
+        # Force a health check of the node's other connections: they may have been dropped too, and must not
+        # receive this connection's undos in that case.
+        rb_add(&node.faults, 1)
         conn_fail(e, cs, conn, cause, False)
     else:
         due[0] = min(due[0], replace_ns)
@@ -460,7 +478,7 @@ cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns,
 
 
 cdef void tidy() noexcept nogil:
-    """Close idle connections before the agent exits. The caller holds agent_mutex."""
+    """Close idle connections before the watchdog exits. The caller holds agent_mutex."""
     cdef Engine_* e = agent_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
@@ -605,7 +623,10 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
 
 
 cdef void in_child() noexcept nogil:
-    """Reset the agent, the engine list and the mutexes in a forked child. Inherited data is left untouched."""
+    """Reset the watchdog, the engine list and the mutexes in a forked child.
+
+    Inherited data is left untouched.
+    """
     global agent_runs, agent_engines, agent_retired, agent_timer, agent_id, retired_new
     rb_mutex_init(&agent_mutex)
     rb_mutex_init(&renewal_mutex)
@@ -620,7 +641,10 @@ cdef void in_child() noexcept nogil:
 
 
 def stop_agent():
-    """Stop and join the agent at interpreter exit, after it sends the pending undos. It is never restarted."""
+    """Stop and join the watchdog at interpreter exit, after it sends the pending undos.
+
+    It is never restarted.
+    """
     cdef int runs
     global agent_ends_ns
     with nogil:
@@ -637,7 +661,7 @@ def stop_agent():
 
 
 def before_fork():
-    """Stop the agent if it is idle."""
+    """Stop the watchdog if it is idle."""
     with nogil:
         end_before_fork()
 

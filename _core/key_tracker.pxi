@@ -100,7 +100,10 @@ cdef void track_on(
 cdef void track_key(
     Engine_* e, ConnectionSet* cs, Bytes key, uint64_t nodes, Bytes channel, int64_t node_timeout_ns
 ) noexcept nogil:
-    """Track a key on the given nodes. This marks the engine as used, so the agent checks its unresponsive nodes."""
+    """Track a key on the given nodes.
+
+    This marks the engine as used, so the watchdog checks its unresponsive nodes.
+    """
     cdef uint64_t key_id = rb_hash(key.bytes, key.length)
     cdef int i
     pthread_mutex_lock(&e.mutex)

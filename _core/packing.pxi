@@ -1,5 +1,5 @@
-# The native twin of `redbolt._redis.packing.pack_arguments`. It speeds up the "transaction" and "hot transaction" rows
-# of the instruction-count benchmark.
+# The Cython implementation of `redbolt._redis.packing.pack_arguments`. It speeds up the "transaction" and
+# "hot transaction" rows of the instruction-count benchmark.
 
 from redbolt._redis import packing as _packing
 

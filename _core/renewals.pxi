@@ -1,5 +1,6 @@
-# Renewal of leases: the agent renews them, on a separate connection set in each engine (the renewal connections);
-# see `redbolt._engine.Renewal`. renewal_mutex guards all of this, and the agent never needs the GIL for it.
+# Lease renewal. The watchdog renews leases on a separate connection set in each engine (the renewal
+# connections); see `redbolt._engine.Renewal`. renewal_mutex guards all of this, and the watchdog never needs
+# the GIL for it.
 
 
 # ---- the heap ----
@@ -91,7 +92,7 @@ cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
     k.waiting = 0
 
 
-# ---- called by the agent ----
+# ---- called by the watchdog ----
 
 cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Read the replies on the renewal connections, count the votes, and process the leases that are due."""
@@ -246,7 +247,7 @@ cdef bint is_full(Engine_* e, RenewedLease* k) noexcept nogil:
 
 
 cdef inline size_t most_bytes(const RenewedLease* k) noexcept nogil:
-    """An upper limit for the size of the lease's commands."""
+    """Return an upper bound on the size of the lease's commands, in bytes."""
     return k.key_length + 2 * k.token_length + 1024
 
 
@@ -307,7 +308,10 @@ cdef void retire_renewal_set(Engine_* e, int64_t* due) noexcept nogil:
 
 
 cdef void end_renewal_set(Engine_* e) noexcept nogil:
-    """Free the engine's renewal data. The agent does not use the engine meanwhile, and no lease is renewed."""
+    """Free the engine's renewal data.
+
+    The watchdog must not be using the engine, and no lease may be under renewal.
+    """
     pthread_mutex_lock(&renewal_mutex)
     if e.renewal_set != NULL:
         close_renewal_set(e)
@@ -324,7 +328,10 @@ cdef void close_renewal_set(Engine_* e) noexcept nogil:
 
 
 cdef void poll_renewal_set(Engine_* e, Text* fds, int64_t* due) noexcept nogil:
-    """Add the renewal connections to the poll, and note the tokens that other requests have to look for there."""
+    """Add the renewal connections to the poll set.
+
+    Also record the tokens that other requests must look for on these connections.
+    """
     cdef Connection* conn
     cdef uint64_t late = 0
     cdef int i

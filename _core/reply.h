@@ -20,13 +20,13 @@ typedef struct {
     size_t most;
     size_t room;
     char *text;
-    int kind;      /* of a push message */
-    uint64_t key_id; /* of a push message: rb_hash of its only key or its channel, 0 for any key */
+    int kind;      /* for a push message: its kind */
+    uint64_t key_id; /* for a push message: rb_hash of its only key or its channel, 0 for any key */
     int broken;    /* a string did not end with CR LF, which hiredis does not check */
 } rb_reply;
 
 /* Kinds of push messages. */
-enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER /* to a mailbox, with its text */ };
+enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER /* a queue notification, with text */ };
 #define RB_MAILBOX "redbolt_mailbox:" /* redbolt._engine.MAILBOX */
 
 static void *const rb_seen = (void *)1; /* any value but NULL tells the reader to continue */

@@ -51,9 +51,9 @@ cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexc
 
 
 cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept nogil:
-    """Record that the node refused a connection, and wake the agent to lend idle sockets and close spare ones.
+    """Record that the node refused a connection.
 
-    The caller holds the node's mutex.
+    This wakes the watchdog to lend idle sockets and close spare ones. The caller holds the node's mutex.
     """
     cdef int64_t now = rb_now_ns()
     cdef int64_t full_ns = rb_load64(&node.full_ns) or now
