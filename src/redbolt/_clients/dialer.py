@@ -50,7 +50,8 @@ class Dialer:
         connection_class: a class whose objects have the methods and the socket of a redis-py connection.
         arguments: its arguments, as names and values. A value that cannot be hashed equals only itself.
         what: the setting that requires this class, as text, for example "TLS".
-        tls: how the native engine opens the same connections itself. Default None: it cannot. Not compared.
+        tls: the equivalent TLS settings for the native engine, or None (the default) if that engine cannot
+            open these connections. This field is ignored in comparisons.
     """
 
     connection_class: type
@@ -78,7 +79,7 @@ class Dialer:
 
     @property
     def name(self) -> str:
-        """The name of the connection class. Nothing else of the dialer is shown."""
+        """The name of the connection class. This is the only part of a dialer that appears in messages."""
         return self.connection_class.__name__
 
     @property
@@ -99,8 +100,10 @@ class Dialer:
 
     @property
     def route(self) -> object:
-        """None if the address and database say where the connections lead. If code of the user may lead them
-        elsewhere, a value that is equal only for the same class and arguments, apart from the login.
+        """A key that identifies custom routing, or None if the address and database identify the server.
+
+        User code may send the connections elsewhere. In that case, keys are equal only for the same
+        connection class and arguments, ignoring those in ``_LOGIN``.
         """
         opens_itself = any(
             base.__module__.partition(".")[0] not in ("redis", "valkey", "redbolt")
@@ -113,7 +116,7 @@ class Dialer:
         return self.connection_class, frozenset((name, _comparable(value)) for name, value in given.items())
 
     def make(self, address: tuple[str, int] | None = None) -> Any:
-        """Return a new connection object, not connected yet, for the address in its arguments or another."""
+        """Return a new, unconnected connection object. ``address`` overrides the configured host and port."""
         arguments = dict(self.arguments)
         if address is not None:
             arguments["host"], arguments["port"] = address
@@ -121,16 +124,14 @@ class Dialer:
         return watched(connection) if self.what == "TLS" else connection
 
     def scrubbed(self, text: str) -> str:
-        """Return an error text with the values of text arguments replaced by ``***``. The error was raised
-        while a connection object was created.
-        """
+        """Mask the values of string arguments with ``***`` in an error from the connection's constructor."""
         values = {str(value) for _, value in self.arguments if isinstance(value, (str, bytes)) and value}
         for value in sorted(values, key=len, reverse=True):
             text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "***", text)
         return text
 
     def secrets(self) -> list[str]:
-        """Return the passwords, which must not be shown even if a server repeats them."""
+        """Return the passwords, which must be masked if a server echoes them."""
         values = [value for name, value in self.arguments if "password" in name and value]
         return [
             value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values

@@ -1,4 +1,4 @@
-"""Clients of fakeredis. They have no server, so their locks work only while a test redirects them."""
+"""Support for fakeredis clients. They have no server, so their locks work only inside `isolated_locks`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ __all__ = ["fake_settings", "is_fake"]
 
 
 class _NoConnection:
-    """Fails on first use, since a module may create its locks before the test begins."""
+    """A connection that fails only on first use, since a module may create locks before the test begins."""
 
     def __init__(self, **settings: object) -> None:
-        if settings:  # from a pool of `redbolt.admin`, which is about to use it
+        if settings:  # only a pool of `redbolt.admin` passes settings, just before it uses the connection
             self.connect()
 
     def connect(self) -> None:
@@ -34,6 +34,6 @@ def is_fake(client: Any) -> bool:
 
 
 def fake_settings(client: Any) -> dict[str, Any]:
-    """The arguments of a `Node` that connects nowhere. Each pool counts as a server, for quorums."""
+    """Return the arguments for a `Node` that never connects. In a quorum, each pool counts as one server."""
     host = f"fakeredis-{id(client.connection_pool):x}.invalid"
     return {"host": host, "dialer": Dialer(_NoConnection, (), "FakeRedis")}

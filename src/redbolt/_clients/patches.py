@@ -1,6 +1,6 @@
-"""Notices when a test or a subclass has replaced a method by which a client sends commands.
+"""Detects when a test or a subclass has replaced a method that a client uses to send commands.
 
-A connection of redbolt would bypass such a method. The wrappers of tracing libraries do not count.
+redbolt's own connections would bypass such a method. Wrappers from tracing libraries are ignored.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ _TRACERS: Final = frozenset({
     "ddtrace", "elasticapm", "instana", "newrelic", "opentelemetry", "redbolt", "scout_apm", "sentry_sdk",
     "skywalking",
 })  # fmt: skip
-_MOST: Final = 256  # classes in the cache
+_MOST: Final = 256  # the maximum number of cache entries
 
 
 class Origin(IntEnum):
-    """Who has written a method."""
+    """Where the implementation of a method comes from."""
 
-    LIBRARY = 0  # the client's library, perhaps below the wrappers of known tracers
-    WRAPPED = 1  # the same, below a wrapper that names it in ``__wrapped__``
+    LIBRARY = 0  # the client library, possibly wrapped by known tracers
+    WRAPPED = 1  # the client library, inside an unknown wrapper that sets ``__wrapped__``
     FOREIGN = 2
 
 
 class _Verdict(NamedTuple):
-    """What was found in the classes of a client, its pool and its connections.
+    """The cached result of inspecting the classes of a client, its pool and its connections.
 
     Attributes:
-        read: returns their methods. The verdict holds while these equal ``methods``.
-        replaced: the name of one that is not the library's; else empty.
+        read: returns the current methods of these classes. The result is valid while they equal ``methods``.
+        replaced: the name of a replaced method, or an empty string.
     """
 
     read: Callable[[], tuple[Any, ...]]
@@ -59,12 +59,12 @@ _verdicts: dict[tuple[type, type, Any], _Verdict] = {}
 
 
 def origin_of(method: Any) -> Origin:
-    """Follow the wrappers of a method down to the function that does the work."""
+    """Unwrap a method, and return where its implementation comes from."""
     origin = Origin.LIBRARY
     while True:
         if type(method) is MethodType:
             method = method.__func__
-        # A wrapper of the package wrapt is an object, and keeps its function in this attribute.
+        # Wrappers from the wrapt package are objects that store their function in `_self_wrapper`.
         function = method if type(method) is FunctionType else getattr(method, "_self_wrapper", None)
         package = _package_of(function) or type(method).__module__.partition(".")[0]
         wrapped = getattr(method, "__wrapped__", None)
@@ -78,13 +78,13 @@ def origin_of(method: Any) -> Origin:
 
 
 def _package_of(function: Any) -> str:
-    """Unlike ``__module__``, the globals of a wrapper are not copied from the function that it wraps."""
+    """Return the package that defines a function. Use its globals, because wrappers copy ``__module__``."""
     names = getattr(function, "__globals__", None)
     return str(names.get("__name__")).partition(".")[0] if isinstance(names, dict) else ""
 
 
 def replaced_method(client: Any, pool: Any) -> str:
-    """The name of a method of a client, its pool or its connections that is not the library's; else empty.
+    """Return the name of a replaced method of a client, its pool or its connections, or an empty string.
 
     Args:
         client: a client of redis-py or valkey-py.
@@ -105,14 +105,17 @@ def replaced_method(client: Any, pool: Any) -> str:
 
 
 def _replaced_on(thing: object, names: frozenset[str]) -> str:
-    """The name of a method that was replaced on the object itself."""
+    """Return the name of a method that was replaced on the instance, or an empty string."""
     attributes = vars(thing)
     found = (name for name in sorted(names & attributes.keys()) if origin_of(attributes[name]))
     return next(found, "")
 
 
 def _library_class(kind: Any) -> type:
-    """The library's base of a connection class. An engine connects through a derived class itself."""
+    """Return the library class from which a connection class derives.
+
+    Overrides in the subclass need no check, because the engine connects through that subclass too.
+    """
     bases = getattr(kind, "__mro__", ())
     return next((base for base in bases if base.__module__.partition(".")[0] in _LIBRARIES), object)
 

@@ -1,4 +1,4 @@
-"""TLS connections that trust only the authorities that they are given."""
+"""TLS connections that trust only the given CA certificates."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ __all__ = ["PinnedConnection"]
 
 
 class PinnedConnection(SSLConnection):
-    """Trusts ``ssl_ca_data`` instead of the system's authorities. redis-py would trust both."""
+    """Trusts ``ssl_ca_data`` instead of the system's CA certificates. redis-py would trust both."""
 
     def _connect(self) -> ssl.SSLSocket:
         context = ssl.create_default_context(cadata=self.ca_data)
         if self.certfile:
             context.load_cert_chain(self.certfile, self.keyfile)
         with Connection._connect(self) as plain:  # type: ignore[no-untyped-call]
-            return context.wrap_socket(plain, server_hostname=self.host)  # it takes over the descriptor
+            # The TLS socket takes over the file descriptor.
+            return context.wrap_socket(plain, server_hostname=self.host)

@@ -1,4 +1,4 @@
-"""When the nodes of two locks are the same servers, so that the same name is the same lock on both."""
+"""Decides whether two locks use the same servers, in which case equal names refer to the same lock."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from redbolt._clients.discovery import Discovery
 __all__ = ["Servers", "addresses_of", "aliases", "aliases_of", "note_same", "rank_of", "servers_of"]
 
 Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
-"""Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
-login and settings."""
+"""Identifies a set of servers by their addresses (or cluster, or Sentinel service) and databases. Order,
+credentials and settings are ignored.
+"""
 
 aliases: dict[Servers, frozenset[Servers]] = {}
 """See `aliases_of`."""
@@ -30,7 +31,7 @@ class _Node(Protocol):
 
 
 def servers_of(nodes: Iterable[_Node]) -> Servers:
-    """The servers that these nodes lead to. It does not use the network."""
+    """Return the identity of the servers behind these nodes, without using the network."""
     return frozenset(
         (node.identity, node.db, node.dialer.route if node.dialer and node.discovery is None else None)
         for node in nodes
@@ -38,13 +39,14 @@ def servers_of(nodes: Iterable[_Node]) -> Servers:
 
 
 def addresses_of(servers: Servers) -> Servers:
-    """The same without the code of the user that may lead connections elsewhere."""
+    """Return only the addresses and databases, without any custom routing (`Dialer.route`)."""
     return frozenset([server[:2] for server in servers])
 
 
 def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
-    """Record that one cluster client has had all these seeds. Seeds that merely overlap prove nothing: an
-    address may have moved to another cluster.
+    """Record these seed lists as aliases, because one cluster client has used them all.
+
+    Overlapping seed lists are not enough evidence: an address may have moved to another cluster.
     """
     for other in earlier:
         if other != servers:
@@ -53,12 +55,12 @@ def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
 
 
 def aliases_of(servers: Servers) -> frozenset[Servers]:
-    """The other values that stand for the same cluster."""
+    """Return the other known identities of the same cluster."""
     return aliases.get(servers, frozenset())
 
 
 def rank_of(servers: Servers) -> str:
-    """A text by which every process sorts servers. It is equal for all aliases of one cluster."""
+    """Return a sort key that is the same in every process, and for all aliases of one cluster."""
     same = {servers}
     while more := {other for known in same for other in aliases_of(known)} - same:
         same |= more

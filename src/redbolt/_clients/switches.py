@@ -1,5 +1,6 @@
-"""Reports when Sentinel promotes another server to primary. The old one may continue as if nothing had
-happened: after a failover that was asked for, it learns only seconds later that it is a replica.
+"""Reports when Sentinel promotes another server to primary.
+
+The old primary may keep accepting writes: after a manual failover, it is demoted only seconds later.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ __all__ = ["end_watches", "watch"]
 
 _SWITCHED: Final = "+switch-master"
 _PROMOTED: Final = "+promoted-slave"
-"""The sentinel that leads a failover reports this at once, and the switch only when all replicas follow."""
-_SILENCE: Final = 5.0  # seconds after which a sentinel has to answer a PING
-_PAUSE: Final = 0.5  # seconds between two series of attempts to reach a sentinel
+"""The failover leader publishes this event at once, but +switch-master only after all replicas follow."""
+_SILENCE: Final = 5.0  # seconds without a message before the sentinel is pinged
+_PAUSE: Final = 0.5  # seconds to wait after trying all sentinels, before trying them again
 
 
 class _Watch:
@@ -47,7 +48,8 @@ class _Watch:
         survivor = Survivor(f"the thread that listens to {self._primary.label}")
         while not self._is_over:
             for address in self._primary.in_order():
-                with survivor, suppress(RedisError, OSError, ValueError):  # the next one may answer
+                # On an error, try the next sentinel.
+                with survivor, suppress(RedisError, OSError, ValueError):
                     self._listen(address)
                 if self._is_over:
                     return
@@ -78,13 +80,13 @@ class _Watch:
                     self._on_switch()
 
     def _may_be_switch(self, message: dict[str, Any]) -> bool:
-        if message["type"] == "subscribe":  # one may have been missed before
+        if message["type"] == "subscribe":  # a failover may have happened before the subscription
             return bool(message["channel"] == _SWITCHED)
-        about = str(message["data"]).rpartition(" @ ")[2]  # an event of a replica ends with its primary
+        about = str(message["data"]).rpartition(" @ ")[2]  # a replica event ends with "@ <primary>"
         return about.startswith(f"{self._primary.name} ")
 
     def end(self) -> None:
-        """End the thread, which may be reading."""
+        """Stop the thread, interrupting any blocked read."""
         self._is_over = True
         in_foreground(wake_sleepers)
         connection = getattr(self._listening, "connection", None)
@@ -93,7 +95,7 @@ class _Watch:
             try:
                 shut_down(reading, socket.SHUT_RDWR)
             except OSError:
-                pass  # it has ended by itself
+                pass  # the connection is already closed
         self._thread.join(_PAUSE)
 
 
@@ -101,7 +103,7 @@ _watches: dict[SentinelPrimary, _Watch] = {}
 
 
 def watch(primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
-    """Call ``on_switch()`` whenever there may be another primary. The first call for each primary counts."""
+    """Call ``on_switch()`` whenever the primary may have changed. Does nothing if it is already watched."""
     if primary not in _watches:
         made = _Watch(primary, on_switch)
         if _watches.setdefault(primary, made) is made:  # several threads may come here at once
@@ -113,7 +115,7 @@ def watch(primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
 
 
 def end_watches(keep: Container[object] = ()) -> None:
-    """End the threads of this module, except those for the primaries to ``keep``."""
+    """Stop the listener threads of all primaries that are not in ``keep``."""
     for primary in list(_watches):
         if primary not in keep and (ended := _watches.pop(primary, None)) is not None:
             ended.end()

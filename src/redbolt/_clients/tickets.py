@@ -1,8 +1,8 @@
-"""Keeps the pools of our own redis-py clients from taking TLS session tickets for an unread reply.
+"""Stops the pools of our internal redis-py clients from mistaking TLS session tickets for an unread reply.
 
-A TLS 1.3 server sends its tickets after the handshake. Without a login, HELLO or CLIENT SETINFO, nothing has
-read them when the pool checks a new connection. With hiredis, redis-py 8 then sees a readable socket, and
-raises "Connection not ready".
+A TLS 1.3 server sends its tickets after the handshake. Unless the client sends AUTH, HELLO or CLIENT SETINFO,
+the tickets are still unread when the pool checks a new connection. With hiredis, redis-py 8 then sees a
+readable socket, and raises "Connection not ready".
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["ignoring_tickets"]
 
 
 class _IgnoresTickets:
-    """A mixin for a connection class: there is no reply to read before a command was sent."""
+    """A connection mixin that reports no readable data until a command has been sent."""
 
     _has_sent = False
 

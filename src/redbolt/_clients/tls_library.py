@@ -24,7 +24,7 @@ else:
 
 
 class TlsRules(NamedTuple):
-    """What Python's default context demands of a server, in OpenSSL's terms."""
+    """The security requirements of Python's default SSL context, as OpenSSL settings."""
 
     ciphers: bytes
     security_level: int
@@ -34,8 +34,8 @@ class TlsRules(NamedTuple):
 
 @functools.cache
 def python_rules() -> TlsRules:
-    """The rules of this Python. They depend on its version, and on who has built it."""
-    context = ssl.create_default_context(capath=os.devnull)  # saves reading the system's authorities
+    """Return this interpreter's default TLS requirements, which depend on its version and build."""
+    context = ssl.create_default_context(capath=os.devnull)  # avoids loading the system's CA certificates
     return TlsRules(
         ciphers=":".join(cipher["name"] for cipher in context.get_ciphers()).encode(),
         security_level=context.security_level,
@@ -46,12 +46,14 @@ def python_rules() -> TlsRules:
 
 @functools.cache
 def load_openssl(load: Callable[[bytes, bool], str]) -> str:
-    """Load Python's OpenSSL or, if Python hides it, the system's. Return an error message if both fail.
+    """Load Python's OpenSSL, or the system's if Python does not export it. Return an error message or "".
 
     Args:
-        load: takes the name of a library and whether it is the system's, and returns why it cannot be used.
+        load: called with a library name and whether it is a system library. Returns an error message, or an
+            empty string on success.
     """
-    # A built-in module has no file. A search of the whole process could mix the functions of two libraries.
+    # A built-in `_ssl` module has no file to load. Do not look up the symbols process-wide in that case,
+    # because that could mix functions from two OpenSSL libraries.
     module = extension_of_ssl()
     if module and not load(os.fsencode(module), False):
         return ""

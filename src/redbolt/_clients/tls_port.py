@@ -27,7 +27,7 @@ def watched(connection: Any) -> Any:
 
 def _connect(connection: Any, address: tuple[str, int]) -> None:
     del connection.connect  # restores the method of the class
-    # Which of the two applies to the handshake depends on the version of redis-py.
+    # Shorten both timeouts: the redis-py version determines which one applies to the handshake.
     limits = connection.socket_timeout, connection.socket_connect_timeout
     connection.socket_timeout, connection.socket_connect_timeout = (
         min(one or _SOON, _SOON) for one in limits
@@ -43,7 +43,7 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
         return
     finally:
         connection.socket_timeout, connection.socket_connect_timeout = limits
-    if plain:  # worded as by OpenSSL, so that it counts as a configuration error
+    if plain:  # use OpenSSL's error code, so that this is classified as a configuration error
         raise ConnectionError(
             "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: its URL begins with redis://, not rediss://"
         )

@@ -1,4 +1,4 @@
-"""Commands for servers that were just started."""
+"""Helpers that send commands to local servers and wait until the servers are ready."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from redbolt._local.node import LocalNode
 
 __all__ = ["ask", "wait_until"]
 
-_POLL = 0.02  # seconds between two checks of servers that are getting ready
+_POLL = 0.02  # seconds between readiness checks
 
 
 def ask(node: LocalNode, *words: object) -> Any:
@@ -25,10 +25,10 @@ def wait_until(ready: Callable[[], object], what: str, limit: float) -> None:
     """Wait until ``ready()`` is true.
 
     Raises:
-        TimeoutError: that took longer than ``limit`` seconds; ``what`` says what was waited for.
+        TimeoutError: ``limit`` seconds have passed. The message includes ``what``, the expected condition.
     """
     until = time.monotonic() + limit
     while not ready():
         if time.monotonic() > until:
-            raise TimeoutError(f"{what}: not within {limit:g} s")
+            raise TimeoutError(f"timed out after {limit:g} s waiting until {what}")
         time.sleep(_POLL)

@@ -16,8 +16,10 @@ _SLOTS = 16384
 
 
 class LocalCluster(LocalNodes):
-    """A cluster of throwaway servers, as a context manager and a sequence of `LocalNode`: first the
-    primaries, each with an equal part of the slots, then their replicas.
+    """A cluster of throwaway servers, as a context manager.
+
+    The object is a sequence of `LocalNode`, with the primaries before the replicas. The slots are divided
+    equally among the primaries.
 
     Args:
         primaries: how many servers share the slots; a cluster has at least 3. Default 3.
@@ -47,7 +49,7 @@ class LocalCluster(LocalNodes):
 
     @property
     def url(self) -> str:
-        """The URL of the cluster, by the addresses of its primaries: "cluster://host:port,host:port"."""
+        """The cluster URL, which lists the primaries: "cluster://host:port,host:port"."""
         return f"cluster://{','.join(f'{node.host}:{node.port}' for node in list(self)[: self.primaries])}"
 
     def __enter__(self) -> LocalCluster:
@@ -87,7 +89,7 @@ class LocalCluster(LocalNodes):
         return ask(node, "CLUSTER", "SLOTS")
 
     def id_of(self, node: LocalNode) -> str:
-        """The id of a server in its cluster."""
+        """Return the cluster node ID of a server."""
         return str(ask(node, "CLUSTER", "MYID"))
 
     def begin_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
@@ -101,7 +103,7 @@ class LocalCluster(LocalNodes):
             ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
 
     def end_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
-        """End the move of a slot, after `move_keys`."""
+        """Finish moving a slot, after `move_keys`."""
         primaries = [node for node in self if ask(node, "INFO", "replication")["role"] == "master"]
         # The target claims the slot with the highest epoch that it knows. If the source had a higher one, its
         # last message on the bus would take the slot back.
@@ -121,12 +123,12 @@ class LocalCluster(LocalNodes):
 
 
 def _bus_port(node: LocalNode) -> int:
-    """Where a server listens for the others. Redis 6 has no setting for that."""
+    """Return the cluster bus port of a server. Redis 6 has no ``cluster-port`` setting."""
     chosen = ask(node, "CONFIG GET", "cluster-port").get("cluster-port", 0)
     return int(chosen) or node.port + 10_000
 
 
 def info(node: LocalNode) -> dict[str, str]:
-    """The state of the cluster according to one server."""
+    """Return the parsed ``CLUSTER INFO`` reply of one server."""
     found = ask(node, "CLUSTER", "INFO")
     return found if isinstance(found, dict) else dict(line.split(":", 1) for line in found.split())

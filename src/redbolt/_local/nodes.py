@@ -30,15 +30,15 @@ class LocalNodes:
         aof: True writes each change to an append-only file before the reply, so that ``start(empty=False)``
             restores the data of a killed node. Default False: nothing is persisted.
         password: password of the default user; default None: no authentication.
-        tls: True opens a second port with TLS for each server, see ``LocalNode.tls_url``. The Valkey of the
-            wheel has no TLS: give ``server="redis-server"`` or another program. Default False.
+        tls: True opens an additional TLS port for each server; see ``LocalNode.tls_url``. The embedded Valkey
+            lacks TLS support, so also pass ``server="redis-server"`` or another program. Default False.
         config: more command-line options, for example ``("--maxmemory", "1mb")``; default none. They come
             last, so they override the options of this class.
         start_timeout: seconds for the servers to answer, on entry and in ``LocalNode.start``; default 20.
 
     Raises:
         ValueError: ``n`` is below 1.
-        TypeError: ``config`` is one text.
+        TypeError: ``config`` is a single string.
         FileNotFoundError: (on entry) no server program was found.
         RuntimeError: (on entry) a server ended while starting; the message has the end of its log.
         TimeoutError: (on entry) a server did not answer within ``start_timeout``.
@@ -66,14 +66,14 @@ class LocalNodes:
         self._tls = tls
         self._config = tuple(map(str, config))
         self._start_timeout = start_timeout
-        self._has_bus = False  # the servers are a cluster, and have another port for it
+        self._has_bus = False  # whether each server needs a cluster bus port
         self._settings = ""  # the content of a configuration file, which the server may write to
         self._nodes: tuple[LocalNode, ...] = ()
         self._supervisor: Supervisor | None = None
 
     def __enter__(self) -> LocalNodes:
         if self._supervisor is not None:
-            raise RuntimeError("these nodes are already running")
+            raise RuntimeError("these servers are already running")
         program = find_server(self._server)
         self._supervisor = supervisor = Supervisor()
         try:
@@ -133,7 +133,7 @@ class LocalNodes:
 
     def _started(self) -> tuple[LocalNode, ...]:
         if not self._nodes:
-            raise RuntimeError("the nodes are not running: use `with LocalNodes(...) as nodes:`")
+            raise RuntimeError("the servers are not running: use `with LocalNodes(...) as nodes:`")
         return self._nodes
 
     def __repr__(self) -> str:

@@ -140,7 +140,7 @@ class Supervisor:
 
 def remove(folder: str) -> None:
     """Remove the folder. Retry if a child of a server is still writing to it."""
-    from shutil import rmtree  # here: it is slow to load
+    from shutil import rmtree  # imported lazily, because it is slow to load
 
     for attempt in range(10):
         rmtree(folder, ignore_errors=True)

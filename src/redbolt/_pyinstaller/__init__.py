@@ -2,5 +2,5 @@
 
 
 def hook_dirs() -> list[str]:
-    """The folders with hooks."""
+    """Return the directories that contain PyInstaller hooks."""
     return list(__path__)

@@ -2,7 +2,8 @@
 
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
-# A program that wants one of these imports it. Otherwise they would only bring their dependencies along.
+# Programs import these modules explicitly if they need them. Always bundling them would pull in unused
+# dependencies.
 _OPTIONAL = "__main__", "_cli", "_pyinstaller", "opentelemetry", "prometheus", "pytest_plugin"
 _FRAMEWORKS = "django", "sqlalchemy", "asyncio.sqlalchemy"
 

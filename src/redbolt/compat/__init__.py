@@ -1,4 +1,4 @@
-"""Other libraries' locks on redbolt's engines: `install`, and a module of classes for each library."""
+"""Runs other libraries' locks on redbolt's engines, through `install` or through drop-in lock classes."""
 
 from redbolt.compat._install import install
 

@@ -1,4 +1,4 @@
-"""Converts the causes that an engine reports to the errors that redis-py would raise."""
+"""Converts an engine's failure messages to the errors that redis-py would raise."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from redbolt.node import Node
 __all__ = ["BEHIND", "LEFT_OUT", "error_of"]
 
 BEHIND = "queued behind"
-"""Start of an engine's cause for a node whose reply another thread will read."""
+"""The prefix of an engine's failure message when another thread will read the reply."""
 LEFT_OUT = "left out until it answers again: "
-"""The same for a node that was not asked."""
+"""The prefix of an engine's failure message when the server was skipped."""
 
 
 # Error codes that redis-py has a class for. It omits the code from the message.
@@ -35,7 +35,7 @@ _CLASSES: dict[str, type[RedisError]] = {
     "TRYAGAIN": exceptions.TryAgainError,
     "WRONGPASS": exceptions.AuthenticationError,
 }
-# Messages after ERR for which redis-py has another class.
+# ERR messages for which redis-py raises a more specific class.
 _MESSAGES: dict[str, type[RedisError]] = {
     "max number of clients reached": exceptions.ConnectionError,
     "invalid password": exceptions.AuthenticationError,

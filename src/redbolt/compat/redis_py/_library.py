@@ -1,4 +1,4 @@
-"""The libraries whose clients the locks accept, redis-py and valkey-py, and their own locks.
+"""Describes the supported client libraries, redis-py and valkey-py, and finds their lock classes.
 
 valkey-py is a fork of redis-py. Its locks differ in the error classes and in a few later changes of redis-py.
 """
@@ -26,10 +26,11 @@ class Library(NamedTuple):
     release_unlocked: str
     """The error message for a release without an acquire."""
     is_older: bool
-    """Whether its locks lack later changes of redis-py: they clear the token before they send the release, an
-    extension that leaves no time deletes the key, and errors of the asyncio lock do not name it."""
+    """Whether the library's locks predate some redis-py changes. Such locks clear the token before sending
+    the release, delete the key if an extension leaves no TTL, and omit the lock name from asyncio errors.
+    """
     scripts: str
-    """The module of its classes for scripts."""
+    """The name of the module that defines the library's script classes."""
 
 
 _own_locks: dict[str, Any] = {path: import_module(path).Lock for path in ("redis.lock", "redis.asyncio.lock")}
@@ -47,8 +48,9 @@ def _valkey() -> Library:
 
 
 def library_for(client: object, for_asyncio: bool) -> Library | None:
-    """The library of a client, which may be for one server, a cluster or a pipeline. None if the object is
-    not a client for this kind of lock.
+    """Return the library of a standalone client, cluster client or pipeline.
+
+    Return None if the object is not a client, or does not match ``for_asyncio``.
     """
     # A mock may report another class.
     return _library_of(type(client), for_asyncio) or _library_of(client.__class__, for_asyncio)  # type: ignore[arg-type]

@@ -1,7 +1,7 @@
-"""The library repeats what an engine has failed to send, with the tries and the time that the client gives.
+"""Retries a failed engine request through the library, with the client's retry policy and timeouts.
 
-The repeats use a new connection object of the client's pool. That is in the state in which a first try would
-have left one of the client's, and has the defaults and the `Retry` of the installed version.
+Retries use a new connection object with the settings of the client's pool. That object is disconnected, like
+a client connection after a failed attempt, and has the defaults and the `Retry` of the installed version.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from redbolt._redis.commands import Command
 __all__ = ["Send", "cluster_retries", "new_connection", "repeat", "words_of"]
 
 Send: TypeAlias = Callable[..., Calls]
-"""Sends the words of a command, and returns the reply."""
+"""Sends a command, given as its name and arguments, and returns the reply."""
 
 
 def new_connection(pool: Any) -> Any:
-    """A connection object like those of a pool, which is not connected."""
+    """Return a new, unconnected connection object with a pool's settings."""
     return pool.connection_class(**pool.connection_kwargs)
 
 
 def words_of(command: Command, *arguments: bytes) -> tuple[str | bytes | int, ...]:
-    """A command in the variant that works everywhere. The first argument is the key."""
+    """Build the variant of a command that every server supports. The first argument is the key."""
     name, *rest = (arguments[part] if isinstance(part, int) else part for part in command.variants[-1])
-    if name == b"EVAL":  # the asyncio cluster of redis-py 5 calculates with the number of keys
+    if name == b"EVAL":  # redis-py 5's asyncio cluster client needs the number of keys as an int
         return "EVAL", rest[0], int(rest[1]), *rest[2:]
     return name.decode(), *rest
 
@@ -40,13 +40,14 @@ def repeat(
     on_failure: Callable[[Any, Exception], Any],
     may_connect: bool,
 ) -> Calls:
-    """Make the tries that are left, and return the result of the one that succeeds.
+    """Run the remaining attempts, and return the result of the first that succeeds.
 
     Args:
-        error: that of the first try; None if none was spent.
+        error: the error of the first attempt; None if no attempt has been used up.
         drive: `make_calls` or `await_calls`.
-        on_failure: gets the connection and the error of each try.
-        may_connect: if False, the client's `Retry` only judges the error, and then the client sends.
+        on_failure: called with the connection and the error after each failed attempt.
+        may_connect: if False, open no connection. The client's `Retry` only decides whether the error can be
+            retried, and the client then sends the command.
     """
     pool = getattr(client, "connection_pool", None)
     if pool is None:
@@ -74,7 +75,7 @@ def repeat(
 
 
 def cluster_retries(client: Any) -> bool:
-    """Whether the client of a cluster repeats a command that has failed."""
+    """Return whether a cluster client retries failed commands."""
     attempts = getattr(client, "cluster_error_retry_attempts", None)  # before redis-py 6
     return bool(client.retry.get_retries() if attempts is None else attempts)
 
@@ -84,7 +85,7 @@ def _send_by_client(client: Any, *words: str | bytes | int) -> Calls:
 
 
 def _send_on(pool: Any, connection: Any, *words: str | bytes | int) -> Calls:
-    if hasattr(pool, "get_master_address"):  # or a new connection of Sentinel would go to localhost
+    if hasattr(pool, "get_master_address"):  # without this, a new Sentinel connection would go to localhost
         connection.host, connection.port = yield pool.get_master_address
     yield partial(connection.send_command, *words)
     return (yield partial(connection.read_response, disable_decoding=True))
