@@ -4,8 +4,8 @@
 #   docker compose --profile sentinel up     a primary with two replicas (7011 to 7013) and three sentinels (7021 to 7023)
 #   docker compose --profile zookeeper up    an ensemble of three ZooKeeper servers, on the ports 7031 to 7033
 #
-# They use the network of the host, so that each address is the same inside and outside. Docker Desktop has a setting
-# for that ("Enable host networking").
+# The containers use host networking, so that addresses are the same inside and outside them. In Docker
+# Desktop, turn on "Enable host networking".
 
 name: redbolt
 

@@ -2,8 +2,8 @@
 
 The metadata is in pyproject.toml. These environment variables are switches; "1" turns one on:
 
-  REDBOLT_PURE            no extension: the pure engine alone
-  REDBOLT_REQUIRE_CORE    without the extension the build fails (else: a warning and a pure install)
+  REDBOLT_PURE            skip the extension, and install only the pure engine
+  REDBOLT_REQUIRE_CORE    fail if the extension cannot be built (default: warn and install without it)
   REDBOLT_SYSTEM_HIREDIS  link the system's hiredis, found by pkg-config; download nothing
   REDBOLT_SANITIZE        for tests: AddressSanitizer and UndefinedBehaviorSanitizer
 """
@@ -56,9 +56,9 @@ def fetch_hiredis() -> None:
                 path = Path(member.name)
                 if member.isfile() and path.parts[1:-1] == ("vendor", "hiredis"):
                     (HIREDIS_DIR / path.name).write_bytes(sdist.extractfile(member).read())
-    # read.c compiles ffc.h in, whose licence is its first comment.
+    # read.c includes ffc.h, so ship the licence from that header's first comment.
     (HIREDIS_DIR / "COPYING.ffc").write_bytes((HIREDIS_DIR / "ffc.h").read_bytes().split(b"\n\n")[0])
-    pinned.write_text(HIREDIS)  # last, so that an interrupted run starts again
+    pinned.write_text(HIREDIS)  # written last, so that an interrupted download is repeated
 
 
 def system_hiredis(what: str) -> list[str]:
@@ -88,8 +88,9 @@ def core_extension() -> Extension:
 
 class BuildExt(build_ext):
     def run(self) -> None:
-        # Here and not at import, so that only a command that compiles needs Cython, and so that the
-        # sdist lists the .pyx. Cython follows .pxi and .pxd files by itself; `optional` is lost on its copy.
+        # Cythonize here instead of at import, so that only compiling needs Cython and the sdist lists the
+        # .pyx file. Cython tracks .pxi and .pxd files itself. Take only the sources from the extensions that
+        # it returns, because those copies lose `optional`.
         if self.extensions:
             from Cython.Build import cythonize
 
@@ -105,14 +106,14 @@ class BuildExt(build_ext):
             super().build_extension(ext)
         except Exception:
             if not self.inplace:
-                Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)  # of an earlier build
+                Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)  # remove any stale build
             raise
 
 
 class Wheel(bdist_wheel):
     def run(self) -> None:
-        # A wheel without the extension is for every system. With the tag of this one, pip would keep it in
-        # its cache as the native wheel, and take it again when there is a compiler.
+        # Tag a wheel without the extension as pure Python. With a platform tag, pip would cache it as the
+        # native wheel, and reuse it even after a compiler is installed.
         self.run_command("build")
         if not any(map(os.path.exists, self.get_finalized_command("build_ext").get_outputs())):
             self.distribution.ext_modules = []
@@ -120,13 +121,13 @@ class Wheel(bdist_wheel):
         super().run()
 
 
-with_gil = not sysconfig.get_config_var("Py_GIL_DISABLED")  # the core relies on it
+with_gil = not sysconfig.get_config_var("Py_GIL_DISABLED")  # the extension relies on the GIL
 supported = os.name == "posix" and sys.implementation.name == "cpython" and with_gil
 extensions: list[Extension] = []
 if switch("REQUIRE_CORE") and not supported and not switch("PURE"):
     sys.exit("REDBOLT_REQUIRE_CORE is set, but the extension needs CPython with the GIL, on Linux or macOS")
 if "sdist" in sys.argv:
-    fetch_hiredis()  # whatever the switches say: an sdist builds without network
+    fetch_hiredis()  # always bundle hiredis, so that the sdist builds offline
 if supported and not switch("PURE"):
     try:
         extensions = [core_extension()]

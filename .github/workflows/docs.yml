@@ -8,7 +8,7 @@ on:
 permissions: {}
 
 concurrency:
-  group: ${{ github.workflow }} # there is one site, whatever the branch
+  group: ${{ github.workflow }} # all branches deploy to the same site
 
 jobs:
   build:
@@ -28,7 +28,7 @@ jobs:
         with:
           path: build/site
 
-  publish: # a job of its own, so that the tools of the build cannot write to the site
+  publish: # a separate job, so that the build tools have no write access to the site
     needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 15

@@ -46,7 +46,7 @@ jobs:
         run: |
           .ci/python "$HOME/python"
           echo "$HOME/python/bin" >>"$GITHUB_PATH"
-      - name: Install micromamba # the image ubuntu-24.04 has $CONDA; check that before you choose another
+      - name: Install micromamba # needs $CONDA, which ubuntu-24.04 sets; check before changing the image
         run: |
           "$CONDA/bin/conda" create -q -y -p "$HOME/micromamba" --override-channels -c conda-forge micromamba
           sudo ln -s "$HOME/micromamba/bin/micromamba" /usr/local/bin
@@ -54,7 +54,7 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-long ARGS="$STAGE"
 
-  servers: # the stages above run on the newest Valkey and on the Redis of Ubuntu
+  servers: # covers more server versions; the stages above use the newest Valkey and Ubuntu's Redis
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     strategy:
