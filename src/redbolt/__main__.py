@@ -1,4 +1,4 @@
-"""``python -m redbolt``: the command ``redbolt``."""
+"""Runs the ``redbolt`` command for ``python -m redbolt``."""
 
 from redbolt._cli import main
 

@@ -1,4 +1,4 @@
-"""Checks the options of `connect`, which only later calls would otherwise read, or ignore."""
+"""Validates `connect` options up front. Otherwise, mistakes would surface in later calls, or not at all."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _OF_CLIENT: Final = frozenset((
     "health_check_interval", "client_name", "lib_name", "lib_version", "driver_info", "protocol", "cache",
     "cache_config", "event_dispatcher", "maint_notifications_config", "auto_close_connection_pool",
 ))  # fmt: skip
-"""Keywords of redis-py that change neither the server nor the login."""
+"""redis-py keywords that affect neither the choice of server nor the credentials."""
 _OF_SERVER: Final = frozenset((
     "host", "port", "db", "username", "password", "unix_socket_path", "credential_provider",
     "connection_pool", "connection_class", "redis_connect_func",
@@ -36,10 +36,10 @@ _OF_SERVER: Final = frozenset((
 
 
 def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The options that are defaults of some class. Log a warning for each other one that is harmless.
+    """Return the options that some class accepts as defaults. Warn about harmless ignored options.
 
     Raises:
-        TypeError: no class knows an option, or it asks for another server or login.
+        TypeError: an option is unknown, or conflicts with the server's address or credentials.
     """
     for name in [name for name in options if name not in _DEFAULTS]:
         if name in _OF_ONE_CALL:

@@ -1,4 +1,4 @@
-"""The attributes of a span, by OpenTelemetry's conventions for database clients.
+"""Builds span attributes that follow OpenTelemetry's conventions for database clients.
 
 See https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
 """
@@ -15,7 +15,7 @@ Attributes = dict[str, str | int]
 
 
 def attributes_of(call: Span, group: str, with_name: bool) -> Attributes:
-    """What a trace shows of a call."""
+    """Return the span attributes for a call."""
     attributes: Attributes = {
         "db.operation.name": call.operation,
         "redbolt.group": group,
@@ -33,7 +33,7 @@ def attributes_of(call: Span, group: str, with_name: bool) -> Attributes:
 
 
 def _server_of(lock: Any) -> Attributes:
-    """The kind of server, and its address unless there are several."""
+    """Return the attributes for the server type, and for the address if there is only one server."""
     if hasattr(lock, "_db_system"):
         return {"db.system.name": lock._db_system}
 

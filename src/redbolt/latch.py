@@ -16,13 +16,13 @@ class _CountLock(SyncLock):
 
 
 class CountDownLatch(CounterBase):
-    """Threads and processes wait until others have counted down to zero.
+    """A latch on which threads and processes wait until its count reaches zero.
 
         latch = redbolt.CountDownLatch("redis://localhost:6379", "parts")
         latch.set_count(3)
         latch.wait()
 
-    Without a count it is open. The data on the server is that of Redisson's RCountDownLatch.
+    The latch is open while no count is set. It uses the data layout of Redisson's RCountDownLatch.
 
     Args:
         client, name, sleep, prefix, node_timeout, engine, waiting: as for `Lock`.
@@ -41,7 +41,7 @@ class CountDownLatch(CounterBase):
             Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
@@ -51,7 +51,7 @@ class CountDownLatch(CounterBase):
         """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type. It is not
                 known whether the count was decremented.
         """
         lock = self._lock
@@ -61,7 +61,7 @@ class CountDownLatch(CounterBase):
         """Ask the server for the count; 0 if the latch is open.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
         """
         lock = self._lock
         return run(read_count(lock, lock._lock_engine), lock._lock_engine)

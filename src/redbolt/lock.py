@@ -1,4 +1,4 @@
-"""Locks on plain keys: `Lock` on one node, `RedLock` on a quorum of nodes.
+"""Locks on plain keys: `Lock` on one server, `RedLock` on a quorum of servers.
 
 This module defines the public classes. The algorithm is implemented in:
 
@@ -44,8 +44,8 @@ class Lock(SyncLock):
     object, or enter the lock through a ``contextlib.ExitStack``.
 
     Args:
-        client: the node: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``), a
-            ``redis.Redis`` or ``valkey.Valkey`` whose settings are copied, or a `Node`.
+        client: the server: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``),
+            a ``redis.Redis`` or ``valkey.Valkey`` whose settings are copied, or a `Node`.
         name: name of the lock.
         timeout: lease duration in seconds, rounded up to whole milliseconds. The lease is not renewed unless
             you pass ``renew=True``. None (the default): a 30-second lease that is renewed every 10 seconds
@@ -61,11 +61,12 @@ class Lock(SyncLock):
             the error. Default True.
         confirm_release: False: send the release without waiting for the reply. If the reply shows that the
             lock was lost, the loss is logged and reported to ``on_lost`` and to observers. Default True.
-        confirm_reentry: only for reentrant locks; see `ReentrantLock`. Default True.
+        confirm_reentry: only for reentrant locks; see `ReentrantLock`. It is the setting of the inner
+            (re-entering) lock object that counts. Default True.
         prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
             given to `connect`. Default: none.
         retry: a `Retry` that sets the number of attempts and the backoff; overrides ``sleep``.
-        node_timeout: seconds to wait for a node's reply. Default: the client's socket timeout, capped at 1
+        node_timeout: seconds to wait for a server's reply. Default: the client's socket timeout, capped at 1
             second, or at up to 3 seconds for a new or high-latency TLS connection.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
         max_handoffs: maximum number of consecutive hand-offs between waiters in this process. The lock is
@@ -121,7 +122,7 @@ class Lock(SyncLock):
         Raises:
             LockNotOwned: the token is expired, already used, or wrong. The lock is unchanged, except that a
                 `RedLock` may be left free if a split vote refuses all contenders.
-            NodesUnavailable, SetupError: no quorum of nodes replied. If the token was replaced, the lock is
+            NodesUnavailable, SetupError: no quorum of servers replied. If the token was replaced, the lock is
                 released; otherwise the token stays valid.
             ValueError, TypeError: the token is empty, or None; nothing was sent.
         """
@@ -166,12 +167,12 @@ class RedLock(QuorumLock, Lock):
     Arguments not listed below are those of `Lock`.
 
     Args:
-        clients: the nodes: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
+        clients: the servers: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
             best.
         name: name of the lock; None (the default): only the manager style can be used.
-        node_timeout: seconds to wait for a node's reply. Default: as for `Lock`, but on a low-latency network
-            only another 0.05 seconds once a quorum has replied. A node that times out is skipped until it
-            replies.
+        node_timeout: seconds to wait for a server's reply. Default: as for `Lock`, but on a low-latency
+            network only another 0.05 seconds once a quorum has replied. A node that times out is skipped
+            until it replies.
         quorum: how many nodes must agree; at least a majority, which is the default.
         retry_count: total number of attempts that `lock` makes. Default 3.
         retry_delay: seconds between two attempts of `lock`. Default 0.2.
@@ -195,7 +196,7 @@ class RedLock(QuorumLock, Lock):
             A dictionary that is true if the lock was granted; see `Grant`.
 
         Raises:
-            NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
+            NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec = self._resource_spec(resource, ttl_ms)
@@ -212,7 +213,7 @@ class RedLock(QuorumLock, Lock):
             Whether the lock was held with this token. A lock with another token is not released.
 
         Raises:
-            ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. Call `unlock` again.
+            ReleaseUnconfirmed: no quorum of servers confirmed the release in time. Call `unlock` again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._lock_engine
@@ -241,7 +242,7 @@ class RedLock(QuorumLock, Lock):
             True. In the manager style, False if the lock was no longer held with this token.
 
         Raises:
-            NodesUnavailable, SetupError: too few nodes answered.
+            NodesUnavailable, SetupError: too few servers answered.
             LockNotOwned, LockLost: as for `Lock.extend`; never in the manager style.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """

@@ -43,13 +43,13 @@ def export(
 ) -> Callable[[], None]:
     """Start exporting metrics for all locks, stocks and rate limiters of this process.
 
-    Before OpenTelemetry 1.30 a library cannot suggest histogram buckets: set them with a view there.
+    Before OpenTelemetry 1.30, a library cannot suggest histogram buckets, so configure them with a view.
 
     Args:
         provider: the meter provider. None (the default): the global one.
-        group: derives the attribute ``lock`` from the name of a lock. Keep the number of its values small.
-            Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``, with "..." for
-            all others after the first 200 values.
+        group: derives the attribute ``lock`` from the name of a lock. Keep the number of distinct values
+            small. Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``. After 200
+            distinct values, further groups are reported as "...".
 
     Returns:
         A function that stops the reporting.
@@ -77,28 +77,29 @@ def export(
 def trace(
     provider: TracerProvider | None = None, group: Callable[[str], str] = group_of, *, names: bool = False
 ) -> Callable[[], None]:
-    """Start making a span for each acquire, and for each call of a `Stock` or a `RateLimiter`.
+    """Start creating a span for each acquire, and for each call of a `Stock` or a `RateLimiter`.
 
-    A span is a child of the caller's current span. A release has one only if it fails or finds the lock lost.
+    A span is a child of the caller's current span. A release gets a span only if it fails or finds the lock
+    lost.
 
-    The span of such a release covers the time for which the lock was held. A rate limiter's key often names a
-    user, so its span is ``acquire RateLimiter``. Spans have these attributes:
+    The span of such a release covers the time for which the lock was held. A rate limiter's key often
+    identifies a user, so its span is named ``acquire RateLimiter``. Spans have these attributes:
 
     - ``db.system.name``: ``redis``, ``postgresql``, ``mysql`` or ``zookeeper``.
     - ``db.operation.name``: ``acquire``, ``release``, or a method such as ``take``.
     - ``server.address``, ``server.port``, ``db.namespace``: for a lock on one Redis server. Behind Sentinel
       and in a cluster, the address and the port are left out.
-    - ``redbolt.group``, ``redbolt.type``: as the labels ``lock`` and ``type`` of the metrics.
-    - ``redbolt.outcome``: that of the event or the call; ``interrupted`` for a cancelled acquire.
+    - ``redbolt.group``, ``redbolt.type``: the same as the labels ``lock`` and ``type`` of the metrics.
+    - ``redbolt.outcome``: the outcome of the event or the call; ``interrupted`` for a cancelled acquire.
     - ``error.type``: the class of the exception, such as ``LockLost``.
     - ``redbolt.name``: the whole name, only with ``trace(names=True)``. That also adds the messages of
-      errors. A span never has a token.
+      errors. A span never contains a token.
 
     Args:
         provider: the tracer provider. None (the default): the global one.
         group: derives the attribute ``redbolt.group`` from the name of a lock, as for `export`. The group
             of a rate limiter is the name of its class, unless you pass both a function and ``names=True``.
-        names: True adds the whole name, and the messages of errors, which contain it. Default False.
+        names: True adds the full lock name, and error messages, which contain the name. Default False.
 
     Returns:
         A function that stops the tracing.
@@ -132,7 +133,7 @@ def trace(
 
 
 def _wait_observer(meter: Meter, label: Callable[[str], str]) -> Callable[[WaitChange], None]:
-    """Create the gauge of waiters, and return the function that changes it."""
+    """Create the gauge of waiters, and return the function that updates it."""
     waiting = meter.create_up_down_counter("redbolt.waiting", "1", "Callers that are waiting for a lock now")
     return lambda wait: waiting.add(wait.change, {"lock": label(wait.name), "type": wait.type})
 
@@ -160,7 +161,7 @@ def _lock_observer(
         key = label(event.name), event.type
         values = {"lock": key[0], "type": key[1]}
         if key not in seen:
-            # A rise is seen only in a series that exists before it, so each begins at 0.
+            # Start each counter at 0, because an increase is only visible in a series that already exists.
             seen.add(key)
             for counter in (*counters.values(), renewed):
                 counter.add(0, values)

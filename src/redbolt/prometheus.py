@@ -42,13 +42,13 @@ def export(
 
     Jobs and idempotent functions appear as locks. A job has the type ``JobLock``, and a call that it skips
     counts as refused. The labels of ``redbolt_calls_total`` and ``redbolt_call_seconds`` never contain an
-    article, an id, a prefix or the name of a limiter.
+    item, an id, a prefix or the name of a limiter.
 
     Args:
         registry: where the metrics are registered. Default: the global registry.
-        group: derives the label ``lock`` from the name of a lock. Keep the number of its values small.
-            Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``, with "..." for all
-            others after the first 200 values.
+        group: derives the label ``lock`` from the name of a lock. Keep the number of distinct values small.
+            Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``. After 200 distinct
+            values, further groups are reported as "...".
 
     Returns:
         A function that stops the export and removes the metrics.
@@ -96,7 +96,7 @@ class _Metrics:
 
     def unregister(self) -> None:
         for metric in self._created:
-            with suppress(KeyError):  # it was removed before
+            with suppress(KeyError):  # the metric was already unregistered
                 self._registry.unregister(metric)
 
 
@@ -114,7 +114,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
 
     @cache
     def series(*values: str) -> tuple[Histogram, Histogram]:
-        # Prometheus' increase() misses the first loss if the series begins with it, so each begins at 0.
+        # Start each counter at 0, because Prometheus' increase() misses the event that creates a series.
         for counted in (*counters.values(), renewed):
             counted.labels(*values)
         return waited.labels(*values), held.labels(*values)
@@ -138,7 +138,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
 
 
 def _wait_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[WaitChange], None]:
-    """Create the gauge of waiters, and return the function that changes it."""
+    """Create the gauge of waiters, and return the function that updates it."""
     waiting = metrics.gauge("waiting", "Callers that are waiting for a lock now")
     return lambda wait: waiting.labels(label(wait.name), wait.type).inc(wait.change)
 
@@ -150,7 +150,7 @@ def _call_observer(metrics: _Metrics) -> Callable[[Call], None]:
 
     @cache
     def call_series(kind: str, method: str) -> tuple[dict[str, Counter], Histogram]:
-        # Each outcome begins at 0, as in `series`.
+        # Start each outcome's counter at 0; see `series` in `_lock_observer`.
         outcomes: dict[str, Counter] = {outcome: calls.labels(kind, method, outcome) for outcome in OUTCOMES}
         return outcomes, durations.labels(kind, method)
 

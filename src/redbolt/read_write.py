@@ -22,7 +22,7 @@ class WriteLock(ReentrantLock):
 
 
 class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
-    """A lock on one Redis or Valkey server that many may hold to read, or one to write.
+    """A lock on one Redis or Valkey server that many readers or one writer may hold.
 
         with lock.read:
             ...
@@ -30,11 +30,11 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
             ...
 
     `read` and `write` are locks with all methods of `ReentrantLock`. Each can be acquired again by the thread
-    that holds it. A thread that writes may also read, and keeps its read lock after releasing `write`. A read
-    lock cannot be upgraded. While a writer waits, new readers wait too. ``force_unlock`` releases only its
-    own side, for all of its holders.
+    that holds it. The holder of `write` may also acquire `read`, and keeps its read lock after releasing
+    `write`. A read lock cannot be upgraded. While a writer waits, new readers wait too. ``force_unlock``
+    releases only its own side, for all of its holders.
 
-    The data on the server is that of Redisson's RReadWriteLock, so Java services that use Redisson can share
+    The lock uses the data layout of Redisson's RReadWriteLock, so Java services that use Redisson can share
     the lock.
 
     If a process dies while its readers wait, the next writer is delayed by up to a second. If a waiting

@@ -58,7 +58,8 @@ class ReentrantLock(SyncLock):
             nothing. The lease must be valid by the local clock. Neither the lease nor ``max_hold`` restarts,
             the count on the server does not change, and a deleted key goes unnoticed until the next request.
             A nested lock that needs a longer lease, a longer ``max_hold``, or renewal of a fixed lease still
-            contacts the server. Default True.
+            contacts the server. It is the setting of the inner (re-entering) lock object that counts. Default
+            True.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.
@@ -72,14 +73,14 @@ class ReentrantLock(SyncLock):
     def force_unlock(self) -> bool:
         """Release the lock regardless of its holder, and wake the waiters. The holder is not notified.
 
-        On several servers, it also deletes the keys that the holder restores meanwhile. If a server does not
-        answer, that check takes an additional ``node_timeout``.
+        On several servers, the call also deletes the keys that the holder restores meanwhile. If a server
+        does not answer, that check takes an additional ``node_timeout``.
 
         Returns:
             Whether the lock was held. A key of another type is not changed.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
+            NodesUnavailable, SetupError: the server did not reply, or is not set up for locks.
             LockError: the holder keeps restoring its keys.
         """
         engine = self._lock_engine
@@ -132,7 +133,7 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     ``confirm_reentry``, see `ReentrantLock`.
 
     Args:
-        clients: the nodes, as for `RedLock`.
+        clients: the servers, as for `RedLock`.
         name: name of the lock.
 
     Raises:

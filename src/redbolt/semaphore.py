@@ -15,30 +15,32 @@ class Semaphore(PermitLock, SyncLock):
         with redbolt.Semaphore("redis://localhost:6379", "payments", permits=10):
             ...
 
-    A thread holds one permit through an object. `Lease.token` is its id. The data on the server is that of
-    Redisson's RPermitExpirableSemaphore, so Java services that use Redisson share the permits.
+    A thread can hold one permit per semaphore object. `Lease.token` is the permit's id. The semaphore uses
+    the data layout of Redisson's RPermitExpirableSemaphore, so Java services that use Redisson share the
+    permits.
 
     A semaphore has no transactions, fences or `holder`. With ``thread_local=False``, a release frees the
-    caller's latest permit, or else the oldest that belongs to no ``with`` block.
+    caller's latest permit, or else the oldest permit that belongs to no ``with`` block.
 
-    The first acquire of a process logs a warning if ``permits`` differs from the number on the server. Of
-    names that differ only in a number, such as ``customer:17`` and ``customer:18``, only the first is
+    The first acquire of a process logs a warning if ``permits`` differs from the number on the server. If
+    names differ only in a number, such as ``customer:17`` and ``customer:18``, only the first name is
     checked.
 
-    The server keeps a counter of the free permits and a list of the held ones. Despite ``expire_idle``, the
-    counter stays if `set_permits` has changed the number, and until the next use if the last holder dies. If
-    the server evicts the list, the semaphore continues with only the free permits until you call
-    `set_permits`. If none was free, or Redisson has set the number to 0, it starts again with ``permits``.
+    The server keeps a counter of the free permits and a list of the held ones. Even with ``expire_idle``, the
+    counter does not expire if `set_permits` has changed the number. If the last holder dies, the counter
+    remains until the next use. If the server evicts the list, the semaphore continues with only the free
+    permits until you call `set_permits`. If no permit was free, or Redisson has set the number to 0, the
+    semaphore is reinitialized with ``permits``.
 
     Arguments not listed below are those of `Lock`, except ``fence`` and ``max_handoffs``.
 
     Args:
         permits: the maximum number of holders, unless the server already has a limit for this name; see
             `set_permits`.
-        timeout: length of the lease of a permit in seconds. None (the default) for 30 seconds, renewed every
-            10 seconds while its holder lives. A permit whose lease has expired is free again.
+        timeout: a permit's lease duration in seconds. None (the default): 30 seconds, renewed every 10
+            seconds while its holder lives. A permit whose lease has expired is free again.
         expire_idle: whether the counter on the server expires when the last permit is released. Default
-            False. Not for a semaphore that is shared with Redisson.
+            False. Do not enable it for a semaphore that is shared with Redisson.
         thread_local: if False, any thread may release a permit of this object, and the object may hold
             several.
 
@@ -53,19 +55,19 @@ class Semaphore(PermitLock, SyncLock):
         The result is negative if the limit was lowered below the number of holders.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
         """
         engine = self._lock_engine
         return run(count_permits(self, engine, self._current_caller()), engine)
 
     def set_permits(self, permits: int) -> int:
-        """Change the number of permits. Current holders keep theirs, even above the new limit.
+        """Change the number of permits. Current holders keep their permits, even above the new limit.
 
         Returns:
             The number of free permits; negative if more are held than the new limit allows.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         engine = self._lock_engine

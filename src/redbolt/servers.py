@@ -1,4 +1,4 @@
-"""All types of locks on given servers, for threads."""
+"""A factory for all lock types on the same servers, for threads."""
 
 from __future__ import annotations
 
@@ -65,24 +65,24 @@ def connect(
         with r.lock("order:17"):
             ...
 
-    A default applies to each object that has such an option. If it affects safety, an object that
-    cannot follow it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders take neither
-    ``timeout`` nor ``blocking_timeout`` from here. With several servers, only the types that use a majority
-    are available, and methods such as ``lock`` raise ``ValueError``.
+    A default applies to each object that has such an option. If an object cannot honour a default that
+    affects safety, it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders do not
+    inherit ``timeout`` or ``blocking_timeout``. With several servers, only the types that use a majority are
+    available, and methods such as ``lock`` raise ``ValueError``.
 
     You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock
-    then uses its server and prefix, and logs a warning for each other option that it lacks, such as
-    ``timeout``.
+    then uses only the server and prefix. It logs a warning for each other default that you did not also pass
+    to the lock, such as ``timeout``.
 
-    Type checkers take the result for the factory of Redis. For a database, call `redbolt.sql.connect`, whose
-    locks are known to have ``verify``; for ZooKeeper, `redbolt.zookeeper.connect`.
+    Type checkers treat the result as a factory for Redis locks. For a database, call `redbolt.sql.connect`,
+    so that type checkers know about ``verify``. For ZooKeeper, call `redbolt.zookeeper.connect`.
 
     Args:
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.zookeeper`, and for a database those of
             `redbolt.sql`.
-        **options: defaults for each created object that takes the option, for example ``prefix="shop:"``. The
-            ``prefix`` of a lock replaces this prefix, whereas that of a stock is appended to it.
+        **options: defaults for each created object that takes the option, for example ``prefix="shop:"``. A
+            lock's own ``prefix`` replaces this prefix, whereas a stock's prefix is appended to it.
 
     Raises:
         TypeError: no class has such an option. Settings of the server, such as ``db``, belong in the URL.

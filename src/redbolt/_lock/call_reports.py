@@ -15,7 +15,7 @@ from redbolt._lock.script_base import ScriptBase
 __all__ = ["CallReport"]
 
 _OUTCOMES: Final[dict[type[Exception], Outcome]] = {
-    errors.OverLimit: "over_limit",  # must precede its base class
+    errors.OverLimit: "over_limit",  # must precede its base class, OutOfStock
     errors.OutOfStock: "out_of_stock",
     errors.OrderMismatch: "mismatch",
     errors.OrderEnded: "ended",

@@ -131,7 +131,8 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
     if free == count:  # no permits were available, so there may be waiters; the hold time is unknown
         *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
         now = now_ns()
-        if ended_ns and (now - ended_ns) * STREAK_TURNS > LONG_TURN_NS:  # a whole streak would take too long
+        # Yield to other processes now if a full streak of consecutive turns would take too long at this rate.
+        if ended_ns and (now - ended_ns) * STREAK_TURNS > LONG_TURN_NS:
             semaphore._wait_queue.yield_turn(0)
         count_turns(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_TURNS))
     return free

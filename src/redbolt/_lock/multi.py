@@ -34,15 +34,16 @@ __all__ = ["MultiBase"]
 
 L = TypeVar("L", bound=LockBase)
 
-_FRESH_NS = 100_000_000  # newer grants are not rechecked; capped at 1% of the lease
+# Grants younger than this are not rechecked with the servers. The limit is capped at 1% of the lease.
+_FRESH_NS = 100_000_000
 _log = logging.getLogger("redbolt")
 _RAISES_FOR_ALL = (
     "raise_on_release_error=False has no effect in a MultiLock unless all of its locks have it: give it to"
     " each of them, or catch the error"
 )
 _ONE_NODE_TIMEOUT = (
-    "the locks of a MultiLock differ in node_timeout, but its transaction reads and commits with that of the"
-    " first in MultiLock.locks: give them the same node_timeout"
+    "the locks of a MultiLock differ in node_timeout, but its transaction reads and commits with the timeout"
+    " of the first lock in MultiLock.locks: give them the same node_timeout"
 )
 
 
@@ -143,7 +144,7 @@ class MultiBase(MultiLockBase[L]):
             ):
                 raise ValueError(
                     "a transaction is one script, so its locks must be on one server, and in a cluster in one"
-                    f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"
+                    f" slot (give their names the same hash tag in braces): {first!r} and {lock!r} are not"
                 )
             profile = lock._lock_profile
             if profile is first._lock_profile:

@@ -66,4 +66,4 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
     ) -> None:
         await AsyncLock.__aexit__(self._lock, kind, error, traceback)
 
-    __enter__ = __exit__ = UnsupportedMethod("a lock of redbolt.asyncio needs 'async with', not 'with'")
+    __enter__ = __exit__ = UnsupportedMethod("a redbolt.asyncio lock needs 'async with', not 'with'")

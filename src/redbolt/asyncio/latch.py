@@ -17,7 +17,7 @@ class _CountLock(AsyncLock):
 
 
 class CountDownLatch(CounterBase):
-    """Tasks and processes wait until others have counted down to zero; see `redbolt.CountDownLatch`.
+    """A latch on which tasks and processes wait for a count of zero; see `redbolt.CountDownLatch`.
 
     Args:
         client, name, sleep, prefix, node_timeout, engine, waiting: as for `Lock`.
@@ -36,7 +36,7 @@ class CountDownLatch(CounterBase):
             Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
@@ -46,7 +46,7 @@ class CountDownLatch(CounterBase):
         """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type. It is not
                 known whether the count was decremented.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
@@ -56,7 +56,7 @@ class CountDownLatch(CounterBase):
         """Ask the server for the count; 0 if the latch is open.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(read_count(lock, engine), engine)

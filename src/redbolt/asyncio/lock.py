@@ -1,4 +1,4 @@
-"""Asyncio locks on plain keys: `Lock` on one node, `RedLock` on a quorum of nodes."""
+"""Asyncio locks on plain keys: `Lock` on one server, `RedLock` on a quorum of servers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Lock(AsyncLock):
     Arguments not listed below are those of `redbolt.Lock`.
 
     Args:
-        client: the node: a URL (``redis://``, ``rediss://``, ``unix://``), a sync or asyncio redis-py or
+        client: the server: a URL (``redis://``, ``rediss://``, ``unix://``), a sync or asyncio redis-py or
             valkey-py client whose settings are copied, or a `Node`.
         thread_local: True (the default): a lease belongs to the task that acquired it, and no other task
             can release it. False: the object has one current lease, which any task may release.
@@ -76,7 +76,7 @@ class RedLock(QuorumLock, Lock):
     Arguments not listed below are those of `Lock`.
 
     Args:
-        clients: the nodes, each as for `Lock`; an odd number is best.
+        clients: the servers, each as for `Lock`; an odd number is best.
         node_timeout, quorum, retry_count, retry_delay, clock_drift_factor: as for `redbolt.RedLock`.
 
     Raises:
@@ -95,7 +95,7 @@ class RedLock(QuorumLock, Lock):
             A dictionary that is true if the lock was granted; see `Grant`.
 
         Raises:
-            NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
+            NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec, engine = (
@@ -119,7 +119,7 @@ class RedLock(QuorumLock, Lock):
             Whether the lock was held with this token. A lock with another token is not released.
 
         Raises:
-            ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it is safe to call again.
+            ReleaseUnconfirmed: no quorum of servers confirmed the release in time; it is safe to call again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._lock_engine)
@@ -147,7 +147,7 @@ class RedLock(QuorumLock, Lock):
             True; in the manager style False if the lock was no longer held with this token.
 
         Raises:
-            NodesUnavailable, SetupError: too few nodes answered.
+            NodesUnavailable, SetupError: too few servers answered.
             LockNotOwned, LockLost: as for `Lock.extend`; not in the manager style.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """

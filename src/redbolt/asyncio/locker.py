@@ -16,8 +16,8 @@ class Locker(Keys):
     """Acquires and releases locks by key, for tasks, and stores no tokens; see `redbolt.Locker`.
 
     Args:
-        client: the node or cluster (a URL, a client, a `Node`), or a sequence of nodes of which a majority
-            must agree, as for `RedLock`.
+        client: the server or cluster (a URL, a client, a `Node`), or a sequence of servers of which a
+            majority must agree, as for `RedLock`.
         prefix, node_timeout, engine, restart_grace: as for `redbolt.Locker`.
 
     Raises:
@@ -43,13 +43,13 @@ class Locker(Keys):
             timeout: length of the lease in seconds, default 30; rounded up to whole milliseconds.
             retry_times: total number of attempts. Default 3; with ``blocking_timeout``, no limit.
             retry_delay: seconds between two attempts, default 0.1.
-            blocking_timeout: longest waiting time in seconds. Default None: only the attempts count.
+            blocking_timeout: maximum wait in seconds. Default None: only ``retry_times`` limits the wait.
 
         Returns:
             The token, or None if another holder kept the lock.
 
         Raises:
-            NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
+            NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
@@ -68,7 +68,7 @@ class Locker(Keys):
             Whether the lock was held with this token. A lock with another token is not released.
 
         Raises:
-            ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it is safe to call again.
+            ReleaseUnconfirmed: no quorum of servers confirmed the release in time; it is safe to call again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine_for(key))
@@ -89,7 +89,7 @@ class Locker(Keys):
             Whether the lock was still held with this token; a lease that has ended is not extended.
 
         Raises:
-            NodesUnavailable, SetupError: too few nodes answered.
+            NodesUnavailable, SetupError: too few servers answered.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine, length_ms = loop_engine(self._engine_for(key)), lease_ms(seconds, DRIFT_FACTOR, "seconds")

@@ -28,7 +28,8 @@ class ReentrantLock(AsyncLock):
             hold count changes. None (the default): 30 seconds, renewed every 10 seconds while the holding
             task is alive.
         thread_local: must be True; a reentrant lock always belongs to a task.
-        confirm_reentry: as for `redbolt.ReentrantLock`.
+        confirm_reentry: as for `redbolt.ReentrantLock`. It is the setting of the inner (re-entering) lock
+            object that counts.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
@@ -48,7 +49,7 @@ class ReentrantLock(AsyncLock):
             Whether the lock was held. A key of another type is not changed.
 
         Raises:
-            NodesUnavailable, SetupError: the node did not answer.
+            NodesUnavailable, SetupError: the server did not answer.
         """
         return self._run_operation(force_unlock)
 
@@ -75,7 +76,7 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     ``confirm_reentry``, see `ReentrantLock`.
 
     Args:
-        clients: the nodes, as for `RedLock`.
+        clients: the servers, as for `RedLock`.
         name: name of the lock.
 
     Raises:

@@ -1,4 +1,4 @@
-"""All types of locks on given servers, for tasks."""
+"""A factory for all lock types on the same servers, for tasks."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def connect(
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.asyncio.zookeeper`, and for a database those of
             `redbolt.asyncio.sql`.
-        **options: defaults for each created object that takes the option, for example ``prefix="shop:"``. The
-            ``prefix`` of a lock replaces this prefix, whereas that of a stock is appended to it.
+        **options: defaults for each created object that takes the option, for example ``prefix="shop:"``. A
+            lock's own ``prefix`` replaces this prefix, whereas a stock's prefix is appended to it.
     """
     if isinstance(servers, Connected):
         nodes: tuple[Any, ...] = servers._nodes

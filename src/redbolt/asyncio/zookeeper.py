@@ -1,6 +1,6 @@
-"""The locks of `redbolt.zookeeper` for tasks. Calls that ask the servers are awaited.
+"""The `redbolt.zookeeper` locks for asyncio. Calls that contact the servers must be awaited.
 
-kazoo has threads and no event loop, so each call that waits has a thread of its own meanwhile.
+kazoo uses threads rather than an event loop, so blocking calls run in worker threads.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semap
 class Lock(ZooKeeperBase, TaskLock):
     """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`.
 
-    The tasks of one session share at most 32 worker threads. A task that waits for a lock occupies none.
+    The tasks of one session share at most 32 worker threads. A task that waits for a lock does not occupy a
+    thread.
     """
 
 
 class ReentrantLock(Lock):
-    """A `Lock` that the task that holds it may acquire again, through any object with the same name."""
+    """A `Lock` that the holding task may acquire again, through any object with the same name."""
 
     _is_reentrant = True
     hold_count = hold_count
@@ -49,7 +50,7 @@ class ReadWriteLock(ReadWriteBase[Lock]):
 
 
 class MultiLock(TaskMultiLock[Lock]):
-    """Several locks at once, or none of them; see `redbolt.zookeeper.MultiLock`."""
+    """Acquires all of several locks, or none; see `redbolt.zookeeper.MultiLock`."""
 
     __slots__ = ()
 
