@@ -1,4 +1,4 @@
-"""The engines that talk to the servers: their contract, which one is used, and who drives them."""
+"""The engines that talk to the servers: their contract, engine selection, and the drivers."""
 
 from redbolt._engine.choice import EngineChoice, choose, engine
 from redbolt._engine.contract import (

@@ -30,7 +30,7 @@ class LoopAdapter:
         self._flush: Callable[[], object] = _nothing
 
     def serve(self, connections: LoopConnections) -> None:
-        """Serve these connections from now on."""
+        """Attach the adapter to these connections."""
         self._connections = connections
         self._flush = connections.flush
 
@@ -41,7 +41,7 @@ class LoopAdapter:
         if connections is None:
             return
         if not events:
-            # Remove both events: an interrupted call may have left either.
+            # Remove both events: an interrupted call may have left either one registered.
             self._loop.listen(fd, 0, READABLE | WRITABLE, _nothing, _nothing)
             if known == fd:
                 del self._registered[index]

@@ -1,4 +1,4 @@
-"""Has engines look for the primary again when Sentinel servers report a switch."""
+"""Makes engines look up the primary again when Sentinel reports a failover."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ __all__ = ["expect_switches"]
 
 
 def expect_switches(nodes: tuple[Node, ...]) -> None:
-    """Listen to the sentinels of these nodes from the time when they are first asked. Sends nothing."""
+    """Arrange to subscribe to these nodes' sentinels when they are first queried. Sends nothing."""
     for node in nodes:
         if isinstance(node.discovery, SentinelPrimary):
             on_find(node.discovery, partial(_watch, node))
 
 
 def _watch(node: Node) -> None:
-    if is_in_use(node) and isinstance(node.discovery, SentinelPrimary):  # else all engines were closed
+    # The node is not in use if all engines have been closed.
+    if is_in_use(node) and isinstance(node.discovery, SentinelPrimary):
         watch(node.discovery, partial(_look_up, node.discovery))
 
 

@@ -1,7 +1,8 @@
 """Pipelined commands of a request that a cluster has redirected.
 
-``ASKING`` does not help them: on the new server, data that has not moved yet reads as missing. They are
-repeated under the lock until one server has all of their keys, at the latest when the slot has moved.
+``ASKING`` does not help these commands: on the new server, data that has not migrated yet reads as missing.
+They are retried while the lock is held, until one server has all of their keys. At the latest, that happens
+when the migration finishes.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def redirection(votes: Votes) -> str:
 def ask_until_served(
     engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
 ) -> Operation[Votes]:
-    """Send a command that only reads, with the pipelined commands of ``new_votes``, until none is redirected.
+    """Retry a read-only command and the pipelined commands of ``new_votes`` until none is redirected.
 
     Raises:
         NodesUnavailable: the slot is still moving after `MOVE_NS`.

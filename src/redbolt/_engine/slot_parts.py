@@ -1,7 +1,7 @@
-"""Releases and renewals whose keys a moving slot has on two servers.
+"""Releases and renewals whose keys are split across two servers during a slot migration.
 
-No script can reach both. So such a command is sent in parts, each for one key, which follows ``ASK`` as the
-key of a plain lock does. The parts are in an order in which it is safe to stop after any of them.
+A script cannot access both servers, so the command is split into single-key parts. Each part follows ``ASK``
+redirections just as a plain lock does. The parts are ordered so that it is safe to stop after any of them.
 """
 
 from __future__ import annotations
@@ -33,11 +33,14 @@ __all__ = ["needs_parts", "parts_of"]
 
 
 def _renew_reader(request: Request) -> Iterator[Request]:
-    """The reader's own key comes first, since a release by another reader shortens the lock to its TTL."""
+    """Renew the reader's own key first, because another reader's release cuts the lock's TTL to that
+    key's.
+    """
     owner, length_ms = request.args
     own_key = b"%b:%b:rwlock_timeout:1" % (tagged(request.key), owner)
     yield request._replace(command=EXPIRE, key=own_key, args=(length_ms,))
-    yield request._replace(command=WRITE_RENEW)  # it shortens the lock only for its sole owner
+    # This shortens the lock's TTL only if the reader is its sole owner.
+    yield request._replace(command=WRITE_RENEW)
 
 
 def _renew_permit(request: Request) -> Iterator[Request]:
@@ -50,7 +53,7 @@ def _release_permit(request: Request) -> Iterator[Request]:
 
 
 def _release_job(request: Request) -> Iterator[Request]:
-    """The run is recorded while the lock still keeps others out."""
+    """Record the job's run before the release, while the lock still excludes other callers."""
     token, record, *numbers = request.args
     yield request._replace(command=ONCE_RECORD, key=record, args=(token, *numbers))
     yield request._replace(command=RELEASE, args=(token,))
@@ -63,7 +66,7 @@ def _release_each(request: Request) -> Iterator[Request]:
         yield (release := request._replace(command=RELEASE, key=key, args=(token,)))
         if not request.votes.deleted:
             lost.append(release)
-    yield from lost[:1]  # again, since the caller sees only the last votes
+    yield from lost[:1]  # resend a release that found no token, because the caller sees only the last votes
 
 
 _PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
@@ -79,7 +82,7 @@ _PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
 
 
 def needs_parts(request: Request) -> bool:
-    """Whether a server has refused a request because its keys are apart, and it can be sent in parts."""
+    """Return whether a request failed because its keys are on two servers, and can be sent in parts."""
     if request.command.index not in _PARTS:
         return False
     [(vote, text)] = request.votes.outcomes()
@@ -88,7 +91,7 @@ def needs_parts(request: Request) -> bool:
 
 
 def parts_of(request: Request) -> Iterator[Request]:
-    """The parts that replace a request, until one is not granted. They fill the votes of the request."""
+    """Yield the parts of a request, stopping if one is not granted. All parts use the request's votes."""
     for part in _PARTS[request.command.index](request):
         request.votes.asking = False  # type: ignore[attr-defined]
         yield part

@@ -37,7 +37,7 @@ class SlotRenewal:
         self._wake_event = wake_event
         self._max_validity_ns: int | None = None
         self._is_paused = self.is_stopped = False
-        self._failures = 0  # of the renewal on this server, when `is_stuck` last looked
+        self._failures = 0  # the failure count on this server at the last `is_stuck` call
         self._inner: Renewal
 
     def __getattr__(self, name: str) -> Any:
@@ -61,18 +61,18 @@ class SlotRenewal:
         if self._is_paused:
             self._inner.pause()
         before.stop()
-        if self.is_stopped:  # meanwhile
+        if self.is_stopped:  # another thread has called `stop` in the meantime
             self._inner.stop()
 
     def is_stuck(self) -> bool:
-        """Whether renewals have failed since the last look."""
+        """Return whether any renewal has failed since the last call."""
         failures, self._failures = self._failures, self._inner.failed
         return self._failures > failures and not (self.is_stopped or self._is_paused or self._inner.lost)
 
     def renew_here(self) -> None:
-        """Renew the lease in this thread, for as long as the engine would have."""
+        """Renew the lease in the calling thread, with the TTL that the engine would have used."""
         lease_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
-        started_ns = now_ns()  # the votes may be those of its last part
+        started_ns = now_ns()  # if the request is split, the votes have only the last part's start time
         length_ms = renewed_life_ms(started_ns, lease_ms, drift_ns, self._until_ns)
         if command is None or length_ms <= 0:
             return
@@ -80,7 +80,8 @@ class SlotRenewal:
         votes = self._engine.votes()
         arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
         self._engine.inner.request(votes, *arguments)
-        self._engine.request_again(Request(votes, *arguments), move_ns=0)  # other leases are due, too
+        # Do not wait for the migration, because other leases are also due.
+        self._engine.request_again(Request(votes, *arguments), move_ns=0)
         if votes.verdict == GRANTED and not self.is_stopped:
             valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
             self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))
@@ -91,23 +92,23 @@ class SlotRenewal:
         self._inner.stop()
 
     def pause(self) -> None:
-        """Begin no renewal until `resume`."""
+        """Suspend renewals until `resume` is called."""
         self._is_paused = True
         self._inner.pause()
 
     def resume(self) -> None:
-        """Renew again."""
+        """Resume renewals."""
         self._is_paused = False
         self._inner.resume()
 
     def note_unanswered(self, max_validity_ns: int) -> None:
-        """Let no renewal be valid for longer than this."""
+        """Limit the validity of later renewals to ``max_validity_ns``."""
         self._max_validity_ns = (
             max_validity_ns if self._max_validity_ns is None else min(max_validity_ns, self._max_validity_ns)
         )
         self._inner.note_unanswered(max_validity_ns)
 
     def bound(self, until_ns: int) -> None:
-        """Let the lease be held until then."""
+        """Set the deadline for holding the lease."""
         self._until_ns = until_ns
         self._inner.bound(until_ns)

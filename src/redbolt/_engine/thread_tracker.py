@@ -1,4 +1,4 @@
-"""A key tracker for threads: the thread that waits is the event loop of its connections."""
+"""A key tracker for threads. The waiting thread acts as the event loop for the tracker's connections."""
 
 from __future__ import annotations
 
@@ -19,41 +19,45 @@ __all__ = ["ThreadTracker"]
 
 _MS: Final = 1_000_000
 _ROUND_UP_NS: Final = _MS - 1
-_SLICE_NS: Final = 50 * _MS  # the longest poll: a signal just before a poll does not end it
-_PIPE: Final = -1  # in place of the index of a node
+# Polls are limited to this time, because a signal that arrives just before a poll does not interrupt it.
+_SLICE_NS: Final = 50 * _MS
+_PIPE: Final = -1  # marks the wake-up pipe where a node index is expected
 
 
 class ThreadTracker:
-    """Drives tracking `LoopConnections` with a poll. Only one thread at a time may call `track` or
-    `wait`, not always the same one; `wake` and `close` are for all. After `close`, and in a forked child,
-    `track` and `wait` raise RuntimeError. After any other exception, the next call replaces the connections
-    and reports TRACKING_LOST for every node.
+    """Drives tracking `LoopConnections` with a poll. Only one thread at a time may call `track` or `wait`,
+    but it need not always be the same thread. Any thread may call `wake` and `close`. After `close`, and in a
+    forked child, `track` and `wait` raise RuntimeError. After any other exception, the next call replaces the
+    connections and reports TRACKING_LOST for every node.
     """
 
     _poll: greenlets.Poll
     _connections: LoopConnections
 
     def __init__(self, engine: Engine, tracking: bool = True) -> None:
-        """It connects when it is first used. ``tracking=False``: without CLIENT TRACKING, for channels."""
+        """The tracker connects on first use. With ``tracking=False``, it uses channels, not CLIENT
+        TRACKING.
+        """
         self._engine, self._tracking = engine, tracking
         self._inbox: list[Event] = []  # the events that `wait` has not returned yet
         self._dues: list[int] = []  # sorted; the timers run at the first of these times
-        self._listened: dict[int, tuple[int, int]] = {}  # by descriptor: the node and the events
+        self._listened: dict[int, tuple[int, int]] = {}  # maps a descriptor to its node index and events
         self._pipe = Pipe()
         self._pipe_lock = threading.RLock()  # so that no thread writes to a descriptor that was just closed
         self._busy = False  # a call of `track` or `wait` is under way
-        self._sound = False  # the last one has returned normally
+        self._sound = False  # the last `track` or `wait` call returned normally
         self._woken = self._closed = self._forked = self._flush_is_due = False
         _trackers.add(self)
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
-        """As `LoopConnections.track`, sent at once."""
+        """Like `LoopConnections.track`, but the query is sent immediately."""
         try:
             self._busy = True
             if self._closed or not self._sound:
                 self._start()
             self._sound = False
-            if self._dues and self._dues[0] <= clock.now_ns():  # or the new request would seem late, too
+            # Run overdue timers first; otherwise the new request would appear to be late too.
+            if self._dues and self._dues[0] <= clock.now_ns():
                 self._dues.clear()
                 self._connections.run_timers()
             self._connections.track(key, nodes, node_timeout_ns, channel)
@@ -65,7 +69,7 @@ class ThreadTracker:
                 self.close()
 
     def wait(self, until_ns: int) -> list[Event]:
-        """Wait for events, and return them in their order. None at ``until_ns``, or after `wake`."""
+        """Wait for events and return them in order. The list may be empty at ``until_ns`` or after `wake`."""
         try:
             self._busy = True
             if self._closed or not self._sound:
@@ -99,7 +103,8 @@ class ThreadTracker:
                     self._flush()
                 is_over = bool(inbox) or self._woken or now >= until_ns
 
-            if self._woken and not ready:  # if the program has closed the pipe, only the slice has ended
+            # The poll missed the wake-up, so the application may have closed the pipe.
+            if self._woken and not ready:
                 self._open_pipe()
             found = inbox.copy()
             inbox.clear()
@@ -117,8 +122,8 @@ class ThreadTracker:
         self._end_poll()
 
     def close(self) -> None:
-        """Retire the connections, or have the call that is under way end and do so. May be called again, and
-        by a finalizer.
+        """Retire the connections. If a call is in progress, wake it and let it retire them. This method is
+        idempotent and safe to call from a finalizer.
         """
         self._closed = True
         if self._busy:
@@ -128,8 +133,8 @@ class ThreadTracker:
                 self._pipe.close()
                 if hasattr(self, "_connections"):
                     self._connections.close()
-                vars(self).pop("_connections", None)  # they refer to this object
-                vars(self).pop("_poll", None)  # under eventlet it has a descriptor
+                vars(self).pop("_connections", None)  # break the reference cycle
+                vars(self).pop("_poll", None)  # under eventlet, the poll object holds a descriptor
 
     def __del__(self) -> None:
         if hasattr(self, "_pipe"):
@@ -167,7 +172,7 @@ class ThreadTracker:
         return min((end_ns, *self._dues))
 
     def _open_pipe(self) -> None:
-        """Have the poll wait for the pipe. Make one if there is none, or if the program has closed it."""
+        """Register the wake-up pipe with the poll. Create the pipe if it is missing or was closed."""
         self._listen(_PIPE, self._pipe.open(), READABLE)
 
     def _end_poll(self) -> None:
@@ -182,7 +187,7 @@ class ThreadTracker:
     # ---- the adapter ----
 
     def _listen(self, index: int, fd: int, events: int) -> None:
-        """Have the poll wait for these events of the descriptor, and for no earlier one of the node."""
+        """Poll the descriptor for these events, replacing the node's previous descriptor."""
         for known, (node, _) in list(self._listened.items()):
             if node == index and (events or known == fd):
                 del self._listened[known]
@@ -199,7 +204,7 @@ class ThreadTracker:
     def _run_timers_soon(self) -> bool:
         self._dues.insert(0, 0)
         self._end_poll()
-        return False  # so the connections are closed by the thread that asks for it
+        return False  # this makes the thread that calls `close` close the connections itself
 
 
 _trackers: weakref.WeakSet[ThreadTracker] = weakref.WeakSet()
