@@ -1,4 +1,4 @@
-"""The engine in Python alone: works wherever Python does, and says and does what the native one does."""
+"""The pure Python engine. It runs wherever Python does, and behaves the same as the native engine."""
 
 from redbolt._pure.engine import Engine
 

@@ -1,8 +1,8 @@
-"""The agent: the one background thread of a process. It does the work that no request waits for.
+"""The watchdog (`Agent`): a single background thread per process, for work that no request waits for.
 
-It sleeps until the earliest time that a job has set, or until a descriptor is ready. It ends after a second
-without work and without spare connections, and is started again when there is work. It is a real thread, also
-beside greenlets, and a daemon: it never keeps the interpreter from ending.
+The thread sleeps until the next job is due or a descriptor is ready. It exits after one second with no work
+and no spare connections, and is restarted on demand. It is an OS thread even when greenlets are in use. It is
+also a daemon thread, so it never blocks interpreter shutdown.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from redbolt._base.system import register_at_fork, select
 
 __all__ = ["AGENT", "Agent", "Job"]
 
-_REST_NS: Final = 1_000_000_000  # it ends after this time without work
-_PAUSE_S = 0.1  # pause after an error, so that it does not repeat at once
-_FORK_S = 0.1  # longest wait of a fork for the end of the thread
+_REST_NS: Final = 1_000_000_000  # the thread exits after being idle for this long
+_PAUSE_S = 0.1  # the backoff after an error, which prevents a busy loop
+_FORK_S = 0.1  # how long a fork waits for the thread to exit
 
 
 class Job(Protocol):
-    """Work that the agent does."""
+    """Work that the watchdog performs."""
 
     due_ns: int
     """When `do_work` has to run next; NEVER if nothing is outstanding."""
     surplus_ns: int
     """When to close unused connections; NEVER if there are none. A fork or `hurry` does so at once."""
     descriptors: dict[int, int]
-    """Descriptors and events for which `do_work` has to run earlier."""
+    """The descriptors and poll events that trigger `do_work` before `due_ns`."""
 
     def do_work(self) -> None:
-        """Do what can be done now, and set the next time and the descriptors."""
+        """Do the work that is ready, then update `due_ns` and `descriptors`."""
 
     def is_idle(self) -> bool:
         """Whether nothing is left to do except closing unused connections."""
 
     def close_unused(self) -> None:
-        """Close unused connections, because the agent is about to end."""
+        """Close unused connections, because the watchdog is about to exit."""
 
     def drop_stolen(self) -> None:
         """Drop the connections whose descriptors the program has closed."""
@@ -60,31 +60,34 @@ class Agent:
 
     def reset(self) -> None:
         """Reset to the state without a thread."""
-        self.wake_ns = NEVER  # when it next wakes by itself; 0 while it works
+        self.wake_ns = NEVER  # the thread's next scheduled wake-up; 0 while it is working
         self.missing = ""  # why no thread could be started
         self._pipe = Pipe()
-        self._survivor = Survivor("the agent")
+        self._survivor = Survivor("the watchdog")
         self._only_one = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
         self.ident = 0  # id of the thread, once it runs
-        self._started: RealThread | None = None  # the last one started; if two start at once, one ends
+        # The most recently started thread; if two start concurrently, one of them exits.
+        self._started: RealThread | None = None
         self._thread: RealThread | None = None  # the last thread that acquired `_only_one`
         self._ready: set[int] = set()  # descriptors with events
-        self._called = False  # `due` was called since the last check whether the thread may end
-        self._hurried = False  # it ends as soon as nothing is left to do
-        self._rest_ns = NEVER  # when it ends if no work comes
+        self._called = False  # work was scheduled since the thread last checked whether to exit
+        self._hurried = False  # the thread exits as soon as it runs out of work
+        self._rest_ns = NEVER  # when the thread exits unless new work arrives
 
     def after_fork(self) -> None:
-        """Reset the agent in a forked child, which does not have the thread."""
+        """Reset the watchdog in a forked child, which does not have the thread."""
         self._pipe.close()
         self.reset()
 
     def after_patch(self) -> None:
-        """Refuse further attempts if the thread runs: it and greenlets cannot wait for each other."""
+        """Refuse further attempts if the thread predates monkey patching: it cannot synchronize with
+        greenlets.
+        """
         if (library := process.patched_by()) and self._only_one.locked():
             self.refusal = (
-                f"{library} has patched threads after locks of the pure engine were used; it has to"
-                " patch first"
+                f"{library} has patched threads after locks of the pure engine were used; apply the monkey"
+                " patch before using any lock"
             )
 
     def due(self, job: Job, when_ns: int) -> None:
@@ -94,7 +97,7 @@ class Agent:
         self.wake_by(job, when_ns)
 
     def wake_by(self, job: Job, when_ns: int) -> None:
-        """Have the thread look at a job at ``when_ns`` or earlier. The job itself says that it is due."""
+        """Make the thread check a job no later than ``when_ns``, without changing the job's due time."""
         self._jobs[job] = None
         self._called = True
         if when_ns < self.wake_ns:
@@ -114,7 +117,7 @@ class Agent:
 
     def _start(self) -> bool:
         if sys.is_finalizing():
-            return False  # called by a finalizer at the very end: the thread would never begin
+            return False  # a thread started by a finalizer during shutdown would never run
         if process.is_subinterpreter():
             return False  # a thread that outlives its subinterpreter is fatal to the process
         if not self._on_offset_set:
@@ -122,12 +125,13 @@ class Agent:
             clock.on_offset(self._on_offset)
         is_beside_greenlets = bool(process.patched_by())
         try:
-            # A side thread begins only when it gets the GIL. Until then, no second one must be started.
+            # The new OS thread runs only once it gets the GIL. Take the mutex now, so that no second thread
+            # is started before then.
             if is_beside_greenlets and not self._only_one.acquire(blocking=False):
                 return True
             background = Background(self._work if is_beside_greenlets else self._run, "redbolt-agent")
             background.start()
-        except RuntimeError as error:  # at the end of the interpreter, or if the system allows no more
+        except RuntimeError as error:  # the interpreter is shutting down, or the thread limit is reached
             if is_beside_greenlets:
                 self._only_one.release()
             self.missing = str(error)
@@ -164,7 +168,7 @@ class Agent:
         return all(job.is_idle() for job in list(self._jobs))
 
     def _ends(self) -> bool:
-        """Whether the thread ends now. If not, `_rest_ns` is the time until which it waits for work."""
+        """Return whether the thread should exit now. If not, it waits for work until `_rest_ns`."""
         now = clock.now_ns()
         if self._called and not self._hurried:
             self._called = False
@@ -179,9 +183,9 @@ class Agent:
             return False
         for job in list(self._jobs):
             job.close_unused()
-        if not self._all_rest():  # connections are read to their end first
+        if not self._all_rest():  # the retired connections must be drained first
             return False
-        for job in list(self._jobs):  # the agent must not keep jobs alive
+        for job in list(self._jobs):  # the watchdog must not keep jobs alive
             self._jobs.pop(job, None)
             if not (job.is_idle() and job.surplus_ns == NEVER):  # another thread has added work meanwhile
                 self._jobs[job] = None
@@ -189,7 +193,8 @@ class Agent:
         self.ident = 0
         self._hurried = False
         self._only_one.release()  # from here on, `wake` starts another thread
-        if not self._all_rest() and self._only_one.acquire(blocking=False):  # work was added just before
+        # Work may have been added just before the mutex was released.
+        if not self._all_rest() and self._only_one.acquire(blocking=False):
             self.ident = threading.get_ident()
             return False
         return True
@@ -202,8 +207,8 @@ class Agent:
             self._work()
 
     def _work(self) -> None:
-        """The life of the thread. `_only_one` is held."""
-        self._survivor = Survivor("the agent")
+        """Run the thread's main loop. The caller holds `_only_one`."""
+        self._survivor = Survivor("the watchdog")
         self.ident = threading.get_ident()
         self._called = True
         generation = process.generation
@@ -219,7 +224,9 @@ class Agent:
                 time.sleep(_PAUSE_S)
 
     def _check_pipe(self) -> int:
-        """Return the descriptor for `wake`. If the program has closed it, others may be closed, too."""
+        """Return the wake-up pipe's descriptor. If the application has closed the pipe, also check the
+        connections' descriptors.
+        """
         if self._pipe and not self._pipe.is_ours():
             self._ready.clear()
             for job in list(self._jobs):
@@ -238,7 +245,7 @@ class Agent:
                 except BaseException as error:
                     self._survivor.note(error)
                     job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
-            if _is_quiet(job):  # it may be so since before its first run
+            if _is_quiet(job):  # a job may have nothing scheduled even before its first run
                 self._jobs.pop(job, None)
                 if not _is_quiet(job):  # another thread has added work meanwhile
                     self._jobs[job] = None
@@ -259,8 +266,10 @@ class Agent:
         for job in list(self._jobs):
             for fd, events in job.descriptors.items():
                 poll.register(fd, events)
-        self.wake_ns = min(self._next_due(), self._rest_ns)  # work for a later time need not wake it
-        next_ns = min(self._next_due(), self._rest_ns)  # again: while `wake_ns` was 0, `due` woke no thread
+        # Work that is due after this time does not need to wake the thread.
+        self.wake_ns = min(self._next_due(), self._rest_ns)
+        # Recompute, because `due` did not wake the thread while `wake_ns` was 0.
+        next_ns = min(self._next_due(), self._rest_ns)
         timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
         timeout = round(1000 * usable_wait(min(timeout, _REST_NS // 1_000_000) / 1000))
         self._ready = {fd for fd, _ in poll.poll(timeout)}
@@ -276,7 +285,7 @@ def _is_quiet(job: Job) -> bool:
 
 
 def _is_there(thread: RealThread) -> bool:
-    """Whether the thread still runs, for Python or for the operating system."""
+    """Return whether Python or the operating system still considers the thread alive."""
     return thread.is_alive() or os.path.exists(f"/proc/self/task/{thread.native_id}")
 
 

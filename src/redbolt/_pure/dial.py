@@ -1,4 +1,4 @@
-"""Connections that only a client's own class can open: helper threads open them and hand them over.
+"""Opens connections that require the client's own connection class, using helper threads.
 
 The class does the whole setup (name, TLS, credentials, HELLO, SELECT) with blocking calls, so it runs in
 daemon threads that are never joined. Afterwards its socket is read and written like any other; the connection
@@ -31,12 +31,13 @@ from redbolt.node import Node
 __all__ = ["Dial", "Dialing"]
 
 _MAX_AT_ONCE = 4  # threads per node
-_LONGEST = 10.0  # limit in seconds for a client's own timeouts
+_LONGEST = 10.0  # the client's own timeouts are capped at this many seconds
 _MAX_TEXT = 200
 _OPEN = {"OSError", "RedisError", "ValkeyError"}  # errors whose text may be shown
-_ELSEWHERE = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}  # errors not about HELLO
+# Errors that HELLO cannot have caused.
+_ELSEWHERE = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}
 
-_UNREADABLE = errno.ENOENT, errno.EACCES  # a file with certificates
+_UNREADABLE = errno.ENOENT, errno.EACCES  # the errors for an unreadable certificate file
 
 _all: weakref.WeakSet[Dialing] = weakref.WeakSet()
 _inherited: list[socket.socket] = []
@@ -46,12 +47,12 @@ class Dial:
     """One connection that is being made. Once it is ``done``, it has a ``socket``, or else a ``cause``."""
 
     def __init__(self, address: tuple[str, int] | None) -> None:
-        self.address = address  # None: that of the client
+        self.address = address  # None means the client's own address
         self.done = False
         self.cause = ""
         self.connection: Any = None  # kept as long as its socket is used
         self.socket: Any = None
-        self.thread = 0  # the thread that opens it
+        self.thread = 0  # the id of the connecting thread
         self._unwanted = False
 
     @property
@@ -67,7 +68,7 @@ class Dial:
 
     def drop(self, ours: bool = True) -> None:
         """Close the connection, or have it closed once it is made. If its descriptor is not ours any more,
-        only release it. The dial's thread and its owner may call this at the same time.
+        detach the socket without closing it. The dial's thread and its owner may call this at the same time.
         """
         self._unwanted = True
         if self.socket is not None:
@@ -81,7 +82,7 @@ class Dial:
 
 
 class Dialing:
-    """The dials of one node."""
+    """Manages the dialer threads and pending connects for one node."""
 
     def __init__(self, node: Node, dialer: Dialer, on_done: Callable[[], None]) -> None:
         self._node = node
@@ -122,7 +123,7 @@ class Dialing:
                 dial = queue.popleft()
             except IndexError:
                 workers.pop(me, None)
-                if not queue:  # a dial that was queued before the line above relies on this thread
+                if not queue:  # check again, because a dial queued just before the pop relies on this thread
                     return
                 continue
             if not dial.unwanted:
@@ -189,7 +190,7 @@ class Dialing:
             raise
 
     def _cause_of(self, error: BaseException) -> str:
-        """Return the text for an error. Its own text is used only if its class does not put secrets there."""
+        """Describe an error. Its message is included only for exception classes that do not leak secrets."""
         name, module = type(error).__name__, type(error).__module__.split(".")[0]
         if isinstance(error, (_Unfit, LookupError)):
             return str(error)

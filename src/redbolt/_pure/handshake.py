@@ -24,18 +24,18 @@ _PING_DATA: Final = pack_command((b"PING",))
 
 
 class _Greeting(Request):
-    """Stands for a command of the handshake."""
+    """A placeholder request for a handshake command."""
 
     def __init__(self) -> None:
         super().__init__(PreparedCommand(TYPE), (b"",), 0, 0, 0)
 
 
 _LOGIN = _Greeting()  # an error ends the connection
-_HELLO = _Greeting()  # an error ends it, and the next connection does not send HELLO
+_HELLO = _Greeting()  # an error ends the connection, and the next connection omits HELLO
 _NAME = _Greeting()  # an error is recorded for the node
-_PING = _Greeting()  # any reply will do, unless a full node turns the connection away with it
-_PUSHES = _Greeting()  # HELLO of a key tracker: after an error, the node has no key trackers
-_TRACKING = _Greeting()  # after an error, the node has no key trackers with CLIENT TRACKING
+_PING = _Greeting()  # any reply is accepted, except a full node's rejection of the connection
+_PUSHES = _Greeting()  # a key tracker's HELLO; an error disables key trackers for the node
+_TRACKING = _Greeting()  # an error disables CLIENT TRACKING for the node
 _UPTIME = _Greeting()  # the reply gives the server's age; any other reply ends the connection
 _OPTIONAL = {b"HELLO": _HELLO, b"SETNAME": _NAME, b"EVAL": _UPTIME}
 _OF_TRACKER = {b"HELLO": _PUSHES, b"SETNAME": _NAME, b"TRACKING": _TRACKING, b"EVAL": _UPTIME}
@@ -57,9 +57,9 @@ def greet(conn: Connection) -> bool:
 
 
 def ask(conn: Connection, now: int, node_timeout_ns: int) -> None:
-    """Send a PING on a connection that was idle, and nothing else until it is answered. A device in between
-    may have dropped the connection, and would lose what is sent. Without an answer, another connection
-    replaces this one at once.
+    """Check an idle connection with a PING, and send nothing else until the reply arrives. A firewall or NAT
+    may have dropped the connection, in which case commands would be lost. If no reply arrives, the connection
+    is replaced immediately.
     """
     conn.state = HANDSHAKE
     conn.degraded = True
@@ -129,7 +129,7 @@ def _miss(conn: Connection, request: Request) -> None:
 
 
 def _learn_age(conn: Connection, reply: Reply) -> None:
-    """Find out from what time on the node may grant locks."""
+    """Use the server's uptime to compute when the node may start granting locks."""
     kind, value = reply
     now = now_ns()
     node = conn.node

@@ -1,6 +1,6 @@
-"""The latest deletes that found their token when no caller waited for them any more.
+"""Records recent deletes that removed their token after the caller had stopped waiting.
 
-All engines share the list, since a cluster may repeat a delete through the engine of another server.
+All engines share the list, since a cluster may retry a delete through the engine of another server.
 """
 
 from __future__ import annotations

@@ -15,28 +15,31 @@ if TYPE_CHECKING:
 __all__ = ["LoopConnection"]
 
 _MAX_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
-_REQUEST_WEIGHT = 1024  # what each request adds to that, since the node needs time for short ones, too
-_REPLY_WEIGHT = 8192  # what the replies to its pipelined commands add: they may be long
+_REQUEST_WEIGHT = 1024  # added to the backlog per request, because even short requests take server time
+_REPLY_WEIGHT = 8192  # added to the backlog for the replies to pipelined commands, which may be long
 
 
 class LoopConnection(Connection):
     """A connection of an event loop. Commands are sent at the end of the loop iteration, undos at once.
 
     WAIT and WAITAOF block the connection, and cover all earlier writes on it. So the writes that are sent
-    together are followed by one such command for each number of replicas and time limit.
+    together are followed by one such command per distinct replica count and timeout.
     """
 
     most_backlog = _MAX_OF_ALL
-    full_backlog = _MAX_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
+    # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
+    full_backlog = _MAX_OF_ALL // 2
 
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
-        self.stuck = False  # the socket takes no more data for now
+        self.stuck = False  # the socket's send buffer is full
         self._unconfirmed: dict[bytes, list[PipelinedCommand]] = {}
-        """The WAITs that have to follow the writes in ``out``, each with those that expect its reply."""
+        """The WAIT commands to send after the writes in ``out``, each with the requests that share its
+        reply.
+        """
 
     def interest(self) -> int:
-        """The poll events that it waits for."""
+        """Return the poll events that the connection is waiting for."""
         if self.state in (HANDSHAKE, READY):
             return select.POLLIN | select.POLLOUT if self.stuck else select.POLLIN
         return Connection.interest(self)
@@ -55,7 +58,7 @@ class LoopConnection(Connection):
         if request.pipelined is not None:
             size += self._put_pipelined(request, request.pipelined)
         self.backlog += size
-        if self.state > READY:  # the agent reads it until it ends
+        if self.state > READY:  # the watchdog is draining this connection, so the loop will not flush it
             self.flush()
         elif not self.conn_set.flush_is_due:
             self.conn_set.flush_later()

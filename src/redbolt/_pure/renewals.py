@@ -1,8 +1,8 @@
-"""Renewal of the leases of one engine. The agent renews the leases and reports those that are lost.
+"""The watchdog job that renews one engine's leases and reports lost leases.
 
-All leases of an engine are renewed on one connection set, which only the agent uses. Leases that are due at
-about the same time are sent together. While the agent works on a lease, it only computes and sends; it takes
-no lock that another thread could hold.
+All leases of an engine are renewed on one connection set, which only the watchdog uses. Leases that are due
+at about the same time are sent together. While the watchdog works on a lease, it only computes and sends; it
+takes no lock that another thread could hold.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
 __all__ = ["RenewalScheduler"]
 
 _MS: Final = 1_000_000
-_SURPLUS_NS = 30_000_000_000  # connections that are unused for longer are closed
+_SURPLUS_NS = 30_000_000_000  # connections that are unused for this long are closed
 _MAX_SLACK_NS = 500_000_000
-_BATCH = 128  # leases that are processed together
-_CROWDED = MAX_BACKLOG // 2  # unanswered bytes above which a node gets no renewals that can wait
+_BATCH = 128  # the maximum number of leases per batch
+_CROWDED = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
 _MAX_READS = 8
 _LIMIT_NS = 1_000_000_000
-_CHECK_AGAIN_NS = 1_000_000_000  # a poll does not notice that the machine was suspended
+_CHECK_AGAIN_NS = 1_000_000_000  # wake at least this often, as poll timeouts exclude system suspend time
 
 _QUEUED: Final[Answer] = (FAULT, 0, "an earlier write of the token is unanswered")
 
@@ -50,11 +50,11 @@ _Entry: TypeAlias = "tuple[int, int, weakref.ref[Renewal]]"
 
 
 class RenewalScheduler:
-    """The agent's job that renews the leases of one pool. See the module."""
+    """The watchdog job that renews one pool's leases. See the module docstring."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
-        self.all_nodes = (1 << len(pool.nodes)) - 1  # a bit for each node
+        self.all_nodes = (1 << len(pool.nodes)) - 1  # a bitmask of all nodes
         self._number: Callable[[], int] = itertools.count(1).__next__
         self.reset()
 
@@ -70,22 +70,21 @@ class RenewalScheduler:
         self.on_gone = self._kept.discard  # a C function: no signal handler can interrupt it in a finalizer
         self._heap: list[_Entry] = []
         self._requests: list[tuple[int, int, RenewalRequest]] = []  # ordered by deadline
-        self._open = 0  # number of requests that some node has still to answer
-        self._for_ready: list[list[RenewalRequest]] = [
-            [] for _ in self._pool.nodes
-        ]  # per node: requests that wait for its connection
+        self._open = 0  # number of requests that some node has not answered yet
+        # For each node, the requests that are waiting for its connection to become ready.
+        self._for_ready: list[list[RenewalRequest]] = [[] for _ in self._pool.nodes]
         self._in_hand: list[Renewal] = []
         self._unsent: dict[Connection, None] = {}  # connections with queued commands, sent in one write
         self._crowded = False
         self._used_ns = 0
-        self.begun_ns = 0  # when it last began to process due leases
+        self.begun_ns = 0  # when the scheduler last began to process due leases
 
     def tokens_of(self, key: bytes) -> list[bytes]:
         """The tokens of the current leases on a key."""
         renewals = filter(None, [ref() for ref in {*list(self._changed), *self._kept.copy()}])
         return [each.token for each in renewals if each.key == key and not (each.stopped or each.lost)]
 
-    # ---- as a job of the agent ----
+    # ---- Job interface ----
 
     @property
     def due_ns(self) -> int:
@@ -98,7 +97,7 @@ class RenewalScheduler:
 
     @property
     def descriptors(self) -> dict[int, int]:
-        """The descriptors that its connections wait for, with their events."""
+        """The connections' descriptors, with the poll events to wait for."""
         conn_set = self.conn_set
         if conn_set is None:
             return {}
@@ -119,7 +118,7 @@ class RenewalScheduler:
                 self._read()
             self._count_all_votes()
             self._end_requests()
-            self._check_silence()  # first: unresponsive nodes get no renewals
+            self._check_silence()  # check before renewing, so that unresponsive nodes are skipped
             self._renew_due()
             self._count_all_votes()
             self._service_set()
@@ -129,11 +128,11 @@ class RenewalScheduler:
             self._put_down()
 
     def is_idle(self) -> bool:
-        """Whether nothing is left to do except closing its connections."""
+        """Whether nothing is left to do except closing the renewal connections."""
         return not (self.keeps() or self._open or self._woken)
 
     def close_unused(self) -> None:
-        """Close its connections, because the agent is about to end."""
+        """Close the renewal connections, because the watchdog is about to exit."""
         self._due_ns = NEVER
         conn_set = self.conn_set
         if conn_set is not None:
@@ -154,16 +153,18 @@ class RenewalScheduler:
 
     def keep(self, renewal: Renewal) -> None:
         """Add a lease."""
-        self._pool.closed_ns = 0  # here and not in the agent, which could undo a concurrent `close`
+        # Reopen the pool here, because doing so in the watchdog could override a concurrent `close`.
+        self._pool.closed_ns = 0
         self._closing = False
         self._changed[renewal.ref] = None
         started_ns, length_ms, until_ns = renewal.validity
         life_ns = until_ns - started_ns
         if life_ns > length_ms * _MS:
             life_ns = length_ms * _MS
-        # The first check comes before `Renewal.due_ns`, which most leases never need.
+        # Use a cheap, early estimate of `Renewal.due_ns`. Most leases are released before it is needed.
         AGENT.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
-        if 0 < AGENT.wake_ns < started_ns:  # its poll does not count the time of a suspend
+        # The watchdog has overslept, because poll timeouts exclude system suspend time.
+        if 0 < AGENT.wake_ns < started_ns:
             AGENT.wake()
         if AGENT.missing:
             raise RuntimeError(f"no thread can be started to renew the lease: {AGENT.missing}")
@@ -185,7 +186,7 @@ class RenewalScheduler:
         AGENT.due(self, min(renewal.due_ns(), renewal.give_up_ns()))
 
     def wake(self) -> None:
-        """Have the agent run `do_work` now, if there are connections."""
+        """Make the watchdog run `do_work` now, if there are connections."""
         if self.conn_set is not None:
             self._woken = True
             AGENT.due(self, 0)
@@ -202,13 +203,13 @@ class RenewalScheduler:
         self.wake()
 
     def keeps(self) -> bool:
-        """Say whether there are leases."""
+        """Return whether any leases are registered."""
         return bool(self._kept or self._changed)
 
-    # ---- leases that the agent is working on ----
+    # ---- leases that the watchdog is working on ----
 
     def _take(self, renewal: Renewal) -> bool:
-        """Mark a lease as in use by the agent. Return False if it is stopped or lost."""
+        """Mark a lease as in use by the watchdog. Return False if the lease is stopped or lost."""
         if not renewal.in_hand:
             renewal.in_hand = True
             self._in_hand.append(renewal)
@@ -228,7 +229,7 @@ class RenewalScheduler:
             self._in_hand.clear()
 
     def _hold(self, conn: Connection, request: Request, variant: int, data: bytes, now: int) -> None:
-        """Queue a command behind those that must be sent first."""
+        """Queue a command, after any undos and deletes that must precede it."""
         with conn.lock:
             conn.conn_set.unfinished = True
             conn.send_pending_undos(now)
@@ -259,8 +260,8 @@ class RenewalScheduler:
         self._for_ready[index].append(request)
 
     def _is_written_elsewhere(self, index: int, token: bytes) -> bool:
-        """Say whether another connection set has an unanswered or unsent write of the token for a node. No
-        lock is taken: see the module.
+        """Return whether another connection set has an unanswered or unsent write of the token for a node. No
+        lock is taken: see the module docstring.
         """
         for conn_set in list(self._pool.conn_sets):
             if conn_set is not self.conn_set and conn_set.may_hold(token) and conn_set.holds(index, token):
@@ -272,7 +273,7 @@ class RenewalScheduler:
     def _reschedule_changed(self) -> None:
         """Schedule new and changed leases. Remove outdated heap entries if there are too many."""
         for ref in list(self._changed):
-            self._kept.add(ref)  # first, so that `close` finds the lease at any moment
+            self._kept.add(ref)  # add before removing, so that `close` can always find the lease
             self._changed.pop(ref, None)
             renewal = ref()
             if renewal is not None and not renewal.stopped and not renewal.lost:
@@ -332,7 +333,8 @@ class RenewalScheduler:
         if not due:
             return
         if any(conn_set.is_unfinished() for conn_set in self._pool.idle.copy()):
-            self._pool.maintenance.do_work()  # a node whose reply is not read could not vote
+            # Read pending replies first, because a node with an unanswered write cannot vote.
+            self._pool.maintenance.do_work()
         now = self.begun_ns = now_ns()
         if any(
             renewal.settings.renew is not None and not renewal.paused and now < renewal.give_up_ns()
@@ -353,7 +355,7 @@ class RenewalScheduler:
         self._put_down()
 
     def _reason(self, renewal: Renewal) -> int:
-        """Return why a lease is lost that was not renewed in time."""
+        """Return the loss reason for a lease that was not renewed in time."""
         if renewal.settings.renew is None:
             return RAN_OUT
         if not renewal.gains(renewal.give_up_ns()):
@@ -415,7 +417,7 @@ class RenewalScheduler:
         self._schedule(renewal)
 
     def _is_crowded(self, conn_set: ConnectionSet) -> bool:
-        """Say whether some node has so many unanswered bytes that renewals should wait."""
+        """Return whether some node has so many unanswered bytes that renewals should wait."""
         return any(
             conn is not None
             and conn.state == READY
@@ -511,7 +513,7 @@ class RenewalScheduler:
         if now >= until_ns or now >= end_ns:
             self._lose(renewal, UNANSWERED)
             return
-        if begun_ns >= started_ns:  # else the holder itself has set the TTL since
+        if begun_ns >= started_ns:  # otherwise the holder has set the TTL more recently
             renewal.validity = (begun_ns, request.length_ms, end_ns)
         renewal.renewed += 1
         renewal.failures = 0
@@ -519,11 +521,11 @@ class RenewalScheduler:
 
     def _fail(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
         """Too few nodes have voted: schedule the next try."""
-        if request.sent:  # a node may still execute it, even after later renewals
+        if request.sent:  # a node may still execute this renewal, even after later ones
             renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
         for node, answer in zip(self._pool.nodes, request.answers, strict=True):
             if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
-                node.resolver.refresh()  # so that the cluster renews the lease
+                node.resolver.refresh()  # this makes `Cluster` take over renewing the migrating key
         renewal.failed += 1
         pause_ns = renewal_pause_ns(renewal.failures, renewal.lease_ms)
         renewal.failures += 1
@@ -533,7 +535,7 @@ class RenewalScheduler:
         self._schedule(renewal)
 
     def _with_a_quorum(self, when_ns: int, quorum: int) -> int:
-        """Return ``when_ns``, or if too few nodes can be asked then, the time of the next connect."""
+        """Return ``when_ns``, or the next reconnect time if no quorum of nodes would be available by then."""
         nodes = [node for node in self._pool.nodes if not node.unresponsive]
         unreachable = [node.next_connect_ns for node in nodes if node.is_backing_off(when_ns)]
         return min(unreachable) if unreachable and len(nodes) - len(unreachable) < quorum else when_ns
@@ -595,7 +597,7 @@ class RenewalScheduler:
         self._count_all_votes()
 
     def _close(self, request: RenewalRequest, renewal: Renewal | None) -> None:
-        """All nodes have answered or timed out."""
+        """Finish a request once all nodes have answered or timed out."""
         if not request.closed:
             request.closed = True
             self._open -= 1
@@ -628,7 +630,7 @@ class RenewalScheduler:
                 self._follow_up(conn_set, conn, now)
 
     def _follow_up(self, conn_set: ConnectionSet, conn: Connection, now: int) -> None:
-        """Do what the state of a connection requires."""
+        """Clean up a failed connection, or send the waiting requests on a ready one."""
         index = conn.node.index
         if conn.state > READY:
             cause: Answer = (FAULT, 0, conn.cause)

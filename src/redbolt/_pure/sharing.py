@@ -1,7 +1,7 @@
-"""A node that accepts no more connections: its users take turns at the open sockets.
+"""Shares the open sockets among callers when a node has reached its connection limit.
 
-See rule 20 of `redbolt._engine.contract`. No lock is taken: a socket that changes hands is among the spare
-ones or has a user at each moment.
+See rule 20 of `redbolt._engine.contract`. No mutex is used: while a socket changes owners, it is always
+accounted for in either ``spares`` or ``users``.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ class Sharing:
     """The sockets for requests to one node, and the connections that wait for one.
 
     Attributes:
-        full_ns: since when the node has refused all new connections; 0 if it accepts them.
+        full_ns: when the node started rejecting all new connections; 0 if it accepts them.
         retry_ns: when the next connect may be tried.
-        refused_ns: when it last refused one; 0 if it never has.
-        refusal: how it did so.
+        refused_ns: when the node last rejected a connection; 0 if it never has.
+        refusal: the error message of that rejection.
         users: the connections that have a socket, or are opening one.
-        spares: connections of no set, each with a socket and the time since when that is unused.
-        waiters: when each has last looked for a spare socket, in the order of their arrival.
+        spares: open connections that belong to no set, each with the time it became unused.
+        waiters: the waiting connections in order of arrival, each with the time it last polled for a spare.
     """
 
     def __init__(self) -> None:
@@ -50,11 +50,11 @@ class Sharing:
         return bool(self.users or self.spares)
 
     def has_just_refused(self, now: int) -> bool:
-        """Whether a key tracker would try in vain to connect."""
+        """Return whether the node rejected a connection so recently that a key tracker should not try."""
         return self.full_ns != 0 and self.has_sockets() and now < self.retry_ns
 
     def waiters_ahead(self, conn: Opening | None, now: int) -> int:
-        """How many connections have waited longer, and still look for a socket. With None, how many wait."""
+        """Count the active waiters ahead of ``conn``, or all active waiters if ``conn`` is None."""
         ahead = 0
         for other, looked_ns in self.waiters.copy().items():
             if other is conn:
@@ -63,7 +63,7 @@ class Sharing:
         return ahead
 
     def must_wait(self, conn: Opening, now: int) -> bool:
-        """Whether a connection that has found no spare socket waits for one, or else opens its own."""
+        """Return whether a connection that found no spare socket must wait instead of opening its own."""
         if not self.full_ns or not self.has_sockets():
             return False
         if conn not in self.waiters and now >= self.retry_ns:
@@ -73,7 +73,7 @@ class Sharing:
         return True
 
     def take(self, conn: Opening, ahead: int) -> Connection | None:
-        """A spare socket that works, if there is one beyond those of the waiters ``ahead``."""
+        """Take a working spare socket, if there are more spares than waiters ``ahead`` of ``conn``."""
         while len(self.spares) > ahead:
             self.users.add(conn)
             try:
@@ -92,7 +92,9 @@ class Sharing:
         self.waiters.pop(conn, None)
 
     def close_spares(self, keep: int = 0, unused_since_ns: int = NEVER) -> int:
-        """Close the spare sockets that are unused for so long. Return since when the next is, or NEVER."""
+        """Close the spare sockets that have been unused since ``unused_since_ns``, but leave ``keep`` open.
+        Return when the next candidate became unused, or NEVER if there is none.
+        """
         while len(self.spares) > keep:
             try:
                 since_ns = self.spares[0][1]

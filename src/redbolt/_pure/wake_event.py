@@ -18,15 +18,15 @@ class WakeEvent:
         self._closed.acquire()
 
     def wait(self, until_ns: int) -> bool:
-        """Block until it is woken (True), or until the clock reads ``until_ns`` (False)."""
+        """Block until the event is woken (True), or until the clock reads ``until_ns`` (False)."""
         while (left := until_ns - now_ns()) > 0:
             if self._closed.acquire(timeout=min(left / 1e9, LONGEST_WAIT)):
                 return True
         return self._closed.acquire(blocking=False)
 
     def wake(self) -> None:
-        """End the wait that runs, or else the next one."""
+        """End the current wait, or the next one if no thread is waiting."""
         try:
             self._closed.release()
         except RuntimeError:
-            pass  # another thread has woken it already
+            pass  # another thread has already called `wake`
