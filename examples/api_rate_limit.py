@@ -19,19 +19,19 @@ logger = logging.getLogger("api")
 
 
 async def current_user(x_user: Annotated[int, Header()]) -> int:
-    """Stands for your authentication. Callers who can choose their own id can avoid the limit."""
+    """Replace this with your authentication. Callers who can choose their own id can avoid the limit."""
     return x_user
 
 
 def create_app(url: str, node_timeout: float = 0.1) -> FastAPI:
-    """The application of each worker. A server that hangs delays a request by about ``node_timeout``."""
+    """Create a worker's application. A server that hangs delays a request by about ``node_timeout``."""
 
     async def rate_limit(user: Annotated[int, Depends(current_user)], response: Response) -> None:
         limiter = redbolt.asyncio.RateLimiter(url, f"api:{user}", LIMIT, node_timeout=node_timeout)
         try:
             admission = await limiter.acquire(blocking=False)
         except redbolt.NodesUnavailable as error:
-            # An outage of the limiter is no reason for an outage of the API. For a login, answer 503 instead.
+            # Keep serving while the limiter is down. A login endpoint should answer 503 instead.
             logger.warning("a request was let through unchecked: %s", error)
             return
 
@@ -48,7 +48,7 @@ def create_app(url: str, node_timeout: float = 0.1) -> FastAPI:
     return app
 
 
-# ---- its users ----
+# ---- simulated users ----
 
 
 async def send(app: FastAPI, user: int, requests: int) -> list[httpx.Response]:
@@ -60,13 +60,13 @@ async def send(app: FastAPI, user: int, requests: int) -> list[httpx.Response]:
 
 
 def statuses(responses: list[httpx.Response]) -> dict[int, int]:
-    """How many responses have each status."""
+    """Count the responses by status code."""
     return dict(sorted(Counter(response.status_code for response in responses).items()))
 
 
 async def main(nodes: LocalNodes) -> None:
     logger.setLevel(logging.ERROR)
-    app = create_app(nodes[0].url, node_timeout=2)  # the counts below are to be exact on a busy machine too
+    app = create_app(nodes[0].url, node_timeout=2)  # a long timeout keeps the counts exact on a busy machine
 
     print("user 1 sends 50 requests:", statuses(await send(app, user=1, requests=50)))
     [refused] = await send(app, user=1, requests=1)

@@ -1,4 +1,4 @@
-"""Prices are read by many and changed by one. No reader sees half of a change."""
+"""Many threads read prices while one thread changes them. No reader sees a partial update."""
 
 import threading
 import time

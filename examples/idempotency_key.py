@@ -22,7 +22,7 @@ class Payment(BaseModel):
 
 @redbolt.idempotent(lambda: app.state.redis, "pay:{account}:{key}", fingerprint=True, blocking_timeout=10)
 async def charge(account: int, key: str, payment: Payment) -> dict[str, int]:
-    await asyncio.sleep(0.1)  # the payment provider: pass it the key too, in case this process dies
+    await asyncio.sleep(0.1)  # call the payment provider here, with the key in case this process dies
     charges.append(payment.cents)
     return {"charge": len(charges)}
 

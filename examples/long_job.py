@@ -1,4 +1,4 @@
-"""A job that takes longer than its lease, which is renewed. The second job loses its lock, and stops."""
+"""Renewal lets a job run for longer than its lease. A second job loses its lock, and stops."""
 
 import time
 
@@ -22,11 +22,11 @@ def main() -> None:
         try:
             with redbolt.Lock(url, "import", timeout=LEASE, renew=True) as lock:
                 for _ in range(100):
-                    if lock.lost.is_set():  # ask before each step
+                    if lock.lost.is_set():  # check for a lost lock before each step
                         break
                     done += 1
                     if done == 3:
-                        redis.Redis.from_url(url).delete("import")  # somebody clears the server
+                        redis.Redis.from_url(url).delete("import")  # simulate a server that loses the key
                     time.sleep(LEASE / 10)
         except redbolt.LockLost as error:
             print(f"stopped after {done} of 100 steps: {error}")

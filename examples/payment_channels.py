@@ -1,4 +1,4 @@
-"""The bank allows ten payments at a time. Fifty are made, by threads of two shops."""
+"""The bank allows ten payments at a time. A semaphore keeps fifty threads within that limit."""
 
 import threading
 import time
@@ -21,7 +21,7 @@ def main() -> None:
                 with counting:
                     busy += 1
                     most = max(most, busy)
-                time.sleep(0.2)  # the bank works
+                time.sleep(0.2)  # simulate the call to the bank
                 with counting:
                     busy -= 1
 

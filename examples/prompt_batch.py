@@ -11,17 +11,17 @@ from collections.abc import Sequence
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 
-# What the provider permits in each period. A real one has a period of a minute.
+# The provider's limits per period. A real provider usually counts per minute.
 REQUESTS = 20
 TOKENS = 3000
 PERIOD = 0.5
 
 MARGIN = 0.25  # seconds by which one request may take longer to reach the provider than another
-ANSWER_TOKENS = 50  # the most that an answer may have
+ANSWER_TOKENS = 50  # the maximum length of an answer
 
 
 def tokens_of(prompt: str) -> int:
-    """The most that a request can cost. A real program counts with the provider's tokenizer."""
+    """Return a request's maximum cost in tokens. A real program counts with the provider's tokenizer."""
     return len(prompt.split()) + ANSWER_TOKENS
 
 
@@ -29,11 +29,11 @@ def tokens_of(prompt: str) -> int:
 
 
 class TooManyRequests(Exception):
-    """The provider's status 429."""
+    """The provider answered with HTTP status 429."""
 
 
 class Provider:
-    """Stands for the provider's API. It refuses each request that would exceed a quota in any window."""
+    """Simulates the provider's API. It refuses each request that would exceed a quota in any window."""
 
     def __init__(self) -> None:
         self.served: list[tuple[float, int]] = []  # the time and the tokens of each request
@@ -68,14 +68,15 @@ async def run_batch(url: str, provider: Provider, prompts: Sequence[str]) -> lis
             try:
                 return await provider.complete(prompt)
             except TooManyRequests:
-                continue  # the margin was too small this time. The next attempt waits for a turn of its own
+                continue  # the margin was too small this time, so wait for the limiter again
 
     return await asyncio.gather(*map(ask, prompts))
 
 
 async def main(url: str) -> None:
-    short = [f"translate word {number}" for number in range(40)]  # these use up the requests
-    long = [f"summarise text {number}: " + "word " * 450 for number in range(10)]  # and these the tokens
+    short = [f"translate word {number}" for number in range(40)]  # these reach the request limit
+    # The long prompts reach the token limit.
+    long = [f"summarise text {number}: " + "word " * 450 for number in range(10)]
     prompts = short + long
 
     provider = Provider()

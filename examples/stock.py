@@ -13,7 +13,7 @@ from redbolt.local import LocalNodes
 
 BUYERS, EARLY = 100, 30  # the restock arrives among the early buyers
 CART = {"tables": 1, "chairs": 4}
-TABLES, CHAIRS, RESTOCK = 60, 160, 42  # chairs for 40 carts, and with the restock for 50
+TABLES, CHAIRS, RESTOCK = 60, 160, 42  # enough chairs for 40 carts, or 50 after the restock
 
 
 class SoldOut(Exception):
@@ -38,7 +38,7 @@ def buy_without_lock(shop: redis.Redis) -> bool:
 def buy_by_update(shop: redis.Redis) -> bool:
     locks = redbolt.MultiLock(redbolt.Lock(shop, f"lock:{article}") for article in CART)
     try:
-        locks.update(deduct, *CART)  # repeats by itself if the restock gets in between
+        locks.update(deduct, *CART)  # retries automatically after a conflict with the restock
     except SoldOut:
         return False
     return True
@@ -51,7 +51,7 @@ def buy_in_block(shop: redis.Redis) -> bool:
             with locks.transaction(*CART) as tx:
                 deduct(tx)
         except redbolt.TransactionConflict:
-            continue  # the restock got in between, and nothing was written
+            continue  # the restock changed a count, so nothing was written
         except SoldOut:
             return False
         return True

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.celery_worker import CeleryWorker
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.docs import block_with
+from tests.support.docs import ROOT
 
 pytestmark = pytest.mark.slow
 LIMIT = 60 * SLACK
@@ -45,8 +45,9 @@ client.set_response_callback("{command}", fail_once)
 
 
 def recipe_worker(valkey, folder, addition=""):
-    recipe = block_with("docs/recipes.md", "queue_export").replace("redis://localhost:6379", valkey.url)
-    recipe = recipe.partition("[queue_export")[0].replace('print("exporting", account)', "work()")
+    recipe = (ROOT / "examples/celery_export.py").read_text()
+    recipe = recipe.replace('os.environ["SHOP_REDIS"]', repr(valkey.url))
+    recipe = recipe.replace('print("exporting", account)', "work()")
     return CeleryWorker(folder, recipe.replace("retry_delay=10", "retry_delay=0.2") + WORK + addition)
 
 

@@ -50,6 +50,9 @@ SHOWS = {
         "while the server is down: {200: 50}",
     ],
     "prompt_batch.py": ["without a limiter: 20 answers, 30 refusals", "with a limiter: 50 answers"],
+    "ticket_shop.py": ["10 orders reserved", "after one failed payment: 2 tickets left"],
+    "locked_stream.py": ["while the conversation is busy: 409", "afterwards: 200, one word after another"],
+    "celery_export.py": ["two requests: [True, False]", "exporting 17\nthe worker has released the lock"],
 }  # fmt: skip
 """What each program prints: text, or a pattern if it has ``.*`` or ``..``."""
 

@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry, multiprocess
 
 import redbolt
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.docs import blocks
+from tests.support.docs import ROOT, blocks
 
 pytestmark = pytest.mark.slow
 REQUESTS, WORKERS, LIMIT = 60, 4, 30 * SLACK  # FastAPI has 40 threads
@@ -112,9 +112,10 @@ def test_fastapi(recipe, valkey, endpoint):
 
 
 @pytest.fixture
-def ticket_shop(recipe):
+def ticket_shop(valkey, monkeypatch):
     """``ticket_shop(requests)`` sends each (method, path) to every worker at once, and lists the answers."""
-    source = recipe('return {"order": "reserved"}', "pass")
+    monkeypatch.setenv("SHOP_REDIS", valkey.url)
+    source = (ROOT / "examples/ticket_shop.py").read_text()
     source = source.replace('keep="7d"', f'keep="7d", node_timeout={LIMIT}')
     apps = [load(source)["app"] for _ in range(WORKERS)]
 

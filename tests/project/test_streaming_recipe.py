@@ -1,4 +1,4 @@
-"""The recipe of docs/recipes.md behind real uvicorn."""
+"""examples/locked_stream.py behind real uvicorn."""
 
 import asyncio
 import socket
@@ -10,7 +10,7 @@ import pytest
 import uvicorn
 
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.docs import block_with
+from tests.support.docs import ROOT
 
 
 def plain_answer(closed):
@@ -40,11 +40,9 @@ def async_answer(closed):
 def shop(request, valkey, engine_kind, monkeypatch):
     """The port of the application, and the conversations whose generators were closed."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    names, closed = {}, []
-    exec(
-        block_with("docs/recipes.md", "class LockedStream").replace("redis://localhost:6379", valkey.url),
-        names,
-    )
+    monkeypatch.setenv("SHOP_REDIS", valkey.url)
+    names, closed = {"__name__": "shop"}, []
+    exec((ROOT / "examples/locked_stream.py").read_text(), names)
     names["answer"] = request.param(closed)
 
     with socket.create_server(("127.0.0.1", 0)) as door:
