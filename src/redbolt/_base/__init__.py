@@ -1,1 +1,1 @@
-"""What every layer uses: the process, the clock, tokens, and checks of arguments."""
+"""Utilities shared by all layers: process state, the clock, tokens and argument checks."""

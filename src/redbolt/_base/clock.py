@@ -93,7 +93,9 @@ def on_wake_sleepers(hook: Callable[[], object]) -> None:
 
 
 def _new_condition() -> None:
-    """The old one may be locked by a thread that a forked child does not have, or fail with greenlets."""
+    """Replace the condition. After a fork, a thread that no longer exists may hold the old one; after
+    monkey-patching, the old one may not work with greenlets.
+    """
     global _moved
     _moved = threading.Condition()
 

@@ -1,4 +1,4 @@
-"""The result of `connect`, as the constructors see it when it is given in place of a server."""
+"""Lets constructors accept the factory returned by `connect` in place of a server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = [
     "without_defaults",
 ]  # fmt: skip
 
-_OF_KEYS: Final = "prefix", "schema"  # these reach an object that is given a `Connected` as its server
+_OF_KEYS: Final = "prefix", "schema"  # the only options inherited from a `Connected` passed as the server
 
 
 class Connected:
@@ -27,39 +27,41 @@ class Connected:
 
 
 def one_server(client: Any) -> Any:
-    """The server of a `Connected`; any other client as it is."""
+    """Return the single server of a `Connected`. Any other client is returned unchanged."""
     if not isinstance(client, Connected):
         return client
     if len(client._nodes) > 1:
         raise ValueError(
-            "this lock is on one server, and there are several: use red_lock, or connect to one server"
+            "this lock uses one server, but the factory has several: use red_lock, or connect to one server"
         )
     return client._nodes[0]
 
 
 def prefix_for(client: Any, prefix: Any) -> Any:
-    """The prefix of a lock: its own, else that of a `Connected`."""
+    """Return the lock's own prefix, or the `Connected` default if it has none."""
     return client._options.get("prefix", "") if prefix == "" and isinstance(client, Connected) else prefix
 
 
 def schema_for(client: Any, schema: str | None) -> str | None:
-    """The schema of a lock on a database: its own, else that of a `Connected`."""
+    """Return a database lock's own schema, or the `Connected` default if it has none."""
     return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema
 
 
 def without_defaults(client: Connected, kept: Container[str] = ()) -> Connected:
-    """The same servers and keys, for an object whose options are settled, except for the ``kept`` ones."""
+    """Copy a `Connected`, dropping all defaults except prefix, schema and those in ``kept``. Used for objects
+    whose other options are already resolved.
+    """
     options = {name: value for name, value in client._options.items() if name in _OF_KEYS or name in kept}
     return Connected(client._nodes, options)
 
 
 def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
-    """Warn of each default of a `Connected` that an object lacks because the factory is only its server.
+    """Warn about each `Connected` default that is ignored because the factory was only passed as a server.
 
     Args:
-        client: its server.
-        kind: its class.
-        given: its own arguments, which may include defaults.
+        client: the factory that was passed as the server.
+        kind: the class of the new object.
+        given: the object's own arguments, which may include defaults.
     """
     options = options_of(kind)
     for name, wanted in client._options.items():
@@ -77,7 +79,7 @@ def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> N
 
 
 def warn_of_lacking(client: Connected, kind: type) -> None:
-    """Warn of each default that affects safety, and that a class lists in ``_lacks_options``."""
+    """Warn about each safety-related default that the class does not support (see ``_lacks_options``)."""
     for name in getattr(kind, "_lacks_options", ()):
         if client._options.get(name):
             warn_once(

@@ -29,7 +29,7 @@ def begins_like_a_duration(text: str) -> bool:
 
 
 def parse_duration(value: str, what: str) -> float:
-    """The seconds of numbers with units, or of a duration of ISO 8601. ``what`` names the argument."""
+    """Parse numbers with units, or an ISO 8601 duration, into seconds. ``what`` names the argument."""
     found = None if len(value) > _LONGEST else _parsed(value.strip().lower())
     if found is None:
         raise ValueError(f"{what} must be a duration such as '24h', '1h 30m' or '90s', not {value[:50]!r}")

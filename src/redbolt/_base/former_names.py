@@ -11,19 +11,19 @@ _ADDED: Final = "_added_former_names"
 
 
 def with_former_names(owner: object, state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
-    """The state with each renamed attribute under its former name too, unless a subclass uses that name.
+    """Add each renamed attribute to the state under its former name, unless a subclass uses that name.
 
     Args:
         owner: the object that is pickled.
         state: its attributes.
-        former: the former names, by the current ones.
+        former: maps current names to former names.
     """
     added = {old: state[new] for new, old in former.items() if new in state and not hasattr(owner, old)}
     return {**state, **added, _ADDED: tuple(added)}
 
 
 def without_former_names(state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
-    """The attributes, by their current names, of a state that this version or an earlier one has pickled."""
+    """Convert a state pickled by this or an earlier version to the current attribute names."""
     if former.keys().isdisjoint(state):
         current = {old: new for new, old in former.items()}
         return {current.get(name, name): value for name, value in state.items()}

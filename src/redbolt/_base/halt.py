@@ -6,7 +6,7 @@ may have overwritten those frames since, and then the process crashes. A thread 
 it waits for a socket that gevent or eventlet has patched.
 
 So after the last ``atexit`` handler, which may still use locks, each such thread is woken, and then blocks
-for ever. A thread that is not in a greenlet may end like any daemon thread, and nobody waits for it.
+for ever. A thread that is not in a greenlet may end like any daemon thread, and is not waited for.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ __all__ = ["run_haltable"]
 _LIMIT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _TURN_S: Final = 0.0005
 
-_threads: set[_Thread] = set()  # those that have neither ended nor halted
+_threads: set[_Thread] = set()  # threads that have neither ended nor halted
 _is_exiting = False
-_alarm = Pipe()  # wakes all hubs of eventlet, which have no method for that
+_alarm = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
 
 
 def run_haltable(target: Callable[[], object]) -> None:
-    """Call the function of a new thread. If that thread is real, it is halted at the exit."""
+    """Run a new thread's function. If this is an OS thread, halt it at interpreter exit."""
     greenlet: Any = sys.modules.get("greenlet")
     has_hubs = "gevent" in sys.modules or "eventlet" in sys.modules
     if not has_hubs or not hasattr(greenlet, "settrace") or greenlet.getcurrent().parent is not None:
@@ -58,7 +58,7 @@ class _Thread:
     """A real thread of the library.
 
     Attributes:
-        wake: makes its hub switch greenlets. None while it has no hub.
+        wake: makes the thread's hub switch greenlets. None until the thread has a hub.
     """
 
     def __init__(self, main: Any) -> None:
@@ -66,11 +66,11 @@ class _Thread:
         self.wake: Callable[[], object] | None = None
 
     def is_in_greenlet(self) -> bool:
-        """Whether it runs another greenlet than its main one. Only a suspended greenlet has a frame."""
+        """Whether the thread is outside its main greenlet. Only a suspended greenlet has a frame."""
         return self._main.gr_frame is not None
 
     def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
-        """Called in the thread, after each of its switches."""
+        """The trace callback, which runs in the thread after each greenlet switch."""
         if _is_exiting:
             self._halt()
         if self.wake is None:
@@ -79,12 +79,12 @@ class _Thread:
 
     def _halt(self) -> None:
         never = _taken_lock()
-        # One call: a thread that lost the GIL between the two steps would ask for it again.
+        # Do both steps in one C call: a thread that lost the GIL between them would try to reacquire it.
         list(map(operator.call, (partial(_threads.discard, self), never.acquire)))
 
 
 def _waker(entered: Any) -> Callable[[], object] | None:
-    """What wakes the hub of the calling thread, if that is the greenlet that it has entered."""
+    """Return a function that wakes this thread's hub, or None if ``entered`` is not the hub."""
     gevent: Any = sys.modules.get("gevent")
     if gevent is not None and isinstance(entered, gevent.hub.Hub):
         return partial(entered.loop.run_callback_threadsafe, gevent.spawn_raw, lambda: None)
@@ -102,7 +102,7 @@ def _wait_for_alarm(hubs: Any, reader: int) -> None:
 
 
 def _taken_lock() -> Any:
-    """A wait for it blocks the whole thread."""
+    """Return an unpatched lock that is already held, so acquiring it blocks the whole thread."""
     lock = original("_thread", "allocate_lock")()
     lock.acquire()
     return lock
@@ -120,13 +120,13 @@ def _halt_all() -> None:
 
 
 class _LastHandler:
-    """Does its work when `atexit` drops it, which is after all handlers, whatever their order."""
+    """Halts the threads from its finalizer. `atexit` frees this object only after all handlers have run."""
 
     def __call__(self) -> None:
         pass
 
     def __del__(self) -> None:
-        is_exit = get_frame().f_back is None  # else a program that goes on has cleared the handlers
+        is_exit = get_frame().f_back is None  # otherwise a running program has cleared the handlers
         if is_exit and not process.fork_is_pending():
             _halt_all()
 

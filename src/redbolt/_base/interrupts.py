@@ -11,7 +11,7 @@ __all__ = ["is_interrupt"]
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Whether a signal handler has raised the error that was just caught, as for Ctrl-C or a time limit."""
+    """Whether a signal handler has raised the error that was just caught, as for Ctrl-C or a timeout."""
     if threading.current_thread() is not threading.main_thread():
         return False
     if isinstance(error, KeyboardInterrupt):

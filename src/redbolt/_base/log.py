@@ -1,4 +1,4 @@
-"""What a process logs only once: warnings, and the errors of its background threads."""
+"""Logs warnings and background-thread errors once per process."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _PAUSE_S = 0.1
 
 @cache
 def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it before. The text must be a constant, as it is kept."""
+    """Log a warning once per process. The text must be a constant, because it is cached forever."""
     logging.getLogger("redbolt").warning(message)
 
 
 class Survivor:
-    """A context manager for each pass of a background thread. It logs an exception, once for each place that
-    raises it, and lets the thread go on after a pause.
+    """A context manager that keeps a background loop running after an exception. It logs the exception once
+    per source line, and sleeps briefly before the next iteration.
     """
 
     def __init__(self, thread: str) -> None:

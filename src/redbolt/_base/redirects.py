@@ -1,4 +1,4 @@
-"""Where constructors learn that a test has redirected all locks; see `redbolt.local.isolated_locks`."""
+"""Constructor hooks that let a test redirect all locks; see `redbolt.local.isolated_locks`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 __all__ = ["redirect", "redirects"]
 
 redirects: Final[list[Callable[[Any], None]]] = []
-"""Each points a lock object at a throwaway server. The innermost is last. Empty outside of tests."""
+"""Each function points a lock object at a throwaway server. The innermost is last. Empty outside of tests."""
 
 
 def redirect(lock: object) -> None:

@@ -27,7 +27,7 @@ class _Watcher:
     """
 
     _poll: SelectPoll
-    _writer: socket.socket  # a byte has the thread look at `_poll` again
+    _writer: socket.socket  # writing a byte makes the thread reread `_poll`
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
@@ -57,7 +57,7 @@ class _Watcher:
             self._poll.register(fd, events)
         else:
             self._poll.unregister(fd)
-        with suppress(BlockingIOError):  # enough bytes are waiting
+        with suppress(BlockingIOError):  # the buffer is full, so the thread wakes anyway
             self._writer.send(b"\0")
         if not self._callbacks and self._stop is not None:
             self._stop()
@@ -72,13 +72,13 @@ class _Watcher:
         self._stop = weakref.finalize(self, _end_watch, self._writer, served)
 
     def ask_loop(self, served: SimpleQueue[None]) -> None:
-        """Have the loop call back. For the watching thread."""
+        """Schedule the callbacks on the event loop. Called by the watcher thread."""
         if (loop := self._loop()) is not None:
-            with suppress(RuntimeError):  # it is closed
+            with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._serve, served)
 
     def _serve(self, served: SimpleQueue[None]) -> None:
-        # Poll again, and check each callback before its call: a number may be another socket's by now.
+        # Poll again and recheck each callback, because a descriptor may have been reused for another socket.
         callbacks = self._callbacks.copy()
         try:
             for fd, events in self._poll.poll(0):
@@ -103,7 +103,7 @@ def _watch(
             elif (watcher := known()) is not None:
                 watcher.ask_loop(served)
                 del watcher
-                served.get()  # the sockets stay ready until then
+                served.get()  # wait for the callbacks; the sockets stay ready until they have run
 
 
 def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
@@ -112,7 +112,7 @@ def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
 
 
 def watcher_for(loop: AbstractEventLoop) -> _Watcher | None:
-    """What watches sockets for an event loop; None if the loop does so itself."""
+    """Return a socket watcher for an event loop, or None if the loop can watch sockets itself."""
     from asyncio.proactor_events import BaseProactorEventLoop  # programs with threads do not import asyncio
 
     return _Watcher(loop) if isinstance(loop, BaseProactorEventLoop) else None

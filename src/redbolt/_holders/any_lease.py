@@ -17,7 +17,7 @@ __all__ = ["AnyLease", "LeaseT", "StoredLease"]
 
 
 class StoredLease:
-    """The base of both kinds of lease: where one is stored, and how many open blocks own it.
+    """The base class of both lease types. It tracks where the lease is stored and how many blocks own it.
 
     Each method changes the lease and then the collection, with no call in between: a signal handler may
     raise after a call, and by then both must have changed.
@@ -31,7 +31,7 @@ class StoredLease:
     _holder_key: int | Name
 
     def _store(self, caller: Caller, leases: dict[Any, Any], key: int | Name) -> None:
-        """Become a lease of ``caller``, under ``key`` in the ``leases`` of that caller or of a lock."""
+        """Assign this lease to ``caller``, and store it in ``leases`` (the caller's or the lock's dict)."""
         self._caller = caller
         self._holder_key = key
         leases[key] = self
@@ -102,7 +102,7 @@ class AnyLease(Protocol):
         """True, or not empty, if the lease may be held more than once."""
 
 
-# A plain `Block` or `Owned` is one on Redis. Python has defaults of type variables only since 3.13.
+# Without a type argument, `Block` and `Owned` use a Redis lease. TypeVar defaults need Python 3.13.
 if TYPE_CHECKING:
     LeaseT = typing_extensions.TypeVar("LeaseT", bound=AnyLease, default=Lease)
 else:

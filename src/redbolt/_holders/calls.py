@@ -1,4 +1,4 @@
-"""Runs one algorithm over the methods of locks for threads and for tasks."""
+"""Drivers that let sync and asyncio locks share one generator-based algorithm."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["Calls", "await_calls", "make_calls"]
 
 T = TypeVar("T")
 Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
-"""An algorithm that yields calls: threads make them, and tasks await what they return."""
+"""A generator that yields callables. A thread calls each one; a task also awaits the result."""
 
 
 def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:

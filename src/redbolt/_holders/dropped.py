@@ -19,13 +19,15 @@ __all__ = ["expect_release", "expected", "forget", "on_freed", "warn"]
 _log = logging.getLogger("redbolt")
 
 expected: dict[int, weakref.ref[Any]] = {}
-"""Weak references to the leases that are to be released, by id. The garbage collector calls back only for a
-weak reference that is no garbage itself, so a lease cannot keep its own.
+"""Weak references to the leases that should be released, by id. A lease cannot store its own reference,
+because the garbage collector skips the callback of a weak reference that is itself garbage.
 """
 
 
 def expect_release(lease: object, key: bytes, label: bytes, is_lost: Callable[[], object] = bool) -> None:
-    """Warn if a lease is freed before `forget`. ``label`` ends with the place of its acquire, or is empty."""
+    """Warn if a lease is freed before `forget`. ``label`` ends with the acquire's file and line, or is
+    empty.
+    """
     details = id(lease), key, label or _place_of_caller(), is_lost
     expected[id(lease)] = weakref.ref(lease, MethodType(on_freed, details))
 

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 __all__ = ["acquire_numbers", "helped_holder", "number_acquire"]
 
-_MAX_ANCESTORS: Final = 16  # tasks that start one another for ever must not pile up
+_MAX_ANCESTORS: Final = 16  # bounds the chain when tasks keep starting new tasks
 
 _numbers: Final = count(1)
 _latest: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar("redbolt_latest_acquires", default=())
 """The running task and its ancestors, the nearest first, each with the number of its latest acquire."""
 acquire_numbers: Final[SideTable[int]] = SideTable()
-"""For each lease that a task has acquired, the number of that acquire."""
+"""Maps each task-owned lease to the sequence number of its acquire."""
 
 
 def number_acquire(caller: Caller) -> int:

@@ -17,7 +17,7 @@ __all__ = ["Holder", "is_library", "label_for", "place_label"]
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
-# Native twin: `place_label` in _core/places.pxi.
+# Cython implementation: `place_label` in _core/places.pxi.
 def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
     """Return the label for a caller of this name, with the innermost line of code that is not redbolt's. The
     search begins ``depth`` frames above this function. With ``warns``, also warn about an open Django
@@ -31,17 +31,17 @@ def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
 
 @lru_cache(1024)
 def is_library(module: str) -> bool:
-    """Whether the code of a module only passes on the user's call."""
+    """Whether a module is library code, which is skipped when looking for the user's call site."""
     return module.partition(".")[0] in _SKIPPED
 
 
 @lru_cache(1024)
 def label_for(caller: str, file: str, line: int | None) -> bytes:
-    """The label for a caller of this name at this place.
+    """Return the token label for a caller name and source location.
 
     The cache also limits the check for an open transaction to once for each place.
     """
-    if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
+    if caller not in ("leader", "redbolt.Stock"):  # no user code runs under these locks here
         warn_if_in_transaction()
     return _label(caller, file, line)
 

@@ -28,7 +28,7 @@ def log_loss(acquisition: object, message: str) -> str:
 
 
 def explain_loss(lease: Lease, message: str) -> str:
-    """Add any `_overrun` to the message about a lost lease, log it, and return it."""
+    """Append the `_overrun` advice, if any, to a lost-lease message. Log and return the message."""
     if lease.inherited:  # the parent process still holds it
         return message
     message = message.replace(repr(lease.key), quoted(lease.key))
@@ -37,12 +37,12 @@ def explain_loss(lease: Lease, message: str) -> str:
 
 
 def why_gone(lease: Lease) -> str:
-    """The reason for a token that the servers no longer have."""
+    """Explain why the servers no longer have a lease's token."""
     return "it ran out" if _overrun(lease) else "its token is gone from the servers"
 
 
 def _overrun(lease: Lease) -> str:
-    """A sentence for a holder that has outlasted a fixed lease; empty for any other."""
+    """Return advice if the lock was held for longer than its fixed lease, or "" otherwise."""
     lock = lease.lock
     if lease.renewed or (lock is not None and lock._lease_terms.renewed):
         return ""

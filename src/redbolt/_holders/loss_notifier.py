@@ -1,7 +1,7 @@
 """Calls ``on_lost`` callbacks in one Python thread for all locks of an engine kind. The thread runs only
 while a lock has a callback.
 
-The agent that finds a lease lost may be a C thread that cannot call Python. It wakes a wake event instead.
+The watchdog that detects a loss may be a C thread that cannot call Python, so it only signals a wake event.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Losses:
     """Reports the lost leases of one engine.
 
     Attributes:
-        wake_event: the agent wakes it when it has found a lease lost.
+        wake_event: signalled by the watchdog when it finds a lease lost.
     """
 
     def __init__(self, wake_event: WakeEvent) -> None:
@@ -76,7 +76,7 @@ class Losses:
             self._known[known] = found[0], lease
             self.wake_event.wake()
         elif found is not None and _wake_sleepers in found[0] and lease.is_claimed():
-            self.wake_tasks_at_loss(lease)  # they wait for the lease, whichever lock it belongs to
+            self.wake_tasks_at_loss(lease)  # tasks keep waiting even if another lock adopts the lease
 
     def _wait_and_notify(self) -> None:
         self._was_woken = self.wake_event.wait(now_ns() + _LINGER_NS)
@@ -124,7 +124,7 @@ def _end() -> None:
 
 def _on_offset(offset_ns: int) -> None:
     for losses in list(_all.values()):
-        losses.wake_event.wake()  # its wait depends on the clock
+        losses.wake_event.wake()  # the thread's timeout depends on the clock
 
 
 on_offset(_on_offset)

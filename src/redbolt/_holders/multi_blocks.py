@@ -18,7 +18,7 @@ __all__ = ["begin_blocks", "end_blocks", "remove_watches"]
 
 
 class _MultiLock(Protocol):
-    """The methods of a multi-lock that the end of its block calls."""
+    """The multi-lock methods that `end_blocks` calls."""
 
     def release(self) -> Any: ...
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None: ...
@@ -52,14 +52,14 @@ def end_blocks(
         error: the exception of the ``with`` statement's body.
         multi: the multi-lock. Its ``release``, which a subclass may extend, is used if the caller still holds
             the leases of all blocks.
-        end_one: otherwise releases what the block of a lock owns.
+        end_one: releases the lease of one lock's block, if ``multi.release`` cannot be used.
         ended: the blocks that the caller has already ended by `end_sole_block`, from the last lock backwards.
     """
     blocks: dict[int, Block[LeaseT] | None] = dict(zip(reversed(range(len(locks))), ended, strict=False))
     holds_all = True
     hidden: list[LeaseT | None] = []
     for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
-        steps: Any = lock._lock_steps  # only a lock on Redis has them, which its type here does not show
+        steps: Any = lock._lock_steps  # only Redis locks have steps, which the generic type cannot express
         blocks[at] = None if steps is None else steps.end_sole_block(lock, caller)
         if blocks[at] is not None:
             continue

@@ -8,7 +8,7 @@ __all__ = ["report_release_error"]
 
 
 def report_release_error(problem: LockError, error: BaseException | None) -> None:
-    """Raise the problem of a release, or add it as a note to ``error``, the exception of the block."""
+    """Raise a release error, or add it as a note to ``error`` if the block raised an exception."""
     if error is None:
         raise problem
     error.add_note(f"and the lock was not released cleanly: {problem}")

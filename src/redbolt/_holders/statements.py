@@ -1,4 +1,4 @@
-"""Notices a ``with`` statement that has ended although its ``__exit__`` has not run to its end.
+"""Detects a ``with`` statement that ended without completing its ``__exit__``.
 
 Python may raise the exception of a signal handler at the first instruction of ``__exit__``, before any
 ``try``. But a statement binds ``__exit__`` before it calls ``__enter__``, and drops that bound method however
@@ -39,15 +39,16 @@ _FUNCTION_ATTRIBUTES: Final = (
 )
 
 bound_exits = original("_thread", "_local")()
-"""``last`` refers weakly to the exit that a thread has bound last. No greenlet runs before its
-``__enter__``.
+"""``last`` is a weak reference to the exit method that this thread bound most recently. No other greenlet can
+run between the binding and ``__enter__``.
 """
 
 
 class WatchedExit:
     """A descriptor for an exit method that records each binding by a ``with`` statement.
 
-    It passes for its function, because `unittest.mock` inspects what it finds in the ``__dict__`` of a class.
+    It poses as the wrapped function, because `unittest.mock` inspects what it finds in the ``__dict__`` of a
+    class.
     """
 
     __wrapped__: Callable[..., Any]
@@ -59,7 +60,7 @@ class WatchedExit:
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self.__wrapped__(*arguments, **keywords)
 
-    # Native twin: `bind_exit` in _core/steps.pxi.
+    # Cython implementation: `bind_exit` in _core/steps.pxi.
     def _bind(self, manager: object, kind: object = None) -> Callable[..., Any]:
         if manager is None:
             return self.__wrapped__
@@ -77,7 +78,7 @@ def watched(method: F) -> F:
     return cast("F", WatchedExit(method))
 
 
-# Native twin: `exit_of_statement` in _core/steps.pxi.
+# Cython implementation: `exit_of_statement` in _core/steps.pxi.
 def exit_of_statement(manager: object) -> MethodType | None:
     """The bound exit of the statement that is entering a context manager. None for any other caller."""
     known = vars(bound_exits).pop("last", None)
@@ -130,14 +131,14 @@ def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) 
         bound: see `exit_of_statement`.
         anchor: the frame of the statement.
         caller: the thread or task that runs it.
-        call: the function and its arguments. For a task it must not block.
+        call: the function and its arguments. For a task, the function must not block.
     """
     if bound is None:
         return None
     if caller.is_thread:
         return weakref.ref(bound, MethodType(on_drop, (anchor, *call)))
 
-    # ``async with`` drops the method before it awaits the exit, so look when the task has ended.
+    # ``async with`` drops the method before awaiting the exit, so check when the task ends instead.
     life = caller.life()
     return life and weakref.ref(life, MethodType(on_end_of_task, (weakref.ref(bound), *call)))
 
@@ -155,11 +156,11 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
 def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
     """Call the watch's function if a task has ended, and its ``async with`` statement with it."""
     bound, function, *arguments = details
-    if bound() is None:  # else the block goes on in a generator
+    if bound() is None:  # otherwise the block continues in a generator
         function(*arguments)
 
 
-# Native twin: `watch_block` in _core/steps.pxi.
+# Cython implementation: `watch_block` in _core/steps.pxi.
 def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
     """Set the watch of a block that has just begun. If the block is in a generator, also monitor whether the
     generator still runs.

@@ -34,7 +34,7 @@ class ReleaseEvidence(NamedTuple):
         is_repeat: an earlier request may have removed the token.
         is_overdue: the lease had ended before this request was sent.
         is_doubt_reported: the earlier request belongs to a call that has ended with an exception, so the
-            caller knows that its result is open.
+            caller knows that its result is unknown.
         is_undisputed: the servers show that no other holder has followed, or that no fault has delayed
             the earlier request.
     """

@@ -17,7 +17,7 @@ NO_WARNING: Final[Callable[[], object]] = tuple
 class WarnsIfUnentered:
     """A context manager that calls ``_when_freed`` as its finalizer. Entering sets that to `NO_WARNING`."""
 
-    _unentered: ClassVar[tuple[str, str, str]]  # its method, the consequence, and the statement to write
+    _unentered: ClassVar[tuple[str, str, str]]  # method name, consequence, and the correct statement
 
     def _warn_unentered(self) -> None:
         method, effect, statement = self._unentered

@@ -107,7 +107,7 @@ def count_again(
         LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.
     """
     votes = yield from ask_until_served(engine, spec, is_owner, partial(spec.votes, engine))
-    if not lease.held:  # a later holder may have a lower number
+    if not lease.held:  # the lease has ended, so a later holder may already have a lower fence
         return
     if votes.verdict == UNDECIDED:
         raise unavailable_error(engine, votes, spec, "cannot get a fence for")

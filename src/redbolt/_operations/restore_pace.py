@@ -37,7 +37,7 @@ def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
     if spec.quorum == len(engine.nodes):
         return False
     available = ~engine.unavailable() & ((1 << len(engine.nodes)) - 1)
-    if available.bit_count() <= spec.quorum:  # the extension succeeds only if all of these have the token
+    if available.bit_count() <= spec.quorum:  # the extension then needs the token on every available node
         return False
 
     was_just_written = now_ns() < lease.acquired_ns + _INTERVAL_NS and not available & ~lease.maybe_written

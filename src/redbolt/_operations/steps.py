@@ -4,7 +4,7 @@ The first attempt and the delete are sent inline. After a refusal or a fault, th
 `release` continue with the same lease and the same votes. `redbolt._operations.in_task` has the versions for
 tasks.
 
-A lock calls these functions through its ``_lock_steps``, which is this module or its native twin,
+A lock calls these functions through its ``_lock_steps``, which is this module or its Cython implementation,
 ``_core/steps.pxi``. Both fulfil `redbolt._operations.lock_steps.LockSteps` and work on the same objects, so a
 function of one may follow a function of the other.
 """
@@ -80,13 +80,13 @@ __all__ = [
 ]  # fmt: skip
 
 
-# Native twin: `is_held` in _core/steps.pxi.
+# Cython implementation: `is_held` in _core/steps.pxi.
 def is_held(lease: Lease) -> bool:
     """Return `Lease.held`. The Cython implementation of this function avoids a Python call."""
     return lease.held
 
 
-# Native twin: `enter` in _core/steps.pxi.
+# Cython implementation: `enter` in _core/steps.pxi.
 def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> bool:
     """Acquire a lock for a ``with`` statement, and open its block. If the lock's ``acquire`` is not the
     ``original`` method, call that instead.
@@ -105,7 +105,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     return True
 
 
-# Native twin: `leave` in _core/steps.pxi.
+# Cython implementation: `leave` in _core/steps.pxi.
 def leave(lock: BlockingLock, original: object) -> bool:
     """End a ``with`` block and release its lease. Return False, and change nothing, if the lock's ``release``
     is not the ``original`` method, or if `end_sole_block` declines.
@@ -127,7 +127,7 @@ def leave(lock: BlockingLock, original: object) -> bool:
     return True
 
 
-# Native twin: `acquire_lease` in _core/steps.pxi.
+# Cython implementation: `acquire_lease` in _core/steps.pxi.
 def acquire_lease(
     lock: RedisLock,
     lease: Lease,
@@ -150,7 +150,7 @@ def acquire_lease(
     return acquired
 
 
-# Native twin: `try_first` in _core/steps.pxi.
+# Cython implementation: `try_first` in _core/steps.pxi.
 def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
     """Make the first attempt. Return False if `acquire` has to continue."""
     arguments = first_attempt(lock, lease, lock._lock_engine, pipelined)
@@ -169,7 +169,7 @@ def continue_acquire(
     return run(acquire(Acquisition(lock, engine, lease, options, pipelined)), engine)
 
 
-# Native twin: `release_lease` in _core/steps.pxi.
+# Cython implementation: `release_lease` in _core/steps.pxi.
 def release_lease(lock: RedisLock, lease: Lease | None) -> None:
     """Release a lease, and notify the observers."""
     report = ReleaseReport([(lock, lease)]) if events.observers else None
@@ -190,7 +190,7 @@ def release_lease(lock: RedisLock, lease: Lease | None) -> None:
         report.ended()
 
 
-# Native twin: `delete` in _core/steps.pxi.
+# Cython implementation: `delete` in _core/steps.pxi.
 def delete(lock: RedisLock, lease: Lease) -> None:
     """Release a lease by deleting its token, without notifying the observers."""
     engine = lock._lock_engine
@@ -201,7 +201,7 @@ def delete(lock: RedisLock, lease: Lease) -> None:
         if arguments is None:
             continue_release(lock, lease, None)
             return
-        votes, command, key, words, quorum, node_timeout_ns, written = arguments  # as in `try_first`
+        votes, command, key, words, quorum, node_timeout_ns, written = arguments  # faster than *arguments
         engine.request(votes, command, key, words, quorum, node_timeout_ns, written)
         if not lock._lock_steps.after_release(lock, lease, engine, votes):
             continue_release(lock, lease, votes)

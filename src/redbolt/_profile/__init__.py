@@ -1,1 +1,1 @@
-"""What does not depend on the name of a lock: its options, and its layout on the servers."""
+"""The name-independent parts of a lock: its options and its data layout on the servers."""

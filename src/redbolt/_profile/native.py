@@ -24,7 +24,7 @@ set_up_known: Callable[..., bool] = _not_known
 
 
 def steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
-    """The native twin of `redbolt._operations.steps` for the locks of a profile."""
+    """Return the Cython implementation of `redbolt._operations.steps` for the locks of a profile."""
     global set_up_known
     core = import_module("redbolt._core")
     set_up_known = core.set_up_known

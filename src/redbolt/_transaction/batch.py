@@ -1,8 +1,8 @@
-"""The functions of ``update`` that one holder commits together.
+"""A batch of ``update`` functions that one holder commits together.
 
-A batch is invisible: each caller gets the result, the error and the limits that it would get alone. So it has
-only plain reads and writes, uses each key in one way, and is no larger than one transaction may be. A
-function that does not fit into that runs alone.
+Batching is invisible to callers: each gets the same result, error and limits as if it ran alone. A batch
+therefore contains only plain reads and writes, uses each key as a single data type, and stays within the size
+limit of one transaction. A function that does not fit these rules runs alone.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PLAIN_ONLY: Final = (
     " thread. For code that awaits, use 'async with lock.transaction(...)'"
 )
 _USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
-"""For each plain write, the command that reads what it has written. Deleting a key is a use of its own."""
+"""Maps each plain write to the command that reads the value back. Deleting a key is a separate use."""
 _OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
@@ -68,7 +68,7 @@ class Run(Transaction):
                 raise TypeError(PLAIN_ONLY)
             self._changes.check_size()
         except BaseException as error:
-            if is_interrupt(error):  # it is meant for this thread, whoever owns the function
+            if is_interrupt(error):  # an interrupt targets this thread, whoever owns the function
                 raise
             self._changes = Changes()
             self._asked = []
@@ -77,16 +77,17 @@ class Run(Transaction):
             self._data = None
 
     def _begin_batch(self, data: Data) -> None:
-        """Run the function of the holder, with which its batch begins."""
+        """Run the holder's own function, which is the first in the batch."""
         self._execute(data)
         self._expect_unchanged(data)
         self._is_in_batch = True
 
     def _raise_foreign_error(self, data: Data) -> None:
-        """Raise an exception that was thrown into this thread while it ran the function of another one, as
-        time limits are. No ``raise`` statement has caused such an exception, and it does not come again.
+        """Re-raise an asynchronous exception, such as a timeout, that was injected into this thread while it
+        ran another thread's function. Such an exception is recognised because it does not come from a
+        ``raise`` statement and does not recur when the function is rerun.
         """
-        if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # only a bare class can be thrown
+        if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # injected exceptions have no args
             return
         place = None if self._error is None else self._error.__traceback__
         while place is not None and place.tb_next is not None:
@@ -95,7 +96,7 @@ class Run(Transaction):
         if place is None or is_at_raise(place):
             return
         errors = []
-        for _ in range(2):  # the second run may be the one that is hit
+        for _ in range(2):  # the exception may be injected into the rerun instead
             again = Run(self._update, self._commit)
             again._execute(data)
             errors.append(again._error)
@@ -119,21 +120,21 @@ class Run(Transaction):
 
 
 class Batch:
-    """The runs that are committed together. It begins with that of the holder.
+    """The runs that are committed together, starting with the holder's run.
 
     Attributes:
-        changes: what they write.
+        changes: the combined writes of the runs.
     """
 
     def __init__(self, first: Run) -> None:
         self.changes = Changes()
-        self._uses: dict[bytes, bytes] = {}  # of the keys that are written
-        self._own: list[Item] = []  # the values of the last view that have not come from the server
+        self._uses: dict[bytes, bytes] = {}  # how each written key is used; see `_USES`
+        self._own: list[Item] = []  # the items in the last view whose values come from this batch's writes
         self._extend(first._changes, _uses_of(first._changes))
 
     def view(self, call: TransactionCall, stored: Data) -> Data | None:
-        """The data of the next caller after the runs so far; None if only the server can tell it, or if it
-        may be more than a transaction reads.
+        """Return the data that the next caller sees after the batch's writes so far. Return None if only the
+        server can compute it, or if it may exceed the read limit.
         """
         data: Data = {}
         size = 0
@@ -159,7 +160,7 @@ class Batch:
         return data if size <= MAX_BYTES else None
 
     def add(self, run: Run, data: Data) -> bool:
-        """Add a run that has read the ``data`` of the last `view`. False if it has to be repeated alone."""
+        """Add a run that read ``data`` from the last `view`. Return False if it must be rerun alone."""
         changes = run._changes
         if run._asked or self.changes.size + changes.size > MAX_BYTES:
             return False
@@ -182,11 +183,11 @@ class Batch:
         self.changes.extend(changes)
         for key, use in uses:
             if self._uses.setdefault(key, use) is not use:
-                self._uses[key] = DELETE  # after several uses, it can only be deleted
+                self._uses[key] = DELETE  # after mixed uses, later runs may only delete the key
 
 
 def _uses_of(changes: Changes) -> list[tuple[bytes, bytes]]:
-    """The key of each plain write, and how it uses that."""
+    """Return the key and the kind of use (see `_USES`) for each plain write."""
     if changes.commands:
         return [(command[1], _USES.get(command[0], DELETE)) for command in changes.commands]
     return [(key, DELETE if value is None else GET) for key, value in changes.writes.items()]

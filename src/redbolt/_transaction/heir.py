@@ -1,4 +1,4 @@
-"""The waiter of this process to which a commit hands a lock off."""
+"""The next waiter in this process, which receives the lock from a commit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Heir"]
 
 
 class _HandOffGrant(NamedTuple):
-    """What a `Lease` takes from the votes of an attempt, for a token that a commit has written."""
+    """Stands in for an attempt's votes when creating a `Lease` for a token that a commit wrote."""
 
     token: bytes
     started_ns: int
@@ -27,12 +27,13 @@ class _HandOffGrant(NamedTuple):
 
 
 class Heir:
-    """Each step is recorded before it has an effect, so that `settle` can follow at any point.
+    """A hand-off to the next waiter. Each step is recorded before it takes effect, so `settle` can be called
+    at any point.
 
     Attributes:
-        waiter: the first one of the queue; None if it does not accept a hand-off.
-        token: the one that the commit gives to it; empty for none.
-        lease: its lease, once the server has confirmed that.
+        waiter: the first waiter in the queue; None if it does not accept a hand-off.
+        token: the token that the commit writes for the waiter; empty for none.
+        lease: the waiter's lease, once the server has confirmed the commit.
     """
 
     waiter: Waiter | None = None
@@ -44,7 +45,7 @@ class Heir:
         self._reserved: list[Waiter] = []
 
     def reserve(self, engine: Sender) -> Words:
-        """Take the first waiter out of the queue. Returns its two words in the script."""
+        """Take the first waiter out of the queue. Return its token and lease length as script arguments."""
         waiter = self.waiter = self._queue.reserve(self._reserved)
         if waiter is None:
             return b"", b""
@@ -53,11 +54,11 @@ class Heir:
         return self.token, b"%d" % waiter.spec.lease_ms
 
     def confirm(self, votes: Votes | None, pipelined: PipelinedCommands | None) -> bool:
-        """The server has written the commit. False if the token has to be undone.
+        """Create the waiter's lease after a successful commit. Return False if its token must be undone.
 
         Args:
-            votes: of the request that has written it; None if only the receipt confirms that.
-            pipelined: those whose data is among the replies, if any.
+            votes: the votes of the request that wrote the commit; None if only the receipt confirms it.
+            pipelined: the pipelined commands whose replies are in ``votes``, if any.
         """
         waiter = self.waiter
         if waiter is None:
@@ -73,7 +74,9 @@ class Heir:
         return self.lease is not None and waiter.generation == process.generation
 
     def settle(self) -> None:
-        """Give the waiter its lease if it has one, and else its place back. May be called again."""
+        """Deliver the lease to the waiter, or requeue the waiter at the front if there is none.
+        Idempotent.
+        """
         if self.lease is not None:
             self._queue.deliver(self._reserved[0], self.lease)
         else:

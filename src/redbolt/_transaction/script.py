@@ -17,31 +17,34 @@ __all__ = ["Script"]
 
 @lru_cache
 def _decimal(number: int) -> bytes:
-    """A number as it is sent. Formatting costs more than the cache (the row "transaction" of the meter)."""
+    """Encode a number. A cache lookup is cheaper than formatting (instruction-count benchmark
+    "transaction").
+    """
     return b"%d" % number
 
 
 @lru_cache
 def _head_of_check(number: int, command: bytes) -> bytes:
-    """What precedes a digest: the number of the key, and the initial of the command that has read it."""
+    """Return a digest's prefix: the key's index, and the first letter of the command that read it."""
     return b"%d:%.1b:" % (number, command)
 
 
 class Script:
-    """What a commit sends.
+    """The script call that a commit sends.
 
     Args:
-        changes: what is written, and what it expects.
-        number: of this commit under its token.
-        others: the keys of the locks behind the first, and of the receipt.
-        holders: the four words for each lock.
-        pack: `redbolt._redis.packing.pack_arguments`, or its native twin.
+        changes: the writes and their preconditions.
+        number: the sequence number of this commit for its token.
+        others: the keys of all locks except the first, followed by the receipt key.
+        holders: four arguments per lock: the token, the channel, and the next holder's token and lease
+            length.
+        pack: `redbolt._redis.packing.pack_arguments`, or its Cython implementation.
 
     Attributes:
         command: the script.
         keys: the keys of the data.
-        commands: what the script runs; empty if it only sets and deletes strings.
-        arguments: those of `command`.
+        commands: the commands that the script runs; empty if it only sets and deletes strings.
+        arguments: the arguments of `command`.
 
     Raises:
         ValueError: the request is too long.
@@ -61,7 +64,7 @@ class Script:
     ) -> None:
         self.commands = changes.commands
         self.receipt_key = others[-1]
-        self._first = first = len(others) + 2  # the number of the first key of the data in KEYS
+        self._first = first = len(others) + 2  # the index of the first data key in KEYS
         if changes.commands:
             self.command = RUN_AND_COMMIT
             numbers, words = _for_commands(changes.commands, first)
@@ -82,7 +85,8 @@ class Script:
         fields: list[bytes] = []
         for item, value, may_expire in changes.expected:
             digest = value or b""
-            if value is not None and not (len(value) < 16 and value.isdigit()):  # a count is its own digest
+            # Short numbers are sent unhashed, as their own digest.
+            if value is not None and not (len(value) < 16 and value.isdigit()):
                 digest = sha1(value, usedforsecurity=False).hexdigest()[:16].encode()
             check = _head_of_check(numbers[item[1]], item[0]) + digest
             checks.append(check + b"?" if may_expire else check)
@@ -102,14 +106,14 @@ class Script:
         return self.keys[number - self._first]
 
     def keys_of_command(self, number: int) -> list[bytes]:
-        """The keys of the command with this number, from 1; all keys for 0."""
+        """Return the keys of the command with this 1-based index, or all keys for 0."""
         if not number:
             return self.keys
         return keys_of(self.commands[number - 1]) if self.commands else [self.keys[number - 1]]
 
 
 def _for_commands(commands: Sequence[Words], first: int) -> tuple[dict[bytes, int], list[bytes]]:
-    """The numbers of the keys, and the arguments of ``transaction_run.lua``."""
+    """Return each key's index in KEYS, and the arguments of ``transaction_run.lua``."""
     numbers: dict[bytes, int] = {}
     words: list[bytes] = []
     at_risk = 0  # how many keys are written before the last command that may fail

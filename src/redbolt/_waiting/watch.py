@@ -211,7 +211,7 @@ class Watch:
             if now >= node.ask_ns:
                 due |= 1 << index
                 node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
-                node.free_ns = min(node.free_ns, node.ask_ns)  # applies if the node does not reply
+                node.free_ns = min(node.free_ns, node.ask_ns)  # the fallback time if the node does not reply
             until_ns = min(until_ns, node.ask_ns)
 
         if due and not is_behind:
