@@ -1,7 +1,10 @@
--- Lengthen the remaining life of a key that has one, if it still holds a token.
--- KEYS[1] the lock's key   ARGV[1] the token   ARGV[2] milliseconds   ARGV[3] 1 to set them, 0 to add them
--- ARGV[4] 1: a life of 0 or less deletes the key; else the key then stays as it is
--- reply: 1 done, 0 absent, somebody else's, or it never expires
+-- Add to or replace the TTL of a lock, if the key holds the token and has a TTL.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the token
+-- ARGV[2]  the time in milliseconds
+-- ARGV[3]  1 to replace the TTL with that time, 0 to add the time to the TTL
+-- ARGV[4]  1 to delete the key if the new TTL is 0 or less; otherwise such a TTL leaves the key unchanged
+-- reply    1 on success; 0 if the key is missing, holds another token or never expires
 if redis.call('get', KEYS[1]) ~= ARGV[1] then
   return 0
 end

@@ -1,6 +1,10 @@
--- Take a number of permits from a plain count, as Redisson's RSemaphore keeps it.
--- KEYS[1] the semaphore's key   ARGV[1] a token   ARGV[2] how many   ARGV[3] for how many milliseconds count_undo can give
--- them back   reply: 1 taken, 0 there are not so many, or nobody has said yet how many there are
+-- Take permits from a plain counter, in the format of Redisson's RSemaphore.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  a token that identifies this acquire
+-- ARGV[2]  the number of permits
+-- ARGV[3]  how long count_undo.lua can undo this acquire, in milliseconds
+-- reply    1 if acquired; 0 if too few permits are free, or the counter has not been set
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('redbolt_taken:', ':') then return MOVING end
 local key = KEYS[1]

@@ -1,6 +1,9 @@
--- Set or raise a plain count of permits, or only read it.
--- KEYS[1] the semaphore's key   ARGV[1] "set", "add" or "get"   ARGV[2] the number to set, if there is none, or to add
--- reply: a status with the count, or after "set" 1 if it was set, else 0
+-- Initialize, add to or read a plain counter of permits.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  "set" (only if the counter does not exist), "add" or "get"
+-- ARGV[2]  the number to set or add
+-- reply    a status. "add" and "get" return the count. "set" returns 1 if it set the counter, otherwise 0.
+--          "add" returns "no number" if the key holds other text.
 local key = KEYS[1]
 local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 if ARGV[1] == 'get' then

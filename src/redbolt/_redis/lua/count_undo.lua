@@ -1,6 +1,9 @@
--- Give the permits back that count_acquire has taken, if it has, and wake those who wait.
--- KEYS[1] the semaphore's key   ARGV[1] the token   reply: 1 given back, 0 none were taken, or they were given back before
--- What is written stays, also if this user may not publish: hence pcall.
+-- Return the permits that count_acquire.lua took for a token, if any, and wake the waiters.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  the token
+-- reply    1 if permits were returned; 0 if none were taken, or they were already returned
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
 -- include same_server.lua
 if is_apart('redbolt_taken:', ':' .. ARGV[1]) then return MOVING end
 local key = KEYS[1]

@@ -1,9 +1,14 @@
 -- include now.lua
 -- include fair_places.lua
--- Take a free reentrant lock for an owner, once, if it is the first in the queue of Redisson's RFairLock. Else it gets
--- a place there, which it keeps as long as it comes back.
--- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] for how many milliseconds the first one may stay away, or 0 for no
--- place   ARGV[3] milliseconds   reply: 1 taken, 0 somebody holds it or goes first
+-- Acquire a fair lock (Redisson's RFairLock) with a hold count of 1, if the lock is free and no other owner
+-- is ahead in the queue. Otherwise queue the owner, which must keep refreshing its queue entry.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owner
+-- ARGV[2]  how long the first waiter keeps its queue entry without a refresh, in milliseconds; 0 to try
+--          without joining the queue
+-- ARGV[3]  the lock's TTL in milliseconds
+-- reply    1 if acquired; 0 if the lock is held or another waiter is ahead
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('redisson_lock__channel:', '') then return MOVING end
 local key, owner, patience = KEYS[1], ARGV[1], tonumber(ARGV[2])
@@ -11,6 +16,8 @@ local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 local queue, places = 'redisson_lock_queue:' .. name, 'redisson_lock_timeout:' .. name
 local free = redis.call('exists', key) == 0
 local first = redis.call('lindex', queue, 0)
+-- Drop expired entries from the front of the queue. If the lock is free, also limit how long the first waiter
+-- has to acquire it.
 while first and first ~= owner do
   local ends = tonumber(redis.call('zscore', places, first) or now)
   if ends > now then

@@ -1,8 +1,12 @@
 -- include now.lua
 -- include fair_places.lua
--- Confirm the places of sleeping waiters in the queue of a fair lock.
--- KEYS[1] the lock's key   ARGV[1] the owners, a line each   ARGV[2] for how many milliseconds
--- reply: "kept"; then "first" if one of them is the first, and "lost" if one of them has no place
+-- Refresh the queue entries of the sleeping waiters of a fair lock.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owners, one per line
+-- ARGV[2]  the entries' new lifetime in milliseconds
+-- reply    "kept", followed by " first" if one of the owners is first in the queue, and by " lost" if one of
+--          them has no queue entry
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('redisson_lock__channel:', '') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'

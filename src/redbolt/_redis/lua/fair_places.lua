@@ -1,10 +1,12 @@
--- When the places of some owners in the queue of a fair lock end, if they are confirmed now: a table by owner, and the
--- end for those that it lacks. `last` is the last owner of interest, or nil.
+-- Compute when the queue entries of a fair lock will expire if they are refreshed now. Returns a table of
+-- expiry times by owner, and the expiry time for all owners that are not in the table. The scan of the queue
+-- stops at the owner `last`, if given.
 local function ends_of_places(queue, places, patience, last)
   local by_owner, ends = {}, now + patience
   if tonumber(redis.call('zrange', places, -1, -1, 'WITHSCORES')[2] or 0) > ends then
-    -- A client of Redisson has a long patience, usually 5 minutes. It takes that off all other places when it gets the
-    -- lock or gives up. Owners of redbolt have an "@".
+    -- Redisson clients have a long queue timeout, usually 5 minutes. When such a client acquires the lock or
+    -- gives up, it subtracts that timeout from all other entries, so add it in advance. Only redbolt's owner
+    -- names contain "@".
     for _, other in ipairs(redis.call('lrange', queue, 0, -1)) do
       if other == last then
         break

@@ -1,6 +1,8 @@
--- Set or lower the count of a latch, as Redisson's RCountDownLatch does, or only read it.
--- KEYS[1] the latch's key   ARGV[1] "set", "down" or "get"   ARGV[2] the count to set, if there is none
--- reply: a status with the count, or after "set" 1 if it was set, else 0
+-- Initialize, decrement or read the count of a latch, in the format of Redisson's RCountDownLatch.
+-- KEYS[1]  the latch's key
+-- ARGV[1]  "set" (only if the latch does not exist), "down" or "get"
+-- ARGV[2]  the count to set
+-- reply    a status. "down" and "get" return the count. "set" returns 1 if it set the count, otherwise 0.
 local key, channel = KEYS[1], 'redisson_countdownlatch__channel__{' .. KEYS[1] .. '}'
 if ARGV[1] == 'set' then
   if redis.call('exists', key) == 1 then

@@ -1,5 +1,8 @@
--- Set a token in several plain keys, if all of them are free. A key may be named more than once.
--- KEYS the keys   ARGV[1] the token   ARGV[2] milliseconds   reply: 1 all are set, 0 somebody holds one of them
+-- Acquire several plain locks with one token, but only if all of them are free.
+-- KEYS     the locks' keys; duplicates are allowed
+-- ARGV[1]  the token
+-- ARGV[2]  the TTL in milliseconds
+-- reply    1 if all were acquired; 0 if any of them is held
 if redis.call('exists', unpack(KEYS)) > 0 then
   return 0
 end

@@ -1,5 +1,7 @@
--- Delete several plain keys that have a token. A key may be named more than once.
--- KEYS the keys   ARGV[1] the token   reply: 1 all had it, or were named before, 0 one of them had not
+-- Release several plain locks: delete each key that holds the token.
+-- KEYS     the locks' keys; duplicates are ignored
+-- ARGV[1]  the token
+-- reply    1 if every key held the token, otherwise 0
 local all, seen = 1, {}
 for _, key in ipairs(KEYS) do
   if not seen[key] then

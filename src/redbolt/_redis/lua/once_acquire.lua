@@ -1,13 +1,19 @@
 -- include now.lua
--- Acquire the lock of a job that runs once in a period, unless it has run in this one.
--- KEYS[1] the lock   KEYS[2] what is remembered of the last run: from when on the job may run, and when it is due, both
--- in milliseconds since 1970   ARGV[1] token   and in milliseconds: ARGV[2] how long a job may rest   ARGV[3] the lease
--- ARGV[4] the time by which the caller chose a scheduled run; empty for a plain period
--- reply: 1 acquired, 0 it runs, or has run
--- A variable as the key, as in once_release: a proxy that refuses that script has to refuse this one, before the job runs.
+-- Acquire the lock of a periodic job, unless the job has already run in this period.
+-- KEYS[1]  the lock's key
+-- KEYS[2]  the run record, which holds two Unix times in milliseconds: the earliest time at which the job may
+--          run again, and the time at which it is due
+-- ARGV[1]  the token
+-- ARGV[2]  the longest time for which a record may block the job, in milliseconds
+-- ARGV[3]  the lock's TTL in milliseconds
+-- ARGV[4]  for a cron schedule, the time that the caller used to select the scheduled run; otherwise empty
+-- reply    1 if acquired; 0 if the job is running or has already run
+--
+-- Access the key through a variable, as once_release.lua does. A proxy that rejects that script for this
+-- reason then rejects this script too, before the job runs.
 local record = KEYS[2]
 local free = tonumber(string.match(redis.call('get', record) or '', '^%d+'))
--- Further ahead than a job may rest: the clock of the server was set back.
+-- Ignore a record that is more than ARGV[2] in the future: it means that the server's clock was set back.
 if free and (tonumber(ARGV[4]) or now) < free and free - now <= tonumber(ARGV[2]) then
   return 0
 end

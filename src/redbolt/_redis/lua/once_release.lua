@@ -1,13 +1,21 @@
 -- include now.lua
--- Release the lock of a job that runs once in a period, and remember the run.
--- KEYS[1] the lock   KEYS[2] what is remembered; see once_acquire   ARGV[1] token   and in milliseconds: ARGV[2] the
--- period   ARGV[3] for how long the job may not run again in any case   ARGV[4] how long ago the run has begun
--- ARGV[5] by how much the next run may come early   ARGV[6] 0 if the job has failed; otherwise 1, or for a cron
--- schedule the time of the next run
--- reply: 1 released, 0 the token was gone
--- With only the second key, the run is remembered for a holder who releases the lock afterwards.
--- A server that was too slow to set the token remembers the run as well, so that a quorum does when another one fails.
--- It may arrive twice, or after the release of a later run if the lock was lost: then it leaves what is remembered.
+-- Release the lock of a periodic job, and record the run. All times are in milliseconds.
+-- KEYS[1]  the lock's key
+-- KEYS[2]  the run record; see once_acquire.lua
+-- ARGV[1]  the token
+-- ARGV[2]  the period
+-- ARGV[3]  the minimum time from the start of this run to the next run, even after a failure
+-- ARGV[4]  how long ago the run started
+-- ARGV[5]  how early the next run may start
+-- ARGV[6]  0 if the job failed; otherwise 1, or for a cron schedule the time of the next run
+-- reply    1 if released; 0 if the key did not hold the token
+--
+-- If the run record is the only key, the script only records the run; the holder releases the lock
+-- afterwards.
+-- A server that was too slow to store the token also records the run, so that a quorum still has the record
+-- if another server fails.
+-- The request may arrive twice or, if the lock was lost, after the release of a later run. In both cases it
+-- leaves the record unchanged.
 local record, has_lock = KEYS[#KEYS], #KEYS == 2
 local held = has_lock and redis.call('get', KEYS[1])
 if held and held ~= ARGV[1] then
@@ -29,7 +37,7 @@ if outcome > 1 then
   free = math.max(free, outcome - early)
 elseif outcome == 1 then
   if held or not has_lock or due <= began + early then
-    -- A run that begins late or early does not move the ones that follow, unless the next one would come at once.
+    -- A late or early run does not shift the schedule, unless the next run would then follow immediately.
     if due > began + early or due + every <= began + 2 * early then
       due = began
     end
@@ -39,11 +47,12 @@ elseif outcome == 1 then
   free = math.max(free, due - early)
 end
 local ttl = math.max(free, due + every) - now
--- A scheduled run is recorded even if the next one is due: a caller may have read the clock before that.
+-- Record a cron run even if the next run is already due: another caller may have read the clock earlier.
 if free > now or (outcome > 1 and ttl > 0) then
   redis.call('set', record, string.format('%.0f %.0f', free, due), 'px', ttl)
-  -- Only for `redbolt who`. Earlier versions allow no third number in the record. The key is not declared, so that a
-  -- user without access to it can still run jobs. EXISTS fails if a moving slot may have it on the other server.
+  -- Store the start time, which only `redbolt who` reads. It needs a separate key, because earlier versions
+  -- reject a third number in the record. The key is undeclared, so that a user without access to it can still
+  -- run jobs. EXISTS fails if the key may be on the other server of a slot migration.
   if outcome > 0 and due ~= due_before and tonumber(redis.pcall('exists', record, record .. ':last')) then
     redis.pcall('set', record .. ':last', string.format('%.0f %.0f', due, began), 'px', ttl)
   end

@@ -1,8 +1,12 @@
 -- include now.lua
--- Take one of the permits of a semaphore, as Redisson's RPermitExpirableSemaphore keeps them: a number of free ones,
--- and when each of the others ends. Those that have ended are free again.
--- KEYS[1] the semaphore's key   ARGV[1] the id of the permit, in hexadecimal   ARGV[2] how many permits there are, if
--- nobody has said so yet   ARGV[3] milliseconds   reply: 1 acquired, 0 none is free
+-- Acquire one permit of a semaphore. The format is that of Redisson's RPermitExpirableSemaphore: a counter of
+-- free permits, and a sorted set with the expiry time of each held permit. Expired permits are freed first.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  the permit ID, in hexadecimal
+-- ARGV[2]  the total number of permits, used if the semaphore is not initialized
+-- ARGV[3]  the permit's TTL in milliseconds
+-- reply    1 if acquired; 0 if no permit is free
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('', ':timeout') then return MOVING end
 local key = KEYS[1]

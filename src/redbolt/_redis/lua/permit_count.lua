@@ -1,8 +1,11 @@
 -- include now.lua
--- How many permits of a semaphore are free. With a number, change how many there are in all, free ones and others.
--- KEYS[1] the semaphore's key   ARGV[1] the new number, or empty   ARGV[2] how many there are if nobody has said so yet
--- With "idle" as ARGV[1], the counter expires now if the next acquire would create the same one.
--- reply: a status with the free ones
+-- Count the free permits of a semaphore, and optionally change its total number of permits.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  the new total, including held permits; empty to only count; or "idle" to delete the counter if the
+--          next acquire would recreate it with the same value
+-- ARGV[2]  the total number of permits, used if the semaphore is not initialized
+-- reply    a status with the number of free permits, or "no number" if the key holds other text
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('', ':timeout') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'

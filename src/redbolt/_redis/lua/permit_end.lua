@@ -1,7 +1,11 @@
 -- include now.lua
--- Set when a permit ends, without the semaphore's counter. The next acquire counts one that has ended as free.
--- KEYS[1] the ends of the permits   ARGV[1] the id of the permit   ARGV[2] milliseconds from now; 0 changes nothing, and
--- below 0 it ends at once   ARGV[3] the channel   reply: 1 done, 0 it had ended
+-- Set the expiry time of a permit without accessing the semaphore's counter. The next acquire counts an
+-- expired permit as free.
+-- KEYS[1]  the sorted set of the permits' expiry times
+-- ARGV[1]  the permit ID, in hexadecimal
+-- ARGV[2]  the new TTL in milliseconds; 0 changes nothing, and a negative value expires the permit now
+-- ARGV[3]  the channel on which to wake the waiters, if ARGV[2] is negative
+-- reply    1 on success; 0 if the permit is no longer held
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)
 local ends = redis.call('zscore', KEYS[1], id)
 if not ends or tonumber(ends) <= now then

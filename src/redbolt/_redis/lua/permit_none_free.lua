@@ -1,7 +1,10 @@
 -- include now.lua
--- Whether no permit of a semaphore is free.
--- KEYS[1] the semaphore's key   reply: 1 none is free, or a lock has the name, 0 there is one, or nobody has said yet how
--- many there are
+-- Check whether a semaphore has no free permits.
+-- KEYS[1]  the semaphore's key
+-- ARGV     none
+-- reply    1 if no permit is free, or a lock uses the key; 0 if a permit is free, or the semaphore is not
+--          initialized
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('', ':timeout') then return MOVING end
 local kind = redis.call('type', KEYS[1]).ok

@@ -1,7 +1,10 @@
 -- include now.lua
--- Give a permit of a semaphore back, and wake those who wait.
--- KEYS[1] the semaphore's key   ARGV[1] the id of the permit   reply: 1 released, 0 it has ended, or never was
--- What is written stays, also if this user may not publish: hence pcall.
+-- Release a semaphore's permit, and wake the waiters.
+-- KEYS[1]  the semaphore's key
+-- ARGV[1]  the permit ID, in hexadecimal
+-- reply    1 if released; 0 if the permit has expired or is unknown
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
 -- include same_server.lua
 if is_apart('', ':timeout') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'

@@ -1,7 +1,12 @@
--- Let an owner read, unless somebody writes or waits to write. Who writes may read as well: the read owner is then that
--- of the write lock without ":write", and one number more.
--- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] empty, or its group after "+" (more of it follow) or "-"
--- ARGV[3] milliseconds   reply: 1 acquired, 0 somebody else writes
+-- Acquire a read lock, unless a writer holds the lock or is waiting for it. The current writer may also
+-- acquire a read lock. Its owner name for reading has a number in place of the "write" suffix.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owner
+-- ARGV[2]  empty, or the owner's reader group, prefixed with "+" if more readers of the group follow and with
+--          "-" otherwise; see reader_groups.lua
+-- ARGV[3]  the TTL in milliseconds
+-- reply    1 if acquired; 0 if another owner is writing or waiting to write
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 local key, owner = KEYS[1], ARGV[1]
 -- include reader_groups.lua
 if is_moving then return MOVING end
@@ -34,7 +39,8 @@ if not mode then
   redis.call('hset', key, 'mode', 'read')
 end
 redis.call('hset', key, owner, 1)
--- Redisson keeps such a key for each hold of a reader, and shortens the life of the lock to that of the longest.
+-- Redisson keeps a timeout key for each hold of a reader, and shortens the lock's TTL to the longest TTL of
+-- those keys.
 redis.call('set', name .. ':' .. owner .. ':rwlock_timeout:1', 1, 'PX', ARGV[3])
 if redis.call('pttl', key) < tonumber(ARGV[3]) then
   redis.call('pexpire', key, ARGV[3])

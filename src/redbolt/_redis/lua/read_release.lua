@@ -1,7 +1,10 @@
--- Have an owner read no longer. The last one wakes those who wait.
--- KEYS[1] the lock's key   ARGV[1] the owner, or a group that gives up   reply: 1 released, 0 absent or somebody else's
--- What is written stays, also if this user may not publish: hence pcall. While the slot moves, a key that is missing
--- may be on the other server, so it does not show that a reader is gone.
+-- Release a read lock. The last reader deletes the key and wakes the waiters.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owner, or a reader group that has stopped waiting
+-- reply    1 if released; 0 if the lock is free or held by somebody else
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
+-- During a slot migration, a missing timeout key may be on the other server, so it does not prove that its
+-- reader has expired.
 local key, owner = KEYS[1], ARGV[1]
 -- include reader_groups.lua
 if redis.call('hdel', key, owner) == 0 then
@@ -12,16 +15,18 @@ end
 local left = left_of(owner, 1)
 redis.pcall('del', name .. ':' .. owner .. ':rwlock_timeout:1')
 if redis.call('hlen', key) > 1 then
-  -- Up to Redis 7.0, time goes on in a script, so the two that were set together may differ.
+  -- Allow a margin of 100 ms. Up to Redis 7.0, the clock advances during a script, so two TTLs that were set
+  -- together may differ.
   if left and left + 100 < redis.call('pttl', key) or redis.call('hget', key, 'mode') == 'write' then
     return 1
   end
-  -- A crowd that leaves together is not searched once for each of its readers.
+  -- With many readers, scan the hash at most once every 250 ms instead of on every release.
   if redis.call('hlen', key) > 16
     and (is_moving or not redis.call('set', name .. ':redbolt_searched', 1, 'NX', 'PX', 250)) then
     return 1
   end
-  -- This one had the longest lease: the lock lives as long as the longest of the others.
+  -- This reader had the longest lease. Shorten the lock's TTL to the longest remaining lease, and remove the
+  -- readers that have expired.
   local longest = 0
   local fields = redis.call('hgetall', key)
   for i = 1, #fields, 2 do

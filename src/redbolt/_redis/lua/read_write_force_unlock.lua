@@ -1,6 +1,8 @@
--- Release a read-write lock in one mode, whoever holds it, and wake those who wait. A key of another type is an error.
--- KEYS[1] the lock's key   ARGV[1] the mode, "read" or "write"   reply: 1 deleted, 0 absent or in the other mode
--- What is written stays, also if this user may not publish: hence pcall.
+-- Release a read-write lock that is held in the given mode, whoever holds it, and wake the waiters.
+-- KEYS[1]  the lock's key; a key of another type causes an error
+-- ARGV[1]  the mode, "read" or "write"
+-- reply    1 if deleted; 0 if the lock is free or held in the other mode
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
 local key = KEYS[1]
 if redis.call('hget', key, 'mode') ~= ARGV[1] then
   return 0

@@ -1,4 +1,5 @@
--- The groups of readers that wait for a writer, and those that enter before the next one; see _waiting/readers.py.
+-- Helpers for the read-write lock scripts. The hash `waiting` holds the reader groups that wait for a writer.
+-- The hash `admitted` holds the groups that may enter before the next writer. See _waiting/readers.py.
 -- include same_server.lua
 local is_moving = is_apart('', ':')
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
@@ -7,7 +8,8 @@ local function admit(group)
   redis.call('hset', admitted, group, 1)
   redis.call('pexpire', admitted, 500)
 end
--- The milliseconds that are left of a reader's hold; nil if its key may be on the other server of a moving slot.
+-- Return the TTL of a reader's hold in milliseconds, or nil if its timeout key may be on the other server of
+-- a slot migration.
 local function left_of(reader, hold)
   local left = (is_moving and redis.pcall or redis.call)('pttl', name .. ':' .. reader .. ':rwlock_timeout:' .. hold)
   return type(left) == 'number' and (left ~= -2 or not is_moving) and left or nil

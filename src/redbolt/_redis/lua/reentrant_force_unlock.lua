@@ -1,6 +1,9 @@
--- Free a reentrant lock whoever holds it, and wake those who wait for it. A key of another type is an error.
--- KEYS[1] the lock's key   KEYS[2] its channel   reply: 1 deleted, 0 absent
--- What is written stays, also if this user may not publish: hence pcall.
+-- Release a reentrant lock whoever holds it, and wake the waiters.
+-- KEYS[1]  the lock's key; a key of another type causes an error
+-- KEYS[2]  the lock's channel
+-- ARGV     none
+-- reply    1 if deleted; 0 if the lock is free
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
 if redis.call('hlen', KEYS[1]) == 0 then
   return 0
 end

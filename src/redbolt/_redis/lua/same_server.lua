@@ -1,7 +1,7 @@
--- For scripts that derive further keys from KEYS[1]. While a slot of a cluster moves, such a key may be on the other
--- server: it would read as missing, be created twice, or stop the script halfway. So the script first asks for both keys
--- at once, which a server with a moving slot refuses unless it has both. With a key that never exists, this tells
--- whether the slot moves.
+-- Included by scripts that derive other keys from KEYS[1]. During a cluster slot migration, a derived key may
+-- be on the other server. It would then appear to be missing, be created twice, or abort the script halfway.
+-- `is_apart` detects this by passing both keys to one EXISTS, which a migrating server rejects unless it has
+-- both. With a derived key that never exists, `is_apart` tells whether the slot is migrating at all.
 local MOVING = {err = 'TRYAGAIN the slot is moving to another server'}
 local function is_apart(prefix, suffix)
   local tagged = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'

@@ -1,5 +1,6 @@
 -- include now.lua
--- Read the clock of the server.
--- KEYS[1] selects the server in a cluster   no ARGV
--- reply: a status with the milliseconds since 1970
+-- Read the server's clock.
+-- KEYS[1]  any key; it only selects the server in a cluster
+-- ARGV     none
+-- reply    a status with the Unix time in milliseconds
 return {ok = string.format('%.0f', now)}

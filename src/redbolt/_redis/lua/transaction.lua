@@ -1,15 +1,28 @@
--- How transaction_commit and transaction_run begin: nothing is written twice, without the locks, or over a change.
--- KEYS the keys of the locks, the receipt, then the keys to write
--- ARGV[1] the number of this commit under its token, from 1   ARGV[2] how many locks there are
--- ARGV[3] the checks, each as "3:G:digest ": the number of a key, what reads it, and the expected reply, which is
--- nothing, a number of up to 15 digits, or 16 digits of its SHA-1. P expects 1 for a key that exists. With "?" behind
--- it, the key may also have expired
--- then for each lock: its token, the channel of a reentrant lock or nothing, the next holder's token or nothing, and
--- the next holder's lease in milliseconds   then the fields and members of the checks
--- reply: the status DONE, LOST, "CHANGED number of the key" or "FAILED number of the command or 0, error"
--- The receipt keeps the reply for 20 s, for a commit that is sent again or arrives late. If it cannot be read or written,
--- a refusal says nothing about those copies, and begins with UNRECORDED.
--- Redis 5 and 6 let a script write behind PTTL only after this call.
+-- The shared start of transaction_commit.lua and transaction_run.lua. It stops a commit that has already run,
+-- whose locks are no longer held, or whose data has changed since it was read.
+-- KEYS       the locks' keys, the receipt, and then the data keys
+-- ARGV[1]    the sequence number of this commit for its token, starting at 1
+-- ARGV[2]    the number of locks
+-- ARGV[3]    the checks for changed data; see below
+-- ARGV[4..]  four values for each lock: its token, its channel (empty unless it is reentrant), the next
+--            holder's token (or empty), and the next holder's TTL in milliseconds. The hash fields and set
+--            members that the checks read come after those.
+-- reply      one of these statuses:
+--            DONE            the transaction is committed
+--            LOST            a lock is no longer held
+--            CHANGED i       the check of KEYS[i] failed
+--            FAILED n error  command n failed; n is 0 if the error is not about a single command
+--
+-- A check has the format "3:G:digest ": an index into KEYS, a letter for the read command, and the expected
+-- reply. The expected reply is empty for nil, a number of up to 15 digits, or the first 16 hex digits of the
+-- reply's SHA-1. The letter P tests for existence, and expects 1 if the key exists. With a trailing "?", the
+-- check also passes if the key has expired.
+--
+-- The receipt stores the reply for 20 s, for a commit that is retried or arrives late. If the receipt cannot
+-- be read or written, a refusal does not rule out that a duplicate commits, so it is prefixed with
+-- UNRECORDED.
+--
+-- Redis 5 and 6 need replicate_commands() before a script can write after calling PTTL.
 local _ = redis.replicate_commands and redis.replicate_commands()
 local try, call, pcall, locks = pcall, redis.call, redis.pcall, tonumber(ARGV[2])
 local function fault(reply)
@@ -17,7 +30,8 @@ local function fault(reply)
 end
 local receipt, signature = KEYS[locks + 1], ARGV[4] .. ' ' .. ARGV[1] .. ' '
 local earlier = pcall('get', receipt)
--- The user of a reentrant lock may lack GET. Since Redis 7.0, this reads the receipt as well.
+-- The ACL user of a reentrant lock may lack permission for GET. Since Redis 7.0, SET with NX and GET can read
+-- the receipt instead.
 if fault(earlier) then
   earlier = pcall('set', receipt, '', 'NX', 'GET', 'PX', 20000)
 end
@@ -27,7 +41,8 @@ if type(earlier) ~= 'string' then
 elseif string.sub(earlier, 1, #ARGV[4] + 1) == ARGV[4] .. ' ' then
   local number, outcome = string.match(earlier, '^(%d+) ([^\n]*)', #ARGV[4] + 2)
   if tonumber(number) >= tonumber(ARGV[1]) then
--- WAIT waits only for what its own connection has written, and this may be a new one.
+    -- Rewrite the receipt: WAIT covers only the writes of its own connection, and a retry may use a new
+    -- connection.
     pcall('set', receipt, earlier, 'PX', 20000)
     return {ok = outcome}
   end
@@ -40,7 +55,8 @@ for i = 1, locks do
     return {ok = doubt .. 'LOST'}
   end
 end
--- The locks stay held after a refusal, so the receipt has to stop a late copy of this commit.
+-- Record a refusal in the receipt. The locks are still held, so only the receipt can stop a delayed duplicate
+-- of this commit.
 local function refuse(outcome)
   local reply = pcall('set', receipt, signature .. outcome, 'PX', math.max(20000, call('pttl', KEYS[1])))
   return {ok = (fault(reply) and 'UNRECORDED ' or doubt) .. outcome}
@@ -63,13 +79,14 @@ for number, reader, digest, may_expire in string.gmatch(ARGV[3], '(%d+):(%a):(%x
     return refuse('CHANGED ' .. number)
   end
 end
--- The time to live of a key, as a command takes it; false if it has none. Numbers in Lua are exact up to 2^53, and a
--- larger one must not be rounded up: the time of its end would overflow.
+-- Return a key's TTL as a command argument, or false if it has none. Lua numbers are exact only up to 2^53. A
+-- larger TTL is reduced slightly, because rounding it up could overflow the expiry time.
 local function life(key)
   local left = call('pttl', key)
   return left >= 0 and string.format('%.0f', left < 2 ^ 53 and math.max(left, 1) or left - 4096)
 end
--- What SET needs to keep the time to live. Redis 5 does not know KEEPTTL, nor setresp.
+-- Return the SET options that preserve a key's TTL. Redis 5 has no KEEPTTL, and is recognized by its lack of
+-- redis.setresp.
 local function kept(key)
   if redis.setresp then
     return 'KEEPTTL'

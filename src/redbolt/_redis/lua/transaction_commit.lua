@@ -1,7 +1,8 @@
 -- include transaction.lua
--- Set and delete strings, and pass on the locks that guard them.
--- KEYS and ARGV begin as transaction.lua says; the keys to set are in front of those to delete   then ARGV: the values
--- reply: as transaction.lua says; each key counts as a command
+-- Commit a transaction that only sets and deletes strings, and release or hand off its locks.
+-- KEYS   see transaction.lua; the keys to set come before the keys to delete
+-- ARGV   see transaction.lua; the values to set follow at the end
+-- reply  see transaction.lua; in a FAILED reply, each key counts as one command
 local first, last = locks + 2, locks + 2 + #ARGV - at
 for i = first, last do
   local kind = is_string[KEYS[i]] and 'string' or call('type', KEYS[i]).ok
@@ -9,8 +10,8 @@ for i = first, last do
     return refuse('FAILED ' .. i - first + 1 .. ' WRONGTYPE it holds a ' .. kind)
   end
 end
--- The first SET fails if the server is out of memory, or if this user may not write, and the first DEL if the user may
--- not delete. Both come before the data, so that all of it is written or none.
+-- The first SET fails if the server is out of memory or the user may not write. The first DEL fails if the
+-- user may not delete. Both run before any data is written, so the commit is all or nothing.
 call('set', receipt, signature .. 'DONE', 'PX', 20000)
 local freed = pcall('del', unpack(KEYS, 1, locks))
 if fault(freed) then

@@ -1,5 +1,6 @@
--- How transaction_commit and transaction_run end, after they have deleted the locks: each goes to its next holder, or
--- stays free. What is written stays, also if this user may not publish: hence pcall.
+-- The shared end of transaction_commit.lua and transaction_run.lua, which have already deleted the locks. It
+-- hands off each lock that has a next holder, and leaves the other locks free.
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
 for i = 1, locks do
   local channel, successor, lease = ARGV[4 * i + 1], ARGV[4 * i + 2], ARGV[4 * i + 3]
   if successor ~= '' and channel == '' then

@@ -1,14 +1,15 @@
--- A part of transaction_run. The usual commands fail only because of their arguments, the user's rights, the type of
--- their key, or the number that they increment. So they are first run on a scratch key, the receipt, that has only those
--- numbers. What succeeds there succeeds on the real key, and no collection has to be copied for a rollback.
+-- The dry run of transaction_run.lua. Common commands can fail only because of their arguments, the user's
+-- permissions, the key's type, or the value that they increment. So they first run on a scratch key (the
+-- receipt) that holds only those values. A command that succeeds there also succeeds on the real key, so no
+-- collection has to be copied for a rollback.
 local TYPES = {c = 'string', h = 'hash', l = 'list', s = 'set', z = 'zset', x = 'stream'}
 
--- Returns true if all commands on a key succeed, the outcome of the commit if one fails, and false if it cannot tell:
--- then also the reason, if the user lacks a permission.
+-- Dry-run the commands for one key. Returns true if all succeed, the commit's FAILED reply if one fails, and
+-- false if the dry run cannot tell. If the cause is a missing permission, an error message follows the false.
 local function rehearse(key, wanted)
   local numbers, kind = by_key[key], wanted and call('type', key).ok or 'none'
   if kind ~= 'none' and kind ~= wanted then
--- SET replaces a key of any type.
+    -- SET replaces a key of any type.
     return wanted ~= 'string' and 'FAILED ' .. numbers[1] .. ' WRONGTYPE it holds a ' .. kind
   end
   for _, number in ipairs(kind == 'none' and {} or numbers) do

@@ -1,12 +1,18 @@
 -- include transaction.lua
--- Run commands on data, one after the other, and pass on the locks that guard it. All of them are done or none.
--- KEYS and ARGV begin as transaction.lua says   then ARGV: how many keys are written before the last command that may
--- fail; a letter for the type of each key if the commands can be rehearsed, else nothing; and each command: how many
--- words it has, and the words. The command = sets a string, perhaps with a time to live, and - deletes a key; their first
--- argument is the number of the key in KEYS. H= is HSET for one field, which keeps its time to live.
--- reply: as transaction.lua says
--- The receipt also holds the replies of the commands: : an integer, ~ one that is rounded, $ a string, + a status,
--- * a list, _ nothing. It has none if they are longer than what a client reads.
+-- Commit a transaction: run its commands in order, and release or hand off its locks. Either all commands
+-- take effect or none does.
+-- KEYS   see transaction.lua
+-- ARGV   see transaction.lua. These arguments follow:
+--        1.  the number of keys that are written before the last command that may fail
+--        2.  one letter for the type of each key if a dry run is possible, otherwise empty
+--        3.  for each command, its word count and then its words
+-- reply  see transaction.lua
+--
+-- There are three pseudo-commands. "=" sets a string, optionally with a TTL, and "-" deletes a key. Both take
+-- an index into KEYS as their first argument. "H=" sets one hash field and preserves the field's TTL.
+--
+-- The receipt also stores the commands' replies, unless they are too long for a client to read. Each reply
+-- starts with its type: ":" integer, "~" rounded integer, "$" string, "+" status, "*" list, "_" nil.
 local function encoded(reply)
   if type(reply) == 'number' then
     return string.format(math.abs(reply) < 2 ^ 53 and ':%.0f\n' or '~%.0f\n', reply)
@@ -40,7 +46,8 @@ local function exact(reply, name, key, field)
   return encoded(reply)
 end
 
--- HSET ends the time to live of a field. acl_check_cmd raises an error if the server does not know the command.
+-- Set a hash field and restore its TTL, which HSET clears. acl_check_cmd raises an error if the server does
+-- not know the command.
 local function assign_field(key, field, value)
   local is_known, may = try(redis.acl_check_cmd, 'hpexpireat', key, 1, 'FIELDS', 1, field)
   may = is_known and may and redis.acl_check_cmd('hpexpiretime', key, 'FIELDS', 1, field)
@@ -65,7 +72,7 @@ local function execute(command, key)
   return pcall('set', key, command[3], kept(key))
 end
 
--- No rollback undoes a message, or a copy in another database.
+-- A rollback cannot undo a published message, or a COPY into another database.
 local function is_irreversible(command)
   local name = string.lower(command[1])
   return name == 'spublish' or name == 'copy' and #command > 4
@@ -88,8 +95,9 @@ while at <= #ARGV do
   table.insert(by_key[command[2]], #commands)
 end
 
--- Check by the receipt that this user may release the locks and keep the replies. Redis checks the memory only until a
--- script has written, so without memory the commands themselves have to be first.
+-- Use the receipt to test the permissions for storing the replies (SET) and releasing the locks (DEL). Redis
+-- checks its memory limit only until a script's first write. So if SET fails for lack of memory, DEL is
+-- skipped, and the transaction's own commands are still subject to that check.
 local problem = fault(pcall('set', receipt, earlier, 'PX', 20000)) or fault(pcall('del', receipt))
 if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then
   return redis.error_reply(problem)
@@ -109,7 +117,7 @@ for i = 1, #types do
   end
 end
 
--- Without a rehearsal, a command may fail after others have written. Their keys are then restored from copies.
+-- Without a dry run, a command may fail after others have written. Save their keys with DUMP for a rollback.
 local saved, needs_trial = {}, false
 if at_risk > 0 and not is_rehearsed then
   local is_too_late = false
@@ -136,7 +144,8 @@ local function roll_back()
   end
 end
 
--- Returns the outcome of the commit if a command fails. A trial leaves out the irreversible ones, and is rolled back.
+-- Run the commands, and return the commit's FAILED reply if one fails. A trial run skips the irreversible
+-- commands, and is always rolled back.
 local replies = {}
 local function run(is_trial)
   for number, command in ipairs(commands) do

@@ -1,5 +1,8 @@
--- Delete a key if it holds either of two tokens: the one that was to follow, or the one before.
--- KEYS[1] the lock's key   ARGV[1] the new token   ARGV[2] the old one   reply: 1 deleted, 0 absent or somebody else's
+-- Clean up after a hand-off: delete the key if it holds either the new token or the old token.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the new token
+-- ARGV[2]  the old token
+-- reply    1 if deleted; 0 if the lock is free or held by somebody else
 local held = redis.call('get', KEYS[1])
 if held == ARGV[1] or held == ARGV[2] then
   return redis.call('del', KEYS[1])

@@ -1,6 +1,10 @@
--- Let an owner write, if nobody reads or writes, and no readers are about to enter.
--- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] milliseconds   ARGV[3] for how many a refusal makes readers
--- wait that come later, or nothing   reply: 1 acquired, 0 somebody holds the lock
+-- Acquire a write lock, if the lock is free and no admitted reader group is about to enter.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owner
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  how long to keep new readers out if readers block this attempt, in milliseconds; or empty
+-- reply    1 if acquired; 0 if the lock is held or readers are about to enter
+-- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 local key = KEYS[1]
 -- include reader_groups.lua
 if is_moving then return MOVING end

@@ -1,8 +1,10 @@
--- Release the write side, and wake those who wait. If it reads as well, it goes on reading, and the lock lives as
--- long as it does.
--- KEYS[1] the lock's key   ARGV[1] the owner   reply: 1 released, 0 absent or somebody else's
--- What is written stays, also if this user may not publish: hence pcall. While the slot moves, no group of readers
--- is admitted: its keys may be on the other server.
+-- Release a write lock, admit the waiting reader groups, and wake the waiters. If the writer also holds a
+-- read lock, the lock switches to read mode and gets the TTL of that read lease.
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the owner
+-- reply    1 if released; 0 if the lock is free or held by somebody else
+-- PUBLISH uses pcall: the user may lack permission for it, and an error would not undo the earlier writes.
+-- During a slot migration, no reader group is admitted, because the groups' keys may be on the other server.
 local key = KEYS[1]
 -- include reader_groups.lua
 if redis.call('hdel', key, ARGV[1]) == 0 then

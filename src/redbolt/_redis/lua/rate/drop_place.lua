@@ -1,5 +1,5 @@
--- Remove the booking without a weight that keeps the place of a large waiter, unless another process has the claim.
--- A waiter that leaves also gives up the claim. See wait.lua, also for the arguments.
+-- Part of rate.lua. Remove the zero-weight placeholder booking of a large call, unless another process holds
+-- the claim. In "leave" mode, also release the claim. wait.lua explains these terms and the arguments.
 local held = redis.pcall('zrange', ARGV[6], '0', '0')
 if not held.err and (held[1] or ARGV[5]) == ARGV[5] then
   local last = call('zrange', KEYS[1], '-2', '-1')

@@ -1,5 +1,8 @@
--- Of the limiter's own limits, find the one that has least left: its count (limit), what is left (remaining), and the
--- time until its oldest booking leaves the window (reset). For a call that books, they hold just after its booking.
+-- Part of rate.lua. Among the limiter's own limits, find the one with the least capacity left, and set:
+--   limit      the count that this limit allows per period
+--   remaining  its remaining capacity
+--   reset      the time until its oldest booking leaves the window
+-- If the call is booked, the values describe the moment just after its booked time.
 local limit, remaining, reset
 do
   local log = logs[1]
@@ -10,7 +13,7 @@ do
   for index = 1, unpack_from('>d', plan, 9) do
     local count, period = unpack_from('>dd', plan, 1 + 16 * index)
     local start = now - period
-    -- The sum before the window, and the time of the first booking in it.
+    -- Find the running total before the window, and the time of the first booking in the window.
     local before, first = sum, books and now
     if oldest and latest > start then
       before, first = 0, nil
@@ -22,7 +25,8 @@ do
         end
         before = up_to
       end
-      -- Else search from the end, by ranks that double and then by halves.
+      -- If none of the oldest bookings is in the window, do an exponential search from the newest booking,
+      -- followed by a binary search.
       local inside, outside = 1, first and 2
       first = first or latest
       while outside ~= inside + 1 do

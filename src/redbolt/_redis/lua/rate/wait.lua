@@ -1,16 +1,23 @@
--- Decide whether the first waiter of a process books now, or asks again after a pause.
--- ARGV[3] the longest wait   ARGV[4] how long its process has waited   ARGV[5] its token   ARGV[6] the key of the claim
--- A booking outlives a process that is killed, and no call is booked before it. So none lies beyond the horizon.
--- Of those who cannot book, the one who has waited longest holds the claim, and later ones do not book before it.
--- The claim's key is not declared, and errors about it are ignored: a user may have rights only for the limiter's key.
+-- Part of rate.lua. Decide whether the first waiter of a process books now, or asks again after a delay.
+-- ARGV[3]  the longest acceptable wait
+-- ARGV[4]  how long the process has already waited
+-- ARGV[5]  the process's token
+-- ARGV[6]  the key of the claim
+--
+-- A booking remains if its process is killed, and no new call can be booked before it. So calls are booked at
+-- most HORIZON ahead. Of the processes that cannot book yet, the one that has waited longest holds the
+-- "claim", which stops later waiters from booking first.
+-- The claim's key is undeclared and errors on it are ignored, because the user may have permissions only for
+-- the limiter's key.
 local HORIZON, LONGEST_PAUSE, PAUSE_BEHIND_CLAIM, CLAIM_MS = 1500000, 400000, 100000, '1000'
 local waited, token, claim = tonumber(ARGV[4]), ARGV[5], ARGV[6]
 local held = redis.pcall('zrange', claim, '0', '0', 'WITHSCORES')
 local has_claims = type(held) == 'table' and not held.err
 local holder = has_claims and held[1]
 
--- A call that finds room does not look at the claim. So a large one also keeps a booking without a weight, as far ahead
--- as its claim lasts: smaller calls then have to wait, and find the claim.
+-- A call that fits immediately does not check the claim, so small calls could starve a large call (one with a
+-- weight above 1, or a quota). The large call therefore adds a zero-weight placeholder booking at the time
+-- when its claim expires. Smaller calls then have to wait, and so they see the claim.
 local function keep_place()
   local now, latest, sum, _, setback, longest, lapses, own = unpack(logs[1])
   local at = now + 1000 * CLAIM_MS
@@ -40,7 +47,7 @@ if wait > 0 and wait <= tonumber(ARGV[3]) then
     if has_claims and is_large then
       keep_place()
     end
-    -- Without claims, only a booking keeps a large call from starving.
+    -- If the claim's key is inaccessible, a large call eventually books beyond HORIZON to avoid starvation.
     if has_claims or not is_large or waited < HORIZON then
       pause = math.min(until_near, LONGEST_PAUSE)
     end

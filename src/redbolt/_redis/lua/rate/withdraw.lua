@@ -1,6 +1,7 @@
--- Take back a booking whose time has not come. Later ones keep their times, and their sums lose its weight.
--- ARGV[3] its stamp: the server's clock when it was made   ARGV[4] its wait
--- A booking with very many behind it stays.
+-- Part of rate.lua. Cancel a booking that is not due yet. Later bookings keep their times, and the cancelled
+-- weight is subtracted from their running totals. Only the last 128 bookings are searched.
+-- ARGV[3]  the booking's stamp, which is the server's time when the booking was made
+-- ARGV[4]  the booking's wait, from the BOOKED reply
 local booked_stamp, booked_wait = tonumber(ARGV[3]), tonumber(ARGV[4])
 for index, key in ipairs(KEYS) do
   local now, weight = logs[index][1], logs[index][4]
@@ -18,7 +19,7 @@ for index, key in ipairs(KEYS) do
         local lower = unpack_from('>d', member, 9) - weight
         call('zadd', key, format('%d', lower), member:sub(1, 8) .. struct.pack('>d', lower) .. member:sub(17))
       end
-      -- A key that was empty in between has lost its expiry.
+      -- If all members were removed above, the key was recreated without its TTL.
       if rank == 1 and #members > 1 then
         call('pexpire', key, format('%d', (logs[index][2] - now + logs[index][6]) / 1000 + 2))
       end

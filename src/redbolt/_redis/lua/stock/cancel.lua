@@ -1,9 +1,11 @@
--- Put the goods of an order back. An unknown id is recorded as cancelled, since its call may still be on its way.
--- See include/call.lua for the keys and arguments. The quantities are not used.
--- options  spares_sales: only a reservation is ended
--- reply    "DONE 1" if this call has put goods back, else "DONE 0" or "DONE 0 unknown";
---          "CART cart" if it needs the keys of these articles;
---          "OTHER state"; or as in include/receipts.lua
+-- Cancel an order, and return its goods to the stock. An unknown id is recorded as cancelled, because the
+-- call that creates the order may still be in flight.
+-- KEYS, ARGV  see include/call.lua; the quantities are unused
+-- options     spares_sales: cancel only a reservation, and leave a sold order unchanged
+-- reply       "DONE 1" if this call returned goods, otherwise "DONE 0" or "DONE 0 unknown"
+--             "CART cart" if the caller must resend the call with the keys of these items
+--             "OTHER state" if the id does not belong to an order
+-- Any of the common replies in include/receipts.lua is also possible.
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua

@@ -1,4 +1,6 @@
--- Leads a request whose answer is too long for a vote. The script that reads it follows in the same packet.
+-- A no-op that starts a request whose result is too long for the engine's vote text. The script that reads
+-- the result is pipelined after it, in the same packet.
 -- KEYS[1]  any key of the stock
--- reply    LONG
+-- ARGV     none
+-- reply    "LONG"
 return 'LONG'

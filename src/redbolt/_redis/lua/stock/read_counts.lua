@@ -1,6 +1,7 @@
--- Read counts, with the goods of expired reservations. See include/call.lua for the keys and arguments.
--- options  with_reserved: each count is followed by what is reserved
--- reply    "DONE numbers", or "BAD i" if the key of article i holds no count
+-- Read the available counts of items. Goods in expired reservations count as available.
+-- KEYS, ARGV  see include/call.lua
+-- options     with_reserved: follow each count with the item's reserved quantity
+-- reply       "DONE numbers", or "BAD i" if the key of item i does not hold a count
 -- include stock/include/call.lua
 -- include stock/include/members.lua
 -- include stock/include/states.lua

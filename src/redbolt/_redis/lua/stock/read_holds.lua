@@ -1,7 +1,9 @@
--- Read a page of the open holds of one article. See include/call.lua for the keys and arguments.
--- options  power: whose members are read; after: the last tail of the page before, or empty
--- reply    "DONE page", as JSON: the `powers` of the article, the `tails` of the members (end, customer and id), and
---          whether the power `has_more`
+-- Read one page of an item's open holds. A member's "tail" is its expiry time, customer and id.
+-- KEYS, ARGV  see include/call.lua
+-- options     power: the power of two whose members to read; see include/members.lua
+--             after: the last tail of the previous page, or empty
+-- reply       "DONE page", where page is a JSON object with the item's `powers`, the members' `tails`, and
+--             `has_more`, which tells whether this power may have another page
 -- include stock/include/call.lua
 -- include stock/include/members.lua
 -- include stock/include/states.lua

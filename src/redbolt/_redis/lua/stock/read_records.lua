@@ -1,5 +1,7 @@
--- Read the records of ids. See include/call.lua for the keys and arguments: in place of the counts come the records.
--- reply  "DONE records", as JSON, with false for an id that is not known. If they are large, it has only the first ones
+-- Read the records for several ids.
+-- KEYS, ARGV  see include/call.lua; the records' keys replace the counts' keys
+-- reply       "DONE records", where records is a JSON array with false for each unknown id. The array ends
+--             early once the records exceed MAX_BYTES.
 -- include stock/include/call.lua
 -- include stock/include/states.lua
 -- include stock/include/records.lua

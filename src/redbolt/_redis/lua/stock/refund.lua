@@ -1,8 +1,14 @@
--- Put a part of a sale back. See include/call.lua for the keys and arguments: the id and its record are those of the refund.
--- KEYS[#KEYS]  the record of the order
--- options      order: its id
--- reply        "DONE counts"; "UNSOLD rests", in which some number is negative; RESERVED; "ENDED state" or "OTHER state" of
---              the order; USED if the id is that of another call; or as in include/receipts.lua
+-- Return part of a sold order to the stock.
+-- KEYS, ARGV   see include/call.lua; the id and its record belong to the refund, not to the order
+-- KEYS[#KEYS]  the order's record
+-- options      order: the order's id
+-- reply        "DONE counts" with the new count of each item
+--              "UNSOLD numbers" if the refund exceeds the order; each negative number is an excess
+--              "RESERVED" if the order is only reserved
+--              "ENDED state" if the order is unknown, cancelled or expired
+--              "OTHER state" if the order's id belongs to another kind of call
+--              "USED" if the refund's id was already used for a different call
+-- Any of the common replies in include/receipts.lua is also possible.
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua
@@ -16,9 +22,10 @@
 -- include stock/include/repeats.lua
 -- include stock/include/purchases.lua
 
--- The JSON of a cart without a part. Carts are compared as text, so the articles keep their order and spelling.
+-- Subtract `part` from a JSON cart. Carts are compared as text, so the items keep their order and escaping.
 local function without_part(cart, part)
-  -- JSON has no raw control characters, so these can stand for the escapes that would end an article early.
+  -- Mask escaped backslashes and quotes, so that the pattern below does not end an item's name early. Control
+  -- characters are safe masks, because JSON never contains them unescaped.
   local masked = string.gsub(cart, '\\[\\"]', {['\\\\'] = '\1', ['\\"'] = '\2'})
   local entries = {}
   for masked_article, quantity in string.gmatch(masked, '("[^"]*"):(%d+)') do

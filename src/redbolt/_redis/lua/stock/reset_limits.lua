@@ -1,5 +1,7 @@
--- Begin a new sale, in which no customer has bought anything. See include/call.lua for the keys and arguments.
--- reply  DONE, or as in include/receipts.lua
+-- Start a new sale by clearing the purchase totals of all customers.
+-- KEYS, ARGV  see include/call.lua
+-- reply       "DONE"
+-- Any of the common replies in include/receipts.lua is also possible.
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 
@@ -12,7 +14,8 @@ end
 local last = tonumber(redis.call('hget', call.bought, 'sale') or 0)
 local sale = string.format('%d', math.max(now_ms(call), last + 1))
 
--- Nothing is changed if the server refuses either command. This receipt stops only copies of earlier calls.
+-- Nothing changes if the server rejects either of the next two commands. This temporary receipt stops only
+-- duplicates of earlier calls, so this call can still be retried.
 redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
 reply = answer('DONE')

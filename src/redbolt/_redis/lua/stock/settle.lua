@@ -1,6 +1,7 @@
--- Put the expired goods of abandoned articles back, and find the next ones.
--- See include/call.lua for the keys and arguments. The quantities are not used.
--- reply  "DONE articles", as JSON; or as in include/receipts.lua
+-- Add the expired holds of abandoned items back to their counts, and find the next abandoned items.
+-- KEYS, ARGV  see include/call.lua; the quantities are unused
+-- reply       "DONE items" with the next abandoned items as JSON; see include/abandoned.lua
+-- Any of the common replies in include/receipts.lua is also possible.
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua

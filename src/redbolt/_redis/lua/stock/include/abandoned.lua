@@ -1,7 +1,7 @@
--- Finds the articles that have expired holds, since nobody may ask for them again. The search goes round and round through
--- the holds, a page at a time, and its cursor is in the common state. Needs states.lua.
+-- Finds abandoned items: items with expired holds that no call may ever access again. The scan cycles through
+-- the holds one page at a time, and stores its cursor in the common state. Needs states.lua.
 
--- The articles on the next page that have expired holds, and a function that turns the page.
+-- Return the items on the next page that have expired holds, and a function that advances the cursor.
 local function find_abandoned(call)
   local PAGE, MAX_BYTES = 100, 20000
   local since, cursor = common_state(call)
@@ -18,7 +18,7 @@ local function find_abandoned(call)
       bytes = bytes + #article
     end
     if i == PAGE or bytes > MAX_BYTES then
-      -- The rest of this group ends later.
+      -- Skip the remaining members of this item and power, because they expire later.
       next_cursor = string.sub(member, 1, power_at) .. ':'
       break
     end

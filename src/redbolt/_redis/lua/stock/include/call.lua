@@ -1,25 +1,27 @@
--- What every script of a stock is given. n is the number of articles.
--- KEYS[1]      the receipt of the producer ID: "number answer" of the last of its calls that has written one
--- KEYS[2]      the record of the id
--- KEYS[3]      the states of the articles that have holds
--- KEYS[4]      the holds
--- KEYS[4 + i]  the count of article i
--- KEYS[5 + n]  what customers have bought; missing in a fast-path sale without options
--- KEYS[6 + n]  the log, if the option `has_log` is set
--- KEYS[7 + n]  the first of `lock_count` locks
--- In a cluster, a further key never exists. So a server refuses the script while the slot moves. It would otherwise stop
--- it halfway, at a key that the script has emptied.
--- ARGV[1]        the number of the call, in 15 digits
+-- The keys and arguments of the stock scripts. n is the number of items (`article` in the code).
+-- KEYS[1]        the producer ID's receipt: the sequence number and result of its last recorded call
+-- KEYS[2]        the record for the call's id; see records.lua
+-- KEYS[3]        the states of the items that have holds; see states.lua
+-- KEYS[4]        the holds; see members.lua
+-- KEYS[4 + i]    the count of item i
+-- KEYS[5 + n]    the customers' purchase totals; omitted in a fast-path sale without options
+-- KEYS[6 + n]    the log, if the option `has_log` is set
+-- KEYS[7 + n]    the first of `lock_count` locks
+-- ARGV[1]        the call's sequence number, 15 digits long
 -- ARGV[2]        the id, or empty
--- ARGV[3]        for how many ms a record is kept
+-- ARGV[3]        how long to keep a record, in milliseconds
 -- ARGV[4]        the cart, as JSON
--- ARGV[5]        for how many ms a reservation lasts, or empty
--- ARGV[6]        the options, as JSON; empty in a fast-path call that has none
--- ARGV[5 + 2 i]  article i
--- ARGV[6 + 2 i]  its quantity
--- ARGV[7 + 2 n]  the customer, if a sale has one
+-- ARGV[5]        the reservation's TTL in milliseconds, or empty
+-- ARGV[6]        the options, as JSON; empty in a fast-path call without options
+-- ARGV[5 + 2 i]  the name of item i
+-- ARGV[6 + 2 i]  the quantity of item i
+-- ARGV[7 + 2 n]  the customer, if the sale has one
+--
+-- In a cluster, the call also declares a key that never exists, so that the server rejects the script during
+-- a slot migration. Otherwise the server could abort the script halfway, at a key that the script has
+-- emptied.
 
--- The keys and arguments by their names. `lines` has an entry for each article.
+-- Return the keys and arguments as a table with named fields. `lines` has one entry per item.
 local function read_call()
   local size = math.floor((#ARGV - 6) / 2)
   local options = ARGV[6] == '' and {} or cjson.decode(ARGV[6])
@@ -51,7 +53,7 @@ local function read_call()
   }
 end
 
--- The time of the server, in ms since 1970. It stays the same during a call.
+-- Return the server's Unix time in milliseconds. The clock is read only once per call.
 local function now_ms(call)
   if not call.now then
     local clock = redis.call('time')

@@ -1,6 +1,6 @@
--- For the calls whose change of the counts is not the cart that they were given.
+-- Helpers for calls that change the counts by amounts other than the quantities in their cart.
 
--- Whether the call has a line, and so the key, for each article of some goods.
+-- Return whether the call has a line, and therefore a declared key, for every item in `goods`.
 local function covers(call, goods)
   local declared = {}
   for _, line in ipairs(call.lines) do
@@ -15,7 +15,7 @@ local function covers(call, goods)
   return true
 end
 
--- The change of each line, as JSON for the log.
+-- Return the change of each item's count, as JSON for the log.
 local function changes_as_json(call)
   local entries = {}
   for i, line in ipairs(call.lines) do

@@ -1,7 +1,7 @@
--- Changes counts. Each line of the call gets its `count`, and the script gives it a `change`.
--- Needs receipts.lua, shrink.lua and quantities.lua.
+-- Reads and changes counts. `load_counts` sets the `count` of each line, and the calling script sets its
+-- `change`. Needs receipts.lua, shrink.lua and quantities.lua.
 
--- Put the expired goods of a line back into its count, and delete up to `most` of their members for each power.
+-- Add an item's expired holds back to its count, and delete up to `most` expired members per power of two.
 local function put_back(call, line, most)
   local article = line.article
   local state = redis.call('hget', call.states, article)
@@ -43,7 +43,8 @@ local function is_locked(call)
   local first = 7 + #call.lines
   for i = first, first + (call.options.lock_count or 0) - 1 do
     local token = redis.pcall('get', KEYS[i])
-    -- A call of a Stock takes the lock only to get its turn, and reads nothing under it.
+    -- Ignore a lock that a Stock call holds: such a call locks only to wait its turn, and reads nothing under
+    -- the lock.
     if token and not (type(token) == 'string' and string.find(token, ':redbolt.Stock:', 1, true)) then
       return true
     end
@@ -51,7 +52,7 @@ local function is_locked(call)
   return false
 end
 
--- Read the counts, with their expired goods put back. Returns an answer if they must not be changed.
+-- Read the counts, and add expired holds back to them. Returns a refusal if the counts must not be changed.
 local function load_counts(call)
   if is_locked(call) then
     return 'LOCKED'
@@ -66,8 +67,8 @@ local function load_counts(call)
   end
 end
 
--- The counts that the changes would leave of the first `size` lines; and an answer, if they must not be made.
--- With `needs_goods`, a count that is lowered must not fall below 0.
+-- Return the counts that the first `size` lines would have after the changes, and a refusal if the changes
+-- are not allowed. With `needs_goods`, no count may be lowered below 0.
 local function plan_changes(call, size, needs_goods)
   local counts, lacks = {}, {}
   local is_short = false

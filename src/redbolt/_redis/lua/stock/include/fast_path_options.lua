@@ -1,6 +1,8 @@
--- The locks, the log and the customer of a fast-path sale; see take.lua. `size` is the number of articles.
+-- Handles the locks, the log and the customer of a fast-path sale; see take.lua. `size` is the number of
+-- items.
 
--- The notes for the record, or nil if anything is unusual. `options.purchases` gets the new values of the customer's fields.
+-- Return the notes for the order's record, or nil if the sale needs the general path. Stores the customer's
+-- new purchase totals in `options.purchases`.
 local function check_options(options, size, customer, is_reservation, has_holds)
   local call = redis.call
   local holds, bought, log = KEYS[4], KEYS[5 + size], KEYS[6 + size]
@@ -12,7 +14,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   if options.has_log and call('type', log).ok ~= 'stream' then
     return nil
   elseif options.has_log and redis.replicate_commands then
-    -- Redis 5 and 6 need this for the id that XADD makes.
+    -- Redis 5 and 6 need this because XADD generates a nondeterministic ID.
     redis.replicate_commands()
   end
   if customer == '' then
@@ -20,7 +22,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   end
 
   local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
-  -- A customer who has holds goes the general path, which adds them up.
+  -- A customer with holds needs the general path, which counts the holds towards the limit.
   if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end
@@ -43,7 +45,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   return sale and ' sale=' .. sale or ''
 end
 
--- Count the purchases, and log the sale. Returns the text of an error, or nil.
+-- Store the customer's purchase totals, and log the sale. Returns an error message, or nil on success.
 local function write_options(options, size, customer, ends)
   local bought, log = KEYS[5 + size], KEYS[6 + size]
   for field, sum in pairs(options.purchases or {}) do

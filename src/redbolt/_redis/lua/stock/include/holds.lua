@@ -21,7 +21,7 @@ local function remove_holds(call, order)
   end
 end
 
--- After holds were removed, and those that take their place were added.
+-- Shrink the state of each item in `goods`. Call this after removing holds and adding any replacements.
 local function shrink_states(call, goods)
   for article in pairs(goods) do
     shrink_state(call, article, state_of(call, article))

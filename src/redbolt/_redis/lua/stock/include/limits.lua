@@ -1,11 +1,12 @@
--- Needs quantities.lua.
+-- Checks per-customer limits. Needs quantities.lua.
 
--- "LIMIT rooms" if the changes would give a customer more than `limit` of an article, bought or reserved. Else nil.
+-- Return "LIMIT rooms" if the changes would give a customer more than `limit` of an item, bought or reserved.
+-- Otherwise return nil. `rooms` has one number per item: the excess as a negative number, or 0.
 local function check_limit(call, customer, limit)
   local buyer = string.format('%d:', #customer) .. customer
   local rooms, is_over = {}, false
   for i, line in ipairs(call.lines) do
-    -- Without a limit, this fails before the first write if the key has another type.
+    -- Read this even without a limit, so that a key of the wrong type fails the call before its first write.
     local bought = redis.call('hget', call.bought, buyer .. line.article) or 0
     local room = 0
     if limit and line.change < 0 then

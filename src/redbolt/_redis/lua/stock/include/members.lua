@@ -1,14 +1,16 @@
--- A hold is what a reservation keeps of one article. The holds are in a sorted set in which all scores are 0.
--- A quantity is split into powers of two, with a member for each:
---   article, power, end, customer, id     and, for a customer, the same again behind "~" and the customer
--- So one ZLEXCOUNT for each power adds up the holds that end within some time, however many they are.
+-- A hold is the quantity of one item in a reservation. Holds are stored in a sorted set whose scores are all
+-- 0, so it is ordered lexicographically. A quantity is split into powers of two, with one member per power. A
+-- member concatenates:
+--   item, power, expiry time, customer, id
+-- If the hold has a customer, each member is stored a second time, prefixed with "~" and the customer.
+-- One ZLEXCOUNT per power can thus add up all holds that expire in a time range, however many there are.
 
--- How the members of an article and a power begin.
+-- Return the prefix that all members for this item and power share.
 local function group(article, power)
   return string.format('%d:', #article) .. article .. string.char(64 + power)
 end
 
--- The members of a hold, and how many powers it needs.
+-- Return the members of a hold, and the number of powers that it needs (the bit length of its quantity).
 local function members_of(article, quantity, ends, customer, id)
   local buyer = customer == '' and '0:' or string.format('%d:', #customer) .. customer
   local tail = string.format('%014d', ends) .. buyer .. id

@@ -1,11 +1,12 @@
 -- Loads orders. Needs records.lua.
 
--- The order in a key, or nil. Once a reservation is found expired it stays so, also if the clock is set back.
+-- Return the order stored at `key`, or nil. An expired reservation is saved as expired, so that it stays
+-- expired even if the clock is set back.
 local function load_order(call, key)
   local record = redis.call('get', key)
   local order = record and parse_record(call, record) or nil
   if order then
-    -- No call shortens the time for which an earlier one has had it kept. PTTL is an optional right.
+    -- Never shorten the retention time that an earlier call has set. The permission for PTTL is optional.
     local left = tonumber(redis.pcall('pttl', key)) or 0
     if order.state == 'reserved' and not order.is_over then
       left = left - (order.ends - now_ms(call))
@@ -19,7 +20,8 @@ local function load_order(call, key)
   return order
 end
 
--- The answer for an order that has no goods: "ENDED state", or "OTHER state" for the id of another kind of call.
+-- Return the refusal for an order that holds no goods: "ENDED state", or "OTHER state" if the id belongs to
+-- another kind of call. Return nil for any other order.
 local function without_goods(order)
   if not order or order.cart == '' then
     return 'ENDED unknown'

@@ -1,5 +1,5 @@
--- What customers have bought is a hash with a field for each customer and article. After `reset_limits`, its field "sale"
--- names the current sale, and each order notes the sale in which it was bought.
+-- Purchase totals are stored in a hash with one field per customer and item. After `reset_limits`, the field
+-- "sale" identifies the current sale, and each order records the sale in which it was bought.
 
 local function add_purchases(call, customer, goods, sign)
   local buyer = string.format('%d:', #customer) .. customer
@@ -23,7 +23,7 @@ local function count_purchase(call, order)
   end
 end
 
--- Give a customer the limits back for some goods of an order, unless that belongs to an earlier sale.
+-- Subtract returned goods from the customer's purchase totals, unless the order belongs to an earlier sale.
 local function count_return(call, order, goods)
   if order.customer ~= '' and (string.match(order.left, ' sale=(%S+)') or false) == write('hget', call.bought, 'sale') then
     add_purchases(call, order.customer, goods, -1)

@@ -1,6 +1,6 @@
--- Reads how much there is of an article. Needs members.lua and states.lua.
+-- Reads the available, reserved and expired quantities of an item. Needs members.lua and states.lua.
 
--- The number in the key of a count; nil if it holds something else, or a number that is not exact in Lua.
+-- Return the count stored at `key`, or nil if the value is not an integer that Lua can represent exactly.
 local function read_count(key)
   local text = redis.pcall('get', key) or '0'
   if type(text) ~= 'string' or not (text == '0' or string.find(text, '^%-?[1-9]%d*$')) then
@@ -10,8 +10,8 @@ local function read_count(key)
   return -9e15 < count and count < 9e15 and count or nil
 end
 
--- The sum of the holds that end after `from` and by `to`, or without `to` at any later time. With a `prefix`, only those
--- of a customer count.
+-- Add up the holds that expire after `from` and, if `to` is given, no later than `to`. A non-empty `prefix`
+-- selects the holds of one customer.
 local function sum_holds(call, prefix, article, powers, from, to)
   local first = string.format('%014d', from + 1)
   local beyond = to and string.format('%014d', to + 1) or ':'
@@ -23,7 +23,7 @@ local function sum_holds(call, prefix, article, powers, from, to)
   return sum
 end
 
--- How much has expired, and is not back in the count yet.
+-- Return the quantity whose holds have expired but have not been added back to the count yet.
 local function expired(call, article, since, powers)
   if powers == 0 or now_ms(call) <= since then
     return 0
@@ -31,7 +31,7 @@ local function expired(call, article, since, powers)
   return sum_holds(call, '', article, powers, since, call.now)
 end
 
--- How much the open reservations hold.
+-- Return the quantity in open reservations.
 local function reserved(call, prefix, article, since, powers)
   if powers == 0 then
     return 0
@@ -39,8 +39,8 @@ local function reserved(call, prefix, article, since, powers)
   return sum_holds(call, prefix, article, powers, math.max(now_ms(call), since))
 end
 
--- What a caller is told of a count. After a recount, more may be reserved than is there: then it is 0, and not less.
--- `released`: what the call is about to take out of the reservations, or nil.
+-- Return the count to report to the caller. After a recount, more may be reserved than exists; the negative
+-- count is then reported as 0. `released` is the quantity that this call is about to unreserve, or nil.
 local function for_sale(call, article, count, released)
   if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= (released or 0) then
     return 0

@@ -1,12 +1,14 @@
--- How a change is made exactly once. An answer is a word and its details. Any change can answer:
---   LONG          only the receipt has room for the answer
---   LATE          this is a late copy of an earlier call
---   LOCKED        the lock of an article is held
---   BAD i         the key of article i holds no count; with 0, that of the log holds no stream
---   FULL i        the count of article i would be too large
---   PARTLY error  a write has failed in spite of the checks
+-- Receipts ensure that each change is applied exactly once. A reply is a word followed by details. These
+-- replies are common to all scripts that change a stock:
+--   LONG          the result does not fit into a reply; read it from the receipt
+--   LATE          the request is a delayed duplicate of an earlier call
+--   LOCKED        an item's lock is held
+--   BAD i         the key of item i does not hold a count; if i is 0, the log's key does not hold a stream
+--   FULL i        the count of item i would be too large
+--   PARTLY error  a write failed despite the checks, so the change may be incomplete
 
--- Record the answer, and return the reply. It precedes the writes, so it is what fails on a server that is out of memory.
+-- Store the result in the receipt, and return the reply. Call this before writing the change, so that an
+-- out-of-memory server fails here.
 local function answer(text)
   redis.call('set', KEYS[1], ARGV[1] .. ' ' .. text, 'PX', '600000')
   if #text >= 190 or string.find(text, '"', 1, true) then
@@ -15,7 +17,7 @@ local function answer(text)
   return text
 end
 
--- Run a command behind `answer`.
+-- Run a command after `answer` was called. If the command fails, change the receipt to PARTLY and abort.
 local function write(...)
   local reply = redis.pcall(...)
   if type(reply) == 'table' and reply.err then
@@ -25,15 +27,17 @@ local function write(...)
   return reply
 end
 
--- The reply to a call that must not run: it is a copy, or it would stop between two writes. Else nil.
--- `ends_order`: the call needs hardly any memory if its order is known.
+-- Return a reply if the call must not run, because it is a duplicate or would fail between two writes.
+-- Otherwise return nil. `ends_order` means that the call needs almost no memory if its order exists, so it
+-- may run on an out-of-memory server.
 local function check_call(call, ends_order)
-  -- Redis 5 and 6 let a script write behind TIME only after this.
+  -- Redis 5 and 6 need replicate_commands() before a script can write after calling TIME.
   if redis.replicate_commands then
     redis.replicate_commands()
   end
 
-  -- A server that is out of memory lets a script go on that has begun to write. This deletes nothing.
+  -- This ZREM deletes nothing, but counts as a write. An out-of-memory server lets a script continue once it
+  -- has written.
   if ends_order and redis.call('get', call.record) then
     redis.pcall('zrem', call.holds, '')
   end
@@ -44,7 +48,7 @@ local function check_call(call, ends_order)
     if last > number then
       return 'LATE'
     elseif last == number then
-      -- It is written again, since WAIT waits only for what its own connection has written.
+      -- Rewrite the receipt, because WAIT covers only the writes of its own connection.
       return answer(string.sub(receipt, 17))
     end
   end
@@ -64,7 +68,8 @@ local function check_call(call, ends_order)
   end
 end
 
--- Add an event to the log, if there is one. `ends` is a time or nil; further fields and their values may follow.
+-- Append an event to the log, if there is one. `ends` is an expiry time or nil. Any other arguments are extra
+-- field-value pairs.
 local function log(call, event, id, cart, customer, ends, ...)
   if call.log then
     local ends_text = ends and string.format('%d', ends) or ''

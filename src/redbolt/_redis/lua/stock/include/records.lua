@@ -1,13 +1,15 @@
--- The record of an id has three lines: "state end counts notes", its cart as JSON, and its customer.
--- Its state is added, taken, reserved, confirmed, cancelled or expired. An id that was cancelled while it was not known
--- has no cart. The counts are those that its call has left. Notes are words such as "limit=4", which 0.1.0 passes on:
---   limit  that of a reservation
---   first  "digest:counts" of the call that made the order, if its cart has changed since
---   refunded  1 if a part has come back, so that its counts are no longer those of its cart
---   sale   the sale to whose limits it counts; see purchases.lua
---   call   set, adjust or refund, in a record that is "added"
+-- The record for an id has three lines: "state expiry counts notes", the cart as JSON, and the customer.
+-- The state is added, taken, reserved, confirmed, cancelled or expired. If an unknown id is cancelled, its
+-- record has no cart. The counts are the items' counts just after the call.
+-- Notes are words such as "limit=4", which version 0.1.0 preserves:
+--   limit     the per-customer limit of a reservation
+--   first     "digest:counts" of the call that created the order, if the cart has changed since
+--   refunded  1 after a partial refund, when the stored counts no longer correspond to the cart
+--   sale      the sale whose per-customer limits the order counts towards; see purchases.lua
+--   call      set, adjust or refund; used only in the state "added"
 
--- The order of a record, with `is_over` if it is a reservation that has just been found expired. Needs states.lua.
+-- Parse a record into an order. `is_over` is true if the record says "reserved" but the reservation has
+-- expired. Needs states.lua.
 local function parse_record(call, record)
   local state, ends, left, cart, customer = string.match(record, '^(%a+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)')
   if not state then

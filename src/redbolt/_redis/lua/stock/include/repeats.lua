@@ -1,11 +1,12 @@
--- For calls that are repeated under their id.
+-- Handles calls that are retried with the same id.
 
--- The counts of an order, and its notes.
+-- Return the counts and the notes from an order's record.
 local function counts_and_notes(order)
   return string.match(order.left, '^([%d %-]*%d)(.*)')
 end
 
--- Before the cart of an order changes, note how to recognize and answer the call that has made it.
+-- Save the original cart's digest and counts before the cart changes, so that a retry of the original call is
+-- still recognized and gets the same result.
 local function note_first_call(order)
   if not string.find(order.left, ' first=', 1, true) then
     local counts = string.gsub(counts_and_notes(order), ' ', ',')
@@ -13,7 +14,8 @@ local function note_first_call(order)
   end
 end
 
--- The answer to a call whose id is known. `name` is add, take, reserve, set, adjust or refund.
+-- Return the result for a call whose id already has a record. `name` is add, take, reserve, set, adjust or
+-- refund.
 local function answer_to_repeat(call, order, name, customer)
   if order.cart == '' then
     return 'ENDED barred'

@@ -1,6 +1,6 @@
--- Needs receipts.lua, members.lua and states.lua.
+-- Cleans up an item's state after holds were removed. Needs receipts.lua, members.lua and states.lua.
 
--- Lower `powers` to those that have members, and delete the state of an article that has none.
+-- Reduce `powers` until the highest power has members. If the item has no members left, delete its state.
 local function shrink_state(call, article, since, powers)
   local used = powers
   while used > 0 do

@@ -1,14 +1,17 @@
--- An article with holds has a state, "since powers". The holds that ended by `since` are back in its count, and their
--- members are deleted a few at a time. None of its members has a power of `powers` or above.
--- The empty field has "since cursor": the latest `since` of the states that were deleted, and see abandoned.lua.
+-- Each item with holds has a field in the states hash, with the value "since powers":
+--   since   holds that expired by this time have been added back to the count. Their members are deleted a
+--           few at a time.
+--   powers  all members of the item have a power below this number; see members.lua
+-- The field with the empty name holds the common state, "since cursor": the latest `since` of all deleted
+-- states, and the scan cursor of abandoned.lua.
 
--- The two values of the empty field.
+-- Return `since` and `cursor` from the common state.
 local function common_state(call)
   local since, cursor = string.match(redis.call('hget', call.states, '') or '0 ', '^(%d+) (.*)')
   return tonumber(since), cursor
 end
 
--- The `since` and `powers` of an article. `state` is its field, if that has been read.
+-- Return an item's `since` and `powers`. Pass `state` if the item's field has already been read.
 local function state_of(call, article, state)
   state = state or redis.call('hget', call.states, article)
   if not state then
@@ -18,7 +21,8 @@ local function state_of(call, article, state)
   return tonumber(since), tonumber(powers)
 end
 
--- The time for some goods. It does not go back with the clock, to before holds that have been put back.
+-- Return the current time for the items in `goods`. Even if the clock is set back, the result is never
+-- earlier than the `since` of any of these items.
 local function time_for(call, goods)
   local time = now_ms(call)
   for article in pairs(goods) do
