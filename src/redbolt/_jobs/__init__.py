@@ -1,1 +1,1 @@
-"""What the decorators and the leader election share."""
+"""Code shared by the decorators and the leader election."""

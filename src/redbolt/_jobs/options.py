@@ -1,4 +1,4 @@
-"""The options that `once`, `locked` and `leader` give their locks, and warnings about those they cannot."""
+"""Builds the lock options for `once`, `locked` and `leader`, and warns about options that they ignore."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ __all__ = [
     "LEADER_DEFAULTS", "ONCE_DEFAULTS", "leader_options", "locked_options", "once_options", "wait_ns_of",
 ]  # fmt: skip
 
-_SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not renewed by default
-_UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {  # with the values that ask for nothing else
+_SHORT_HOLD: Final = 30.0  # seconds; a job with a shorter at_most does not renew its lock by default
+# The options that jobs ignore, each with the values that need no warning.
+_UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {
     "waiting": (None, "polling"),
     "max_handoffs": (MAX_HANDOFFS, 0),
     "confirm_release": (True,),
 }
 
-# A job or a leader keeps its lock for as long as it takes, and waits only if its own call says so.
+# Jobs and leaders do not inherit these defaults from `connect`. They hold their lock as long as necessary,
+# and only their own arguments decide whether they wait.
 _NOT_INHERITED: Final = "timeout", "blocking", "blocking_timeout"
 ONCE_DEFAULTS: Final = OnceKeywords.__annotations__.keys() - {*_NOT_INHERITED, *_UNUSED_BY_JOBS}
 LEADER_DEFAULTS: Final = LeaderKeywords.__annotations__.keys() - {*_NOT_INHERITED, "thread_local"}
 
 
 def wait_ns_of(options: Mapping[str, Any]) -> int:
-    """How long a call of a job waits for another run."""
+    """Return how long a call waits for another run of the same job to finish."""
     limit = options.get("blocking_timeout")
     if limit is None:
         if options.get("blocking"):
@@ -39,13 +41,15 @@ def wait_ns_of(options: Mapping[str, Any]) -> int:
 
     wait_ns = int(seconds(limit, "blocking_timeout", zero=True) * 1e9)
     if wait_ns and not options.get("blocking", True):
-        warn_once("once() ignores blocking_timeout beside blocking=False: to wait, leave out blocking")
+        warn_once("once() ignores blocking_timeout with blocking=False: to wait, leave out blocking")
         return 0
     return wait_ns
 
 
 def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bool) -> dict[str, Any]:
-    """The options of the lock for one run of a job, which does its own waiting."""
+    """Return the lock options for one run of a job. The lock is non-blocking, because the job itself
+    polls.
+    """
     for name, harmless in _UNUSED_BY_JOBS.items():
         if options.get(name, harmless[0]) not in harmless:
             warn_once(f"once() ignores {name}, since a job polls and confirms each run: leave it out")
@@ -56,7 +60,7 @@ def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bo
 
     max_hold = settings.pop("max_hold", None)
     if max_hold is not None and seconds(max_hold, "max_hold") < at_most:
-        warn_once("once() ignores max_hold beside at_most, which sets the same limit: pass only at_most")
+        warn_once("once() ignores max_hold with at_most, which sets the same limit: pass only at_most")
     if not is_redis or at_most >= _SHORT_HOLD:
         return {**settings, "max_hold": at_most}
 
@@ -77,7 +81,7 @@ def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bo
 
 
 def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> dict[str, Any]:
-    """The options of the lock of a function under `redbolt.locked`."""
+    """Return the lock options for a function decorated with `redbolt.locked`."""
     if otherwise is not None and busy != "skip":
         warn_once("locked() ignores otherwise, since it skips no call: pass busy='skip' as well")
     if busy == "wait":
@@ -86,7 +90,7 @@ def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> 
     if "blocking_timeout" not in options:
         if options.get("blocking"):
             warn_once(
-                f"locked() ignores blocking=True beside busy={busy!r}: to wait first, pass blocking_timeout"
+                f"locked() ignores blocking=True with busy={busy!r}: to wait first, pass blocking_timeout"
             )
         return {**options, "blocking": False}
 
@@ -99,7 +103,7 @@ def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> 
 
 
 def leader_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a candidate's lock. It waits for as long as it takes, and anybody may read its fence."""
+    """Return the lock options for a candidate. It waits indefinitely, and any thread can read its fence."""
     if not options.get("blocking", True):
         warn_once("leader() ignores blocking=False, since a candidate waits in the background: leave it out")
     if options.get("blocking_timeout") is not None:

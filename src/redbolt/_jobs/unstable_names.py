@@ -1,4 +1,4 @@
-"""Detects lock names that differ for the same thing, or are equal for different things."""
+"""Detects lock names that vary for the same resource, or collide for different resources."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ __all__ = ["check_part"]
 
 _log = logging.getLogger("redbolt")
 _HEX: Final = re.compile(r"0x[0-9a-fA-F]{6,16}(?![0-9a-fA-F])")
-_SEARCHED: Final = 2000  # objects, at most
+_SEARCHED: Final = 2000  # the maximum number of objects to inspect
 
 
 def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: bool) -> None:
-    """Refuse a value that makes ``text`` useless as a name, and warn of one that has several spellings.
-    ``is_shown`` says that the text is made of the value; otherwise it may be.
+    """Raise ValueError if ``value`` makes ``text`` useless as a lock name, and warn if equal values can
+    produce different names. ``is_shown`` means that ``text`` is known to be formatted from ``value``.
     """
     if "0x" in text and _has_address(text, value):
         raise ValueError(
@@ -59,7 +59,7 @@ def _has_address(text: str, source: object) -> bool:
 
 
 def _reachable(source: object) -> Iterator[object]:
-    """An object and the data that it refers to, nearest first."""
+    """Yield an object and the data that it refers to, breadth first."""
     queue, seen = [source], set()
     for item in queue:
         if id(item) not in seen:
@@ -80,7 +80,7 @@ def _is_unordered(value: object, depth: int = 4) -> bool:
 
 @lru_cache(1024)
 def _warn(origin: str, what: str, problem: str, advice: str) -> None:
-    """Log once for each origin of names."""
+    """Log the warning once for each placeholder or name function."""
     message = (
         "%s puts %s into the lock name. %s, so callers that mean the same lock may not exclude one another:"
         " %s"

@@ -1,8 +1,8 @@
-"""The names of a limiter's further keys. Its own key is a sorted set of bookings; see ``rate.lua``.
+"""The names of a limiter's auxiliary keys. The main key is a sorted set of bookings; see ``rate.lua``.
 
-The set has one member for each booking, whatever its weight; waiters of one process may share a booking. It
-expires when the last one has left the longest window. The further keys are ``redbolt_quota:{name}:QUOTA`` and
-``redbolt_claim:{name}``.
+The set has one member for each booking, whatever its weight; waiters of one process may share a booking. The
+set expires when its last booking has left the longest window. The auxiliary keys are
+``redbolt_quota:{name}:QUOTA`` and ``redbolt_claim:{name}``.
 """
 
 from redbolt._redis.keys import related_key

@@ -1,4 +1,4 @@
-"""The queue in which the calls of one process wait for a limiter's key. Only the first one books."""
+"""The in-process queue of calls that wait for a rate limiter. Only the first waiter makes bookings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from redbolt._limiter.rules import OWN, Demand, Rules
 
 __all__ = ["Booking", "CallQueue", "WaitingCall", "join", "queue_of", "queues"]
 
-_STALLED_NS: Final = 500_000_000  # a first waiter that is so late does not run
+_STALLED_NS: Final = 500_000_000  # the first waiter counts as stalled when it is this far overdue
 _MAX_TYPICAL_DELAY_NS: Final = 1_000_000_000
 _MAX_IN_GROUP: Final = 64
 
@@ -28,7 +28,9 @@ _lock = threading.RLock()  # reentrant: a signal handler or the garbage collecto
 
 
 class Booking(NamedTuple):
-    """A time that the server has booked. By this process's clock, it lies between the two bounds."""
+    """A time that the server has booked. On the local clock, it is between ``earliest_ns`` and
+    ``latest_ns``.
+    """
 
     demand: Demand
     answer: Answer
@@ -37,7 +39,7 @@ class Booking(NamedTuple):
 
     @property
     def is_due(self) -> bool:
-        """Whether the booked time comes before a request could withdraw the booking."""
+        """Whether the booked time is too close for a request to withdraw the booking."""
         return self.earliest_ns <= now_ns() + (self.latest_ns - self.earliest_ns)
 
 
@@ -45,8 +47,9 @@ class WaitingCall:
     """A thread or a task that waits in a limiter's queue.
 
     Attributes:
-        scheduler: identifies the event loop of a task, since its tasks stall together. A thread has its own.
-        booking: the booking that this waiter, or one before it, has made for it.
+        scheduler: identifies a task's event loop, because all tasks of a loop stall together. Each waiting
+            thread has a unique value.
+        booking: this waiter's booking, which an earlier waiter may have made.
         queue: its queue. None once it has left, or was removed for stalling.
     """
 
@@ -59,8 +62,8 @@ class WaitingCall:
         self.queue: CallQueue | None = None
 
     def can_use(self, booking: Booking, rules: Rules) -> bool:
-        """Whether a booking that was made under these rules is for just this demand. A larger one would
-        waste the difference, and could be later than the call needs.
+        """Return whether a booking made under ``rules`` matches this call's demand exactly. A larger booking
+        would waste the difference, and could be later than necessary.
         """
         return booking.demand == self.demand and rules.limits == self.rules.limits
 
@@ -80,12 +83,12 @@ class CallQueue:
     """The waiting calls for one limiter's key, in their order of arrival.
 
     Attributes:
-        token: names the queue in a claim.
-        since_ns: since when the queue has waited for its next grant.
+        token: identifies this queue when it holds the claim; see ``rate/wait.lua``.
+        since_ns: when the queue began to wait for its next grant.
         due_ns: when the first waiter will act again at the latest.
-        ready_ns: no waiter goes before then, as far as is known.
-        remaining: how much was left of the limits after the last grant.
-        outage_ns: since when the server has not answered, or None.
+        ready_ns: the earliest time at which a waiter can be admitted, as far as is known.
+        remaining: the limiter's remaining capacity after the last grant.
+        outage_ns: when the current server outage began, or None.
     """
 
     def __init__(self, name: Hashable) -> None:
@@ -145,7 +148,7 @@ class CallQueue:
         self.set_booked(waiter, waiter.booking is not None)
 
     def set_booked(self, waiter: WaitingCall, is_booked: bool) -> None:
-        """Note whether the server knows a waiter's demand, so that an estimate counts it once."""
+        """Record whether a waiter's demand is booked on the server, so that estimates count it only once."""
         with _lock:
             if is_booked and waiter in self._unbooked:
                 self._unbooked.remove(waiter)
@@ -256,7 +259,7 @@ class CallQueue:
 
 
 def queue_of(name: Hashable, scheduler: Hashable) -> CallQueue | None:
-    """Return the queue that a newcomer from this scheduler must not overtake, if there is one."""
+    """Return the queue that a new call must wait in, if any, after dropping stalled waiters."""
     process.check_process()
     if (queue := queues.get(name)) is not None:
         queue.drop_stalled(scheduler)

@@ -18,7 +18,7 @@ __all__ = ["Answer", "Requests", "answer_in"]
 
 
 class Answer(NamedTuple):
-    """A reply of the script. ``detail`` is the stamp of a booking, or the pause before the next request."""
+    """A reply from the script. ``detail`` is a booking's timestamp, or the delay before the next request."""
 
     word: str
     limit: int = 0
@@ -59,9 +59,9 @@ class Requests:
         return Request(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
 
     def ask(self, arguments: tuple[bytes, ...], first: Votes | None = None) -> Operation[Answer]:
-        """Send a request, unless ``first`` has its answer. It does not wait for the end of an outage.
+        """Send a request, unless ``first`` already holds its reply. Fail fast if the server is unavailable.
 
-        After a lost reply it is sent again, which can waste a booking.
+        If the reply is lost, the request is retried, which can waste a booking.
         """
         call = ScriptCall(RATE_BOOK, self.key, arguments)
         return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, fails_fast=True)))

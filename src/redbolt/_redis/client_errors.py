@@ -1,4 +1,4 @@
-"""Pickles of earlier versions name these functions by this module."""
+"""Keeps the import path that pickles from earlier versions use for these functions."""
 
 from redbolt._clients.valkey_errors import _rebuild, _speaking
 

@@ -1,4 +1,4 @@
-"""What a command is: its variants, best first, and the way to read its reply."""
+"""Defines `Command`, with its variants and its reply decoder, and loads the Lua scripts."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ __all__ = [
 ]
 
 Part: TypeAlias = bytes | int
-"""A part of a command: literal bytes, or the number of an argument. 0 is the key. A negative number: that
-argument stands for any number of further words, which `redbolt._redis.packing.pack_arguments` has joined. It
-is the last part and the last argument of its command.
+"""One word of a command: literal bytes, or the index of an argument. Argument 0 is the key. A negative index
+marks a packed argument, which holds any number of words joined by `redbolt._redis.packing.pack_arguments`. A
+packed argument must be the command's last part and last argument.
 """
 Variants: TypeAlias = tuple[tuple[Part, ...], ...]
 
 KEY = 0
 _LUA = Path(__file__).parent / "lua"
 _INCLUDE = b"-- include "
-DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly refuses such a script without it
+DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly needs this flag for undeclared keys
 
 
 def _read(path: str) -> bytes:
-    """A file of the package, which may be in a zip archive."""
+    """Read a file from the package, which may be in a zip archive."""
     loader: Any = __spec__.loader
     data: bytes = loader.get_data(path)
     return data
 
 
 class Decoder(IntEnum):
-    """How a reply becomes a vote. "Yes" is never read from a number that could be a time to live."""
+    """How a reply is converted to a vote. A number that could be a TTL never counts as "yes"."""
 
     OK = 0  # status OK: yes; nil: no
     FLAG = 1  # integer 1 or status OK: yes; 0, nil or WRONGTYPE: no
@@ -61,11 +61,12 @@ class Command:
     ``variants`` are tried in order on each node. If a node does not know or permit a variant, the next one is
     used for that node from then on. The last one works on all servers.
 
-    ``writes``: argument 1 is the token that the command writes or deletes. ``deletes``: the command deletes
-    only a matching token, so it is safe to send at any time, also to an unresponsive node. ``tries``: the
-    command acquires a free lock, or replaces another token. ``undo``: index of the delete that must follow if
-    the result of a write is unknown; its arguments are the first arguments of the write. Below 0: none.
-    ``after``: the argument with another token, whose writes must be executed before; 0: none.
+    ``writes`` means that the command writes or deletes the token in argument 1. ``deletes`` means that it
+    deletes only a matching token, so it is safe to send at any time, even to an unresponsive node. ``tries``
+    means that it acquires a free lock, or replaces another token. ``undo`` is the index of the delete command
+    to send if the outcome of a write is unknown, or negative if there is none. That command takes the leading
+    arguments of the write. ``after`` is the index of an argument with another token, whose pending writes
+    must run first, or 0 if there is none.
     """
 
     index: int
@@ -97,7 +98,7 @@ class Command:
 
     @property
     def packed_argument(self) -> int:
-        """The number of the argument that stands for any number of words; 0 if there is none."""
+        """The index of the packed argument (see `Part`), or 0 if there is none."""
         last = self.variants[0][-1]
         return -last if isinstance(last, int) and last < 0 else 0
 
@@ -107,19 +108,21 @@ def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> Variants:
 
 
 def unrepeatable(name: str, *argv: Part) -> Variants:
-    """A script that must not run twice, as one that adds to a number. It has only ``EVAL``: an error that a
-    proxy makes up after the server has executed one variant would be answered with the next one.
+    """Return only the ``EVAL`` variant, for a script that must not run twice, such as an increment. A proxy
+    may report an error after the server has run the script, and a fallback variant would then run it again.
     """
     return script(name, *argv)[1:]
 
 
 def script_of_any(name: str, *keys: Part) -> Variants:
-    """A script with any number of keys and arguments: argument 2 is how many keys, argument 3 the rest."""
+    """Return the variants of a script that takes any number of keys and arguments. Argument 2 is the key
+    count, and argument 3 packs the remaining keys and the script's arguments.
+    """
     return _variants(name, 2, KEY, *keys, -3)
 
 
 def source_of(name: str) -> bytes:
-    """The text of a script, for ``EVAL`` as a pipelined command."""
+    """Return a script's source, for use in a pipelined ``EVAL``."""
     return _code(f"{name}.lua")
 
 
@@ -129,7 +132,9 @@ def _variants(name: str, *words: Part) -> Variants:
 
 
 def _code(file: str) -> bytes:
-    """A Lua file without comments and blank lines. ``-- include now.lua`` stands for that file's code."""
+    """Load a Lua file, expand lines such as ``-- include now.lua``, and drop comment lines and blank lines.
+    End-of-line comments are kept, so editing one changes the script's SHA-1 digest.
+    """
     lines = []
     for line in _read(str(_LUA / file)).splitlines():  # importlib.resources would take 10 ms to import
         if line.startswith(_INCLUDE):
@@ -159,7 +164,7 @@ _KEYS_FROM_ARGV = b"local KEYS = {KEYS[1]}\nfor i = 2, %b do KEYS[i] = table.rem
 
 
 def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
-    """The commands that take the place of others in a cluster, by the index of those."""
+    """Return the cluster versions of the commands that need one, keyed by the original command's index."""
     found: dict[int, Command] = {}
     for command in commands:
         if variants := _variants_in_cluster(command):
@@ -171,23 +176,24 @@ def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
 
 
 def _variants_in_cluster(command: Command) -> Variants:
-    """The variants of a command for a cluster; none if they are the usual ones."""
+    """Return a command's variants for a cluster, or an empty tuple if the usual variants work."""
     _, text, *words = command.variants[-1]
     if command.tries or not isinstance(text, bytes):
         return ()
     if command.writes and not command.deletes and b"is_apart(" in text:
-        # The agent leaves a lease to the cluster's thread when a renewal gets ASK.
+        # Reply with ASK, which makes the watchdog pass the lease's renewal to the cluster thread.
         return _of_text(text.replace(b"'TRYAGAIN ", b"'ASK "), *words)
     if _PUBLISH not in text:
         return ()
     key_count = words[0]
     if command.packed_argument:
-        # A commit waits while its slot moves: the server would stop it halfway, at a key that it has deleted
-        # and writes again.
+        # A commit must wait for a slot migration to end. Otherwise the server would abort the script halfway,
+        # when it rewrites a key that it has deleted.
         text = _code("same_server.lua") + _UNLESS_MOVING + text
     elif key_count != b"1":
-        # A moving slot refuses a script unless all its declared keys exist, which a channel never does.
+        # A migrating slot rejects a script unless all its declared keys exist, and a channel is never an
+        # existing key. So declare only the first key.
         text, words[0] = _KEYS_FROM_ARGV % key_count + text, b"1"
-    # Redisson listens only to what is published in the slot of the channel (SPUBLISH, since Redis 7).
+    # In a cluster, Redisson listens only to sharded Pub/Sub (SPUBLISH, since Redis 7).
     variants = _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
     return variants[-len(command.variants) :]

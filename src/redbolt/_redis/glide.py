@@ -1,4 +1,4 @@
-"""Pickles of earlier versions name these classes by this module."""
+"""Keeps the import path that pickles from earlier versions use for these classes."""
 
 from redbolt._clients.glide import FirstPrimary, _Remap
 

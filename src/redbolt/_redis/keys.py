@@ -1,16 +1,16 @@
-"""The names of the further keys and channels of a lock."""
+"""The names of a lock's auxiliary keys and channels."""
 
 from redbolt.errors import quoted
 
 __all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key", "tagged"]
 
 RESULT = b"redbolt_result:"
-"""How the key of an idempotent function's result begins."""
+"""The key prefix for the results of idempotent functions."""
 _BRACE = ord("{")  # `in` finds a number in bytes several times as fast as it finds bytes
 
 
 def tagged(key: bytes) -> bytes:
-    """A key with a hash tag, so that names that contain it are in its cluster slot."""
+    """Wrap a key in a hash tag unless it has one, so that names derived from it share its cluster slot."""
     return key if _BRACE in key else b"{%b}" % key
 
 
@@ -26,7 +26,7 @@ def has_stray_braces(key: bytes) -> bool:
 
 
 def check_braces(key: bytes) -> None:
-    """Raise ValueError if a cluster cannot keep further keys with this one."""
+    """Raise ValueError if a cluster would put this key and its auxiliary keys in different slots."""
     if has_stray_braces(key):
         raise ValueError(
             f"in a cluster, the keys of {quoted(key)} would be in different slots, since its braces are empty"

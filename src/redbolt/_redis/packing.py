@@ -1,4 +1,4 @@
-"""Packs commands into the form in which they are sent (RESP)."""
+"""Encodes commands in the wire protocol, RESP."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from collections.abc import Sequence
 __all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "pack_with_arguments"]
 
 MAX_PACKED = 250_000
-"""Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
+"""The maximum size of packed arguments in bytes, chosen to fit into a connection's backlog."""
 _SHORT = 256
-_LENGTH_LINES = tuple(b"$%d" % length for length in range(_SHORT))  # formatting costs more than all the rest
+# Precomputed, because formatting a length costs more than the rest of the encoding.
+_LENGTH_LINES = tuple(b"$%d" % length for length in range(_SHORT))
 
 
 def pack_command(*commands: Sequence[bytes]) -> bytes:
-    """Return commands as they are sent."""
+    """Encode commands as RESP."""
     lines = []
     for words in commands:
         lines.append(b"*%d" % len(words))
@@ -27,15 +28,15 @@ def pack_command(*commands: Sequence[bytes]) -> bytes:
 
 
 def pack_with_arguments(words: Sequence[bytes], rest: bytes) -> bytes:
-    """Return one command as it is sent: some words, and the ``rest`` that `pack_arguments` has joined."""
+    """Encode one command as RESP: ``words``, followed by ``rest``, which is a result of `pack_arguments`."""
     count = len(words) + int.from_bytes(rest[:4], "little")
     return b"*%d\r\n%b%b" % (count, pack_arguments(words)[4:], rest[4:])
 
 
-# Native twin: `packed_arguments` in _core/packing.pxi.
+# Cython implementation: `packed_arguments` in _core/packing.pxi.
 def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:
-    """Return any number of arguments as the one argument that a negative `Part` stands for: how many they
-    are, in four bytes, and the arguments as they are sent. The caller appends ``more`` of them.
+    """Pack words into a single argument for a negative `Part`: a four-byte count, followed by the words in
+    RESP. The count includes ``more`` words that the caller will append.
     """
     count = (len(words) + more).to_bytes(4, "little")
     lines = []

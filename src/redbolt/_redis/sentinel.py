@@ -1,4 +1,4 @@
-"""Pickles of earlier versions name this class by this module."""
+"""Keeps the import path that pickles from earlier versions use for this class."""
 
 from redbolt._clients.sentinel import SentinelPrimary
 

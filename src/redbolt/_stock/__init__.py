@@ -1,11 +1,13 @@
 """The keys and calls of a `Stock`, for threads and tasks. Its scripts are in ``_redis/lua/stock``.
 
-No call goes through the reservations one by one, so calls stay short even if 100,000 are open or expire
-together. A reservation that is confirmed, released or cancelled leaves only its id. One that expires also
-leaves its entries in the list of reservations, although its goods are for sale at once. The next call that
-changes the article's count adds them to its key, and each such call deletes a few expired entries.
+No call iterates over the reservations, so calls stay fast even if 100,000 are open or expire together. A
+reservation that is confirmed, released or cancelled leaves only the record for its id. An expired reservation
+also leaves its entries in the set of holds, although its goods are for sale again immediately. The next call
+that changes the item's count adds those goods back to the stored count. Each such call also deletes a few
+expired entries.
 
-Some articles are never asked for again, so the sales of others with the same prefix clean up after them.
-About once a second, each process that is selling checks 100 entries. As long as it finds expired ones, each
-of its sales sends one extra request to delete some. If nothing is sold any more, the entries stay.
+Some items are never accessed again, so sales of other items with the same prefix delete their expired
+entries. About once a second, each process that is selling checks 100 entries. As long as the process finds
+expired entries, each of its sales sends one extra request to delete some. If all sales stop, the entries
+remain.
 """

@@ -42,7 +42,7 @@ class Locked(Exception):
 
 
 def counts_in(details: str, request: StockRequest) -> dict[Any, int]:
-    """The numbers of an answer, by article. Other words may follow them."""
+    """Parse the numbers in a reply into a dict keyed by item. Any words after the numbers are ignored."""
     return dict(zip(request.articles, map(int, details.split()), strict=False))
 
 
@@ -57,7 +57,7 @@ def details_of(answer: str, profile: StockProfile, request: StockRequest, order:
 def error_for(
     answer: str, profile: StockProfile, request: StockRequest, order: bytes = b"", customer: bytes = b""
 ) -> Exception:
-    """The error for an answer other than DONE. The headers of the scripts explain its words."""
+    """Build the exception for a reply other than DONE. The scripts' headers document the replies."""
     errors, name = profile.spec.errors, profile.name
     word, _, details = answer.partition(" ")
 
@@ -91,11 +91,11 @@ def error_for(
         return _bad_key(int(details), profile, request)
     if word == "BEHIND":
         message = (
-            f"the server's clock was set back: call extend() for order {quoted(order)}, and then repeat"
+            f"the server's clock was set back: call extend() for order {quoted(order)}, and then retry"
             " change()"
         )
         return errors.SetupError(message, name)
-    advice = "Check the counts before you repeat the call, even if it has an id"
+    advice = "Check the counts before you retry the call, even if it has an id"
     return unknown_outcome(
         profile.spec, name, f"may have been made in part: {details or word}", advice=advice
     )
@@ -117,7 +117,7 @@ def _too_little(
         return errors.OrderMismatch(message, name)
 
     if word == "SHORT":
-        error = errors.OutOfStock(f"out of stock: the cart lacks {goods}", name)
+        error = errors.OutOfStock(f"out of stock: short by {goods}", name)
     else:
         who = f"customer {quoted(customer)}" if customer else f"the customer of order {quoted(order)}"
         error = errors.OverLimit(f"{who} would exceed the limit by {goods}", name)

@@ -11,7 +11,7 @@ from redbolt._base.arguments import _encoded, whole
 __all__ = ["LONGEST_NAME", "MAX_QUANTITY", "Article", "Name", "Quantity", "checked_name", "checked_quantity"]
 
 Name: TypeAlias = str | int | bytes | UUID
-"""An article, the id of an order, or a customer. ``7`` and ``"7"`` are the same."""
+"""An item's name, an order id or a customer. ``7`` and ``"7"`` are the same name."""
 Article = TypeVar("Article", bound=Name)
 Quantity: TypeAlias = int | Decimal
 """A whole number. Database drivers return a ``SUM`` as a ``Decimal``."""
@@ -48,7 +48,7 @@ def checked_quantity(value: object, what: str, least: int = 1) -> int:
         given = f", not {number}" if -MAX_QUANTITY <= number < least else ""
         lowest = "-10**15" if least < 0 else least
         raise ValueError(f"{what} must be from {lowest} to 10**15{given}")
-    return int(number)  # only now, since a Decimal with a huge exponent takes long to convert
+    return int(number)  # convert after the range check: a Decimal with a huge exponent converts slowly
 
 
 def _whole_decimal(value: Decimal, what: str) -> Decimal:
