@@ -1,1 +1,1 @@
-"""Inspects and releases locks from outside, for `redbolt.admin` and the command."""
+"""Inspects and force-releases other processes' locks, for `redbolt.admin` and the command line."""

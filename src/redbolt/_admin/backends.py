@@ -1,4 +1,4 @@
-"""Chooses the module that inspects and releases locks on the servers of a URL or client."""
+"""Selects the admin module for the backend of a URL or client."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ class Admin(Protocol):
 
 
 def admin_for(server: Any) -> Admin:
-    """The module for a URL, a client or a node."""
+    """Return the admin module for a URL, client or node."""
     return redis_locks if backend_of(server).is_redis else sessions

@@ -14,15 +14,15 @@ __all__ = ["Held", "Usage", "is_count", "set_holder", "shown"]
 
 
 class Usage(TypedDict):
-    """What a rate limiter, or one of its quotas, has booked. The server does not know the limits.
+    """The current usage of a rate limiter or one of its quotas. The server does not know the limits.
 
     Attributes:
-        period: the longest period of its limits, in seconds.
-        bookings: how many calls it has granted in the last period, or booked ahead.
-        used: the sum of their weights; for a quota, of their uses.
+        period: the longest period among the limits, in seconds.
+        bookings: the number of calls granted in the last period or booked for a later time.
+        used: the total weight of those calls; for a quota, the total amount that they use.
         ahead: how many of the bookings are for a later time. Their callers are waiting.
-        booked_for: seconds until the last of those; 0.0 if there is none.
-        left: seconds until the key expires, if no call comes; None if it never does.
+        booked_for: seconds until the last future booking; 0.0 if there is none.
+        left: seconds until the key expires if there are no more calls; None if it never expires.
     """
 
     period: float
@@ -38,24 +38,25 @@ class Held:
     """One lock on one server.
 
     Attributes:
-        name: its key, with the prefix.
+        name: the lock's key, including the prefix.
         node: the address of the server.
         kind: "lock", "reentrant", "read" or "write"; None if the key is free or not a lock.
-        token: the value that marks the holder.
+        token: the value that identifies the holder.
         host, pid, caller, place, since: the holder; see `redbolt.Lock.holder`.
         holds: how many times the holder has acquired the lock without releasing it.
         others: how many other holders there are; only a read lock has several holders.
-        left: seconds until the lock ends if it is not renewed; None if it never expires.
-        waiting: how many processes are in its queue on the server; for a fair lock, how many callers.
+        left: seconds until the lock expires unless it is renewed; None if it never expires.
+        waiting: the number of processes in the server-side queue; for a fair lock, the number of callers.
         other: the type of the key, if it is not a lock.
         error: why the server gave no answer, or None.
-        guess: the key blocks a lock of this name, but has no redbolt label, so it may be data.
-        needs_force: ``redbolt unlock`` needs ``--force`` for this key: it is a guess, and does not look like
-            a random token or a Redisson lock that expires.
+        guess: whether the key may be data: it blocks a lock of this name, but has no redbolt label.
+        needs_force: whether ``redbolt unlock`` needs ``--force`` for this key. That is the case if ``guess``
+            is true and the key does not look like an expiring random token or Redisson lock.
         rests_until, next_run, last_run: for a job: when it may run again, when it is due, and when its last
             successful run began.
-        limiter: for a rate limiter: what it has booked. Its ``kind`` is None, since nobody holds it.
-        quotas: the same for each of its quotas; None if the user may not scan for them.
+        limiter: the usage, if the key is a rate limiter. ``kind`` is then None, since a limiter has no
+            holder.
+        quotas: the usage of each of the limiter's quotas; None if the user is not permitted to scan for them.
     """
 
     name: str
@@ -125,12 +126,12 @@ def _usage_text(usage: Usage) -> str:
 
 
 def is_count(held: Held) -> bool:
-    """Whether the key holds a number, as those of semaphores, latches and stocks do."""
+    """Return whether the key holds a number, like the key of a semaphore, latch or stock."""
     return held.needs_force and (held.token or "").removeprefix("-").isdecimal()
 
 
 def shown(name: bytes) -> str:
-    """A key as text."""
+    """Decode a key for display."""
     return name.decode(errors="backslashreplace")
 
 

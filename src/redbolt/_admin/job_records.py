@@ -1,4 +1,4 @@
-"""What the servers remember of a job's last run."""
+"""Reads and deletes the server-side record of a job's last run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _LAST = b":last"  # see once_release.lua
 
 
 def read_record(client: Any, name: bytes) -> bytes:
-    """The record of a job on Redis, in the form that it has on ZooKeeper; empty if there is none."""
+    """Read a job's record from Redis, and return it in the ZooKeeper format; empty if there is none."""
     key = record_key(name)
     if not (record := _get(client, key)):
         return b""
@@ -28,12 +28,12 @@ def read_record(client: Any, name: bytes) -> bytes:
 def _get(client: Any, key: bytes) -> bytes:
     try:
         return client.get(key) or b""
-    except redis.ResponseError:  # the user may not read it
+    except redis.ResponseError:  # the user is not permitted to read the key
         return b""
 
 
 def times_of(record: bytes) -> list[str | None]:
-    """The earliest time the job may run, when it is due, and when its last successful run began."""
+    """Return the earliest time the job may run, when it is due, and when its last successful run began."""
     found = _RECORD.fullmatch(record)
     free, due, began = map(int, found.groups(b"0")) if found else (0, 0, 0)
     return [

@@ -17,7 +17,7 @@ from redbolt.errors import LockError, quoted
 
 __all__ = ["address", "evict", "examine", "find", "location", "matching", "reason", "reset"]
 
-_LIMIT = 4.0  # seconds that the servers may take to answer
+_LIMIT = 4.0  # the timeout for replies, in seconds
 
 
 def _lock(target: Any, name: str | bytes) -> ThreadLock:
@@ -25,12 +25,12 @@ def _lock(target: Any, name: str | bytes) -> ThreadLock:
 
 
 def address(target: Any) -> str:
-    """The servers of a URL."""
+    """Return the server addresses in a URL."""
     return _lock(target, "any")._hosts
 
 
 def location(target: Any) -> str:
-    """The servers of a URL, and the schema or the path under which they keep locks."""
+    """Return the server addresses, and the schema or path under which locks are stored."""
     lock: Any = _lock(target, "any")
     if not is_database(target):
         return f"{lock._hosts}, path {lock._folder.rpartition('/')[0]}"
@@ -39,12 +39,15 @@ def location(target: Any) -> str:
 
 
 def reason(target: Any, error: Exception) -> str:
-    """The message of an error. These servers do not echo passwords."""
+    """Return the message of an error. These servers do not echo passwords."""
     return str(error)
 
 
 def find(target: Any, key: bytes) -> Held:
-    """Ask who holds a lock. Its token is the name of the entry, which is unique in any library."""
+    """Look up a lock's holder.
+
+    The entry's name serves as the token, because it is unique whichever library created the entry.
+    """
     lock = _lock(target, key)
     held = Held(shown(lock._server_key), lock._hosts)
     try:
@@ -69,7 +72,7 @@ def _holders(entries: list[Entry]) -> list[Entry]:
 
 
 def matching(target: Any, pattern: bytes) -> Iterator[Held]:
-    """The held locks whose names match a pattern."""
+    """Yield the held locks whose names match a pattern."""
     for name in _lock(target, "any")._session_backend.names():
         if fnmatchcase(name, pattern):
             held = find(target, name)

@@ -1,4 +1,4 @@
-"""The command ``redbolt``. Needs the extra ``cli``."""
+"""The ``redbolt`` command. Requires the ``cli`` extra."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ def main() -> None:
             raise
         sys.exit(str(missing_extra("redbolt: the command", "click")))
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # not every encoding has all names
+        # The output encoding may not be able to represent every lock name.
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        cli(prog_name="redbolt", windows_expand_args=False)  # a pattern is for locks, not for files
+        cli(prog_name="redbolt", windows_expand_args=False)  # patterns match lock names, not files
     except NotImplementedError as error:
         sys.exit(f"redbolt: {error}")

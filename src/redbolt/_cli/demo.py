@@ -1,4 +1,4 @@
-"""``redbolt demo``: what a lock is for, on servers that exist only for it."""
+"""``redbolt demo``: demonstrates on temporary servers how a lock prevents overselling."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _BUYERS, _CHAIRS = 40, 20
 
 
 def scenes() -> Iterator[dict[str, Any]]:
-    """Play each scene, and yield its outcome."""
+    """Run each scenario and yield its result."""
     with LocalNodes(5) as nodes:
         url = nodes[0].url
         lock = redbolt.Lock(url, "lock:chairs", 10)
@@ -27,7 +27,7 @@ def scenes() -> Iterator[dict[str, Any]]:
 
         def sell() -> None:
             left = int(shop.get("chairs") or 0)
-            time.sleep(0.001)  # look for the price
+            time.sleep(0.001)  # simulate a price lookup
             if left > 0:
                 shop.set("chairs", left - 1)
                 sold.append(1)

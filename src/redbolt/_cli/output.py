@@ -1,4 +1,4 @@
-"""How the subcommands write text and JSON."""
+"""Text and JSON output for the subcommands."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["say", "say_where", "show"]
 
 
 def show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str, Any]], str]) -> None:
-    """Write each row at once, as a line of JSON or of text."""
+    """Write each row as soon as it is available, as a line of JSON or text."""
     for row in rows:
         if as_json:
             click.echo(json.dumps(row))
@@ -25,9 +25,10 @@ def show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str
 
 
 def say_where(as_json: bool, nodes: Iterable[str], prefix: str | None = None, failed: bool = False) -> None:
-    """Tell a person where a negative answer comes from. ``prefix`` is None if the command adds none.
+    """Print which servers and key prefix were used, to explain a negative result.
 
-    Unless the command has ``failed``, this is only for a terminal: cron mails whatever a job writes.
+    ``prefix`` is None if the command adds no prefix. Unless the command has ``failed``, the note is printed
+    only on a terminal, because cron emails any output of a job.
     """
     if as_json or not (failed or _is_on_terminal()):
         return
@@ -41,5 +42,5 @@ def _is_on_terminal() -> bool:
 
 
 def say(text: str, err: bool = False) -> None:
-    """Write a line without control characters, which names, addresses and errors may have."""
+    """Write a line, escaping any control characters that names, addresses or errors contain."""
     click.echo("".join(char if char.isprintable() else repr(char)[1:-1] for char in text), err=err)

@@ -1,4 +1,4 @@
-"""``redbolt run``: a command that runs only while it holds a lock."""
+"""``redbolt run``: runs a command only while a lock is held."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ UNAVAILABLE: Final = 69
 """The exit code if the servers do not answer or refuse: EX_UNAVAILABLE."""
 LOST: Final = 70
 """The exit code if the lock was lost while the command ran: EX_SOFTWARE."""
-_NOT_FOUND, _NOT_EXECUTABLE = 127, 126  # as shells have them
+_NOT_FOUND, _NOT_EXECUTABLE = 127, 126  # the exit codes that shells use
 _ENDING = [one for one in signal.Signals if one.name in ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")]
 _FORWARDED = _ENDING + [one for one in signal.Signals if one.name in ("SIGUSR1", "SIGUSR2")]
 _KILL_AFTER: Final = 2.0  # seconds between TERM and KILL if the lock has another holder already
 
 
 def report(text: str) -> None:
-    """Write a message to standard error, if somebody reads it."""
+    """Write a message to standard error. Do nothing if it is closed."""
     if sys.stderr is not None:
         with suppress(OSError):
             os.write(sys.stderr.fileno(), f"redbolt: {text}\n".encode(errors="backslashreplace"))
@@ -49,7 +49,7 @@ def _dying_by_sigint() -> Iterator[None]:
     except KeyboardInterrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
-        sys.exit(128 + signal.SIGINT)  # process 1 survives it
+        sys.exit(128 + signal.SIGINT)  # PID 1 is not killed by the signal
 
 
 @_dying_by_sigint()
@@ -71,13 +71,13 @@ def run(
         lock: the lock; its lease is renewed.
         command: the command and its arguments.
         ttl: the length of a lease in seconds.
-        max_hold: seconds after which the command is ended.
+        max_hold: seconds after which the command is terminated.
         skipped: the exit code if the lock was not acquired.
         succeeded: called before the release if the command has returned 0.
-        refused: called after the report that the lock is taken.
+        refused: called after reporting that somebody else holds the lock.
 
     Returns:
-        The exit code: that of the command, or one of this module.
+        The command's exit code, or one of the exit codes defined in this module.
     """
     require_posix("`redbolt run`", "start the command from a function under @redbolt.locked")
     for number in _caught(signal.SIGTERM, signal.SIGHUP):
@@ -97,9 +97,9 @@ def run(
         report(str(error))
         return UNAVAILABLE
     finally:
-        for number in _FORWARDED:  # nothing is left to interrupt but the release
+        for number in _FORWARDED:  # only the release remains, and it must not be interrupted
             signal.signal(number, signal.SIG_IGN)
-        # A signal may have come between the acquire and the assignment.
+        # Check `held` too: a signal may have arrived between the acquire and the assignment.
         if (acquired or lock.held) and not _was_held(lock, code == LOST):
             code = LOST
     return code
@@ -130,7 +130,10 @@ def _was_held(lock: Any, is_known_lost: bool) -> bool:
 
 
 def _caught(*numbers: signal.Signals) -> list[signal.Signals]:
-    """The signals that are not ignored. Ignored ones stay ignored in the command, as nohup requires."""
+    """Return the signals that are not ignored.
+
+    Ignored ones stay ignored in the command, as nohup requires.
+    """
     return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
 
 
@@ -146,9 +149,9 @@ def _holder(lock: Any) -> str:
 
 
 def _environment(lock: Any, fence: int | None) -> dict[str, str]:
-    """The environment of this process, with the name of the lock and its fence."""
+    """Return this process's environment, plus the lock's name and fencing token."""
     environment = dict(os.environ)
-    environment.pop("REDBOLT_FENCE", None)  # of another lock, around this one
+    environment.pop("REDBOLT_FENCE", None)  # an inherited value belongs to an outer lock
     name = lock.name if isinstance(lock.name, str) else os.fsdecode(lock.name)
     environment["REDBOLT_LOCK"] = name
     if fence is not None:
@@ -157,18 +160,20 @@ def _environment(lock: Any, fence: int | None) -> dict[str, str]:
 
 
 class _Command:
-    """A command and its descendants, which get the signals of this process.
+    """A command and its descendants. Signals sent to this process are forwarded to them.
 
-    For them, `redbolt run` does what a shell does for its jobs: it passes the terminal on, and stops and
-    continues them.
+    `redbolt run` provides job control as a shell does: it hands over the terminal, and suspends and resumes
+    the processes.
     """
 
     def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
         self._command, self._environment = command, environment
-        self._events: SimpleQueue[int] = SimpleQueue()  # 0 when the command has ended, or a signal to stop
+        # Receives 0 when the command has exited, or the number of a stop signal.
+        self._events: SimpleQueue[int] = SimpleQueue()
         self._early: list[int] = []  # signals that came before the command had started
         self._has_started = False
-        self._is_ending = False  # by a signal: the lock is then held until all descendants are gone
+        # Set by a terminating signal. The lock is then held until all descendants have exited.
+        self._is_ending = False
         self._code: int | None = None
         self._terminal = Terminal()
         self._job = os.getpgrp()
@@ -178,10 +183,12 @@ class _Command:
             signal.signal(number, self._forward)
         if _caught(signal.SIGTSTP):
             signal.signal(signal.SIGTSTP, self._note)
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # without it there are no exit codes
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard exit codes
         self._tree = ProcessTree(self._command, self._environment, not self._terminal.is_shared)
         self._has_started = True
-        for number in (signal.SIGTTOU, signal.SIGTTIN):  # see `Terminal`; and a pager may need the terminal
+        # Ignore SIGTTOU for the reason given in `Terminal`, and SIGTTIN because a pager in this process group
+        # may try to read from the terminal.
+        for number in (signal.SIGTTOU, signal.SIGTTIN):
             signal.signal(number, signal.SIG_IGN)
         for early in self._early:
             self._tree.send(early)
@@ -194,12 +201,17 @@ class _Command:
             self._kill()
         self._tree.close()
         if self._take_terminal():
-            os.killpg(self._job, signal.SIGCONT)  # a pager that could not read from it meanwhile
+            # Resume a pager that was stopped when it tried to read from the terminal.
+            os.killpg(self._job, signal.SIGCONT)
             if self._is_interrupted:
-                os.killpg(self._job, signal.SIGINT)  # a script or pipeline, which did not get it
+                # Forward Ctrl-C to the calling script or pipeline, which did not receive it.
+                os.killpg(self._job, signal.SIGINT)
 
     def _give_terminal(self) -> bool:
-        """Let the command use the terminal, if this process may. Returns whether it can use it now."""
+        """Give the terminal to the command, if this process owns it.
+
+        Return whether the command owns the terminal now.
+        """
         if self._terminal.group == self._job:
             self._terminal.give(self._tree.group)
         return self._terminal.group == self._tree.group
@@ -229,29 +241,32 @@ class _Command:
         self._events.put(0)
 
     def _stopped(self, number: int) -> None:
-        """Act on a command that has stopped: it needs the terminal, or somebody has pressed Ctrl-Z."""
+        """Handle a stopped command: either it needs the terminal, or the user pressed Ctrl-Z."""
         needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU)
         if needs_terminal and self._give_terminal():
             self._tree.send(signal.SIGCONT)
         elif number != signal.SIGSTOP:
-            time.sleep(0.1)  # without a shell nothing stops, and the command may try again at once
-            os.killpg(self._job, number)  # as the terminal does
-            if needs_terminal:  # in the background; `_note` gets SIGTSTP only
+            # Avoid a busy loop: without a shell the job is not stopped, and the command may retry
+            # immediately.
+            time.sleep(0.1)
+            os.killpg(self._job, number)  # stop the whole job, as the terminal would
+            if needs_terminal:  # the job is in the background, and `_note` handles only SIGTSTP
                 self._events.put(number)
 
     def _note(self, number: int, frame: FrameType | None) -> None:
         self._events.put(number)
 
     def _suspend(self, lock: Any) -> None:
-        """Stop the command together with this process, which does not renew the lease meanwhile."""
+        """Suspend the command and this process. The lease is not renewed while they are suspended."""
         self._tree.send(signal.SIGSTOP)
         had_terminal = self._take_terminal()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGTSTP)  # until the shell continues it
+        signal.raise_signal(signal.SIGTSTP)  # blocks until the shell resumes this process
         signal.signal(signal.SIGTSTP, self._note)
-        with suppress(LockError, TypeError):  # TypeError: a session renews itself
+        # Locks on ZooKeeper and SQL renew themselves, and raise TypeError here.
+        with suppress(LockError, TypeError):
             lock.reacquire()
-        if lock.held:  # otherwise it is ended without another step
+        if lock.held:  # if the lock was lost, the command is killed without being resumed
             if had_terminal:
                 self._give_terminal()
             self._tree.send(signal.SIGCONT)
@@ -267,12 +282,14 @@ class _Command:
         self._is_ending = True
         self._tree.kill()
         self._waiter.join()
-        for _ in self._tree.events():  # until the guard has done it
+        for _ in self._tree.events():  # wait until the guard has killed all processes
             pass
 
     def watch(self, lock: Any, ttl: float, max_hold: float) -> int:
-        """Wait until the command has ended, and return its exit code. If the lock is lost or ``max_hold`` is
-        over, end it while the lease is still valid, and return `LOST`.
+        """Wait for the command to exit, and return its exit code.
+
+        If the lock is lost or ``max_hold`` has elapsed, terminate the command while the lease is still valid,
+        and return `LOST`.
         """
         lost = lock.lost
         deadline = time.monotonic() + max_hold
@@ -286,7 +303,7 @@ class _Command:
                 continue
             reason = lost.reason or ("--max-hold has elapsed" if over else "no server confirms it any more")
             text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
-            # In a thread, because it blocks forever if nobody reads it.
+            # Report from a thread, because the write can block forever if nobody reads standard error.
             reporting = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
             reporting.start()
             grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
@@ -303,5 +320,5 @@ class _Command:
 
     @property
     def _is_interrupted(self) -> bool:
-        """Whether Ctrl-C has ended the command."""
+        """Whether the command was killed by Ctrl-C."""
         return self._code == -signal.SIGINT and self._terminal.group > 0

@@ -1,4 +1,4 @@
-"""The terminal of `redbolt run`, which one process group can use at a time."""
+"""The controlling terminal of `redbolt run`. Only the foreground process group can use it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ __all__ = ["Terminal"]
 class Terminal:
     """The terminal that controls this process, if there is one.
 
-    A process that hands it over must ignore SIGTTOU, or is stopped when it takes it back.
+    A process that hands over the terminal must ignore SIGTTOU. Otherwise it is stopped when it takes the
+    terminal back.
     """
 
     def __init__(self) -> None:
@@ -23,15 +24,15 @@ class Terminal:
 
     @property
     def group(self) -> int:
-        """The process group that may use it; 0 if there is no terminal."""
+        """The foreground process group, or 0 if there is no terminal."""
         try:
             return os.tcgetpgrp(self._file)
         except OSError:
             return 0
 
     def give(self, group: int) -> None:
-        """Let a process group use it."""
-        with suppress(OSError):  # it was closed
+        """Move a process group to the foreground."""
+        with suppress(OSError):  # the terminal may have been closed
             os.tcsetpgrp(self._file, group)
 
     @property

@@ -1,4 +1,4 @@
-"""One short use of each type beside the plain locks, for ``redbolt doctor``."""
+"""Smoke tests that ``redbolt doctor`` runs for the types other than the plain locks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _commit(url: str, name: str) -> None:
 
 
 def _reserve(url: str, name: str) -> None:
-    with suppress(redbolt.OutOfStock):  # so it leaves only a receipt, which expires
+    with suppress(redbolt.OutOfStock):  # the reservation fails, so it leaves only a receipt, which expires
         redbolt.Stock(url, f"{{{name}}}:", keep=60).reserve({"article": 1}, id="order", ttl=1)
 
 
@@ -57,7 +57,10 @@ _TRIALS: Final[dict[str, Callable[[str, str], object]]] = {
 
 
 def unfit_types(url: str, name: str, client: Any) -> list[str]:
-    """A sentence for each type that does not work with this name. ``client`` removes what they leave."""
+    """Test each type under ``name``, and return a message for each failure.
+
+    ``client`` is used to delete the keys that the tests leave behind.
+    """
     record = record_key(name.encode())
     found = []
     for what, trial in _TRIALS.items():

@@ -1,4 +1,4 @@
-"""What ``redbolt watch`` counts as a change."""
+"""Change detection for ``redbolt watch``."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from redbolt._admin.held import Held
 
 __all__ = ["Sample", "take_sample"]
 
-_TOLERANCE: Final = 0.05  # seconds by which rounding and clock drift may seem to move the end of a lease
+_TOLERANCE: Final = 0.05  # rounding and clock drift may appear to move a lease's expiry by this many seconds
 
 
 class Sample(NamedTuple):
-    """The state of a lock, and the monotonic times between which the server has reported it."""
+    """The state of a lock, with the monotonic times of the request and the reply."""
 
     held: Held
     asked_at: float
@@ -22,14 +22,14 @@ class Sample(NamedTuple):
 
     @property
     def state(self) -> tuple[object, ...]:
-        """All that does not change by the mere passing of time."""
+        """The fields that do not change merely because time passes."""
         held = self.held
         booked = held.limiter and (held.limiter["used"], held.limiter["ahead"])
         holders = held.token, held.kind, held.holds, held.others
         return holders, held.waiting, held.other, held.error, held.next_run, booked
 
     def is_renewal_of(self, earlier: Sample) -> bool:
-        """Whether the lease of the same holder now ends later, however slow the two answers were."""
+        """Return whether the same holder's lease now expires later, allowing for both samples' latency."""
         if self.held.token != earlier.held.token or self.held.left is None or earlier.held.left is None:
             return False
         return self.asked_at + self.held.left > earlier.answered_at + earlier.held.left + _TOLERANCE

@@ -1,1 +1,1 @@
-"""Locks on servers other than Redis, for threads and tasks. `SessionBackend` is all that they need of one."""
+"""Locks on servers other than Redis, for threads and tasks. Each backend implements `SessionBackend`."""

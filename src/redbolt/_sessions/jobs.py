@@ -15,13 +15,16 @@ from redbolt.retry import jitter
 
 __all__ = ["OnceLock"]
 
-_CLEANUP_NS: Final = 2_000_000_000  # after an outage, unanswered attempts may still be in the way
-_PAUSE: Final = 0.5  # seconds at most between two tries of a call that waits
+# Extra wait after an outage, since unanswered attempts may still block the lock.
+_CLEANUP_NS: Final = 2_000_000_000
+_PAUSE: Final = 0.5  # the maximum polling interval of a waiting call, in seconds
 
 
 class OnceLock(SessionLock):
-    """The lock of one run. A record says when the job may run again, when it is due and when its last
-    successful run began, by the rules of ``once_release.lua`` and the servers' clock.
+    """The lock for one run of a job.
+
+    The job's record stores when it may run again, when it is due, and when its last successful run began.
+    These times follow the rules of ``once_release.lua`` and use the servers' clock.
     """
 
     _schedule: ClassVar[Schedule]
@@ -37,9 +40,10 @@ class OnceLock(SessionLock):
         waited_ns = 0
         yield from self._take_despite_outage(label, deadline_ns, pending)
 
-        # It polls, since ZooKeeper dates a run by the time at which its caller has joined the queue.
+        # Poll instead of queueing, since on ZooKeeper a run's timestamp is the time at which its caller
+        # joined the queue.
         while pending.granted is None and not pending.cancelled and (left_ns := until_ns - now_ns()) > 0:
-            pending.wake.clear()  # the latest try may have left it set
+            pending.wake.clear()  # the previous attempt may have left the event set
             yield min((0.2 + jitter(0.8)) * _PAUSE, left_ns / 1e9)
             waited_ns = now_ns() - called_ns
             yield from self._take_despite_outage(label, now_ns(), pending)
@@ -63,7 +67,7 @@ class OnceLock(SessionLock):
             grant.withdraw()
 
     def _take_despite_outage(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
-        """Ask until the servers answer, for ``timeout`` at most."""
+        """Retry the acquire until the servers answer, for at most ``timeout``."""
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
             try:

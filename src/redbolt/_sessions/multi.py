@@ -56,7 +56,7 @@ class MultiBase(MultiLockBase[L]):
         return self
 
     def _refusal_calls(self) -> Calls:
-        """Ask who holds the lock that stayed taken; see `_not_acquired` for the result."""
+        """Look up the holder of the lock that could not be acquired; see `_not_acquired` for the result."""
         lock = refused_among(self.locks)
         if lock is None:
             return None

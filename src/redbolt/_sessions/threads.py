@@ -1,4 +1,4 @@
-"""The methods of the locks for threads."""
+"""The synchronous lock methods."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Lost(Loss):
 
     @property
     def reason(self) -> str:
-        """Why it was lost; empty if it was not."""
+        """Why the lock was lost; empty if it was not."""
         return "" if self._grant is None else self._grant.reason
 
     def wait(self, timeout: Seconds | None = None) -> bool:
@@ -46,7 +46,7 @@ class Lost(Loss):
         return None if grant is None or grant.ended else grant.valid_until_ns()
 
     def _pauses(self, timeout: Seconds | None) -> Iterator[float]:
-        """`_wake_times` as seconds to sleep. They are short, because the end of a session wakes nobody."""
+        """Convert `_wake_times` to sleep durations. They are short, since a session's expiry wakes nobody."""
         for end_ns in self._wake_times(None if timeout is None else seconds(timeout, "timeout", zero=True)):
             yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))
 
@@ -102,8 +102,9 @@ class ThreadLock(SessionLock, _WithBlocks):
 
         Raises:
             LockError: the caller holds the lock already.
-            NodesUnavailable: the servers did not answer in the waiting time, or for ``timeout``.
-            SetupError: the servers refuse it.
+            NodesUnavailable: the servers did not answer within the blocking timeout or, if there is none, for
+                ``timeout`` seconds.
+            SetupError: the servers rejected the request.
         """
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
@@ -112,7 +113,7 @@ class ThreadLock(SessionLock, _WithBlocks):
 
         Raises:
             LockNotOwned: the caller does not hold the lock.
-            LockLost: it was lost before.
+            LockLost: the lock was lost before the release.
             ReleaseUnconfirmed: the servers did not answer. The lock is released as soon as they do.
         """
         make_calls(self._release_calls())
@@ -121,7 +122,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         """Ask the servers whether an attempt to acquire the lock would fail.
 
         Raises:
-            NodesUnavailable: they did not answer.
+            NodesUnavailable: the servers did not answer.
         """
         return not self._session_backend.free()
 
@@ -129,7 +130,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         """Ask the servers whether the caller still holds the lock.
 
         Raises:
-            NodesUnavailable: they did not answer.
+            NodesUnavailable: the servers did not answer.
         """
         return self._is_owned(self._last_grant())
 
@@ -137,13 +138,13 @@ class ThreadLock(SessionLock, _WithBlocks):
         """Ask the servers who holds the lock; None if it is free.
 
         Raises:
-            NodesUnavailable: they did not answer.
+            NodesUnavailable: the servers did not answer.
         """
         return self._find_holder()
 
 
 class ThreadMultiLock(MultiBase[L], _WithBlocks):
-    """Several locks of a thread."""
+    """Several locks that a thread acquires together."""
 
     __slots__ = ()
 
@@ -152,7 +153,7 @@ class ThreadMultiLock(MultiBase[L], _WithBlocks):
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
-        """Release all locks. Raises the first error when all have been tried."""
+        """Release all locks. If a release fails, try the remaining locks and then raise the first error."""
         make_calls(self._release_calls())
 
     def locked(self) -> bool:

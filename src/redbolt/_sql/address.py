@@ -1,4 +1,4 @@
-"""Where a database is and how to log in, from a URL, a connection of Django or an engine of SQLAlchemy."""
+"""Reads a database's address and credentials from a URL, a Django connection or an SQLAlchemy engine."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ from redbolt._sql.logins import ENCODE, Logins
 __all__ = ["Address", "occupies_pooled_connection", "read_address"]
 
 _FORMS: Final = "postgresql://user:password@host/database or mysql://user:password@host/database"
-# An @ that follows a character which ends the login, unless it is in the value of an option.
+# Matches an unencoded special character in the credentials: an @ after a character that should have ended
+# them. An @ in an option's value does not count.
 _UNENCODED: Final = re.compile(
     r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@|[^?]*\?(.*&)?[^=&]*@|[^/?]*#.*@)"
 )
 
 
 class Address(NamedTuple):
-    """A database.
+    """The address and connection settings of a database.
 
     Attributes:
         kind: "postgresql" or "mysql".
-        settings: the arguments of the driver.
-        shown: for messages; it has no password.
-        table: differs for addresses that may lead to different tables.
-        key: equal for addresses that may share connections.
+        settings: the driver's connection arguments.
+        shown: the address for messages, without the password.
+        table: identifies the lock table. It differs between addresses that may use different tables.
+        key: identifies the connection settings. Addresses with equal keys may share connections.
         borrow: lets the application open a connection, so that its hooks run; None to use the settings.
-        schema: where the table is; None for the default of the session.
-        follow: returns the address that a connection of Django has now; None if it cannot change.
+        schema: the schema of the lock table; None for the session's default.
+        follow: returns the current address of a Django connection; None if the address cannot change.
     """
 
     kind: str
@@ -60,26 +61,26 @@ class Address(NamedTuple):
 
     @property
     def dialect(self) -> Logins:
-        """The module of its kind."""
+        """The dialect module for this kind of database."""
         return _dialect(self.kind)
 
     def connect(self) -> Connection:
-        """Open a connection that belongs to no pool. Blocks."""
+        """Open an unpooled connection. This call blocks."""
         return self.dialect.Connection(self.settings, self.borrow)
 
 
 @lru_cache
 def _dialect(kind: str) -> Logins:
-    return import_module(f"redbolt._sql.{kind}")  # each needs its own extra
+    return import_module(f"redbolt._sql.{kind}")  # imported lazily: each dialect needs its own extra
 
 
 def read_address(given: Any, schema: str | None = None) -> Address:
-    """Read the settings. Nothing is sent, and the message of an error shows no password."""
+    """Read the connection settings, without contacting the server. Errors never include the password."""
     if isinstance(given, str):
         return _of_url(given, schema)
     if not is_database(given):
         raise TypeError(
-            "the database must be a URL, a connection of Django or an engine of SQLAlchemy, not"
+            "the database must be a URL, a Django connection or an SQLAlchemy engine, not"
             f" {type(given).__name__}"
         )
 
@@ -95,12 +96,12 @@ def _kind_of(vendor: str) -> str:
 
 
 def _names(kind: str, settings: Mapping[str, Any], schema: str | None) -> tuple[str, str]:
-    """`Address.shown` and `Address.table`."""
+    """Return the values for `Address.shown` and `Address.table`."""
     parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
     place = ":".join(filter(None, parts))
     shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
 
-    # On PostgreSQL, these choose the schema.
+    # On PostgreSQL, these settings determine the default schema.
     more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]
     return shown, f"{shown} {more}" if schema is None else f"{shown} {more} {schema!r}"
 
@@ -111,12 +112,12 @@ def _names(kind: str, settings: Mapping[str, Any], schema: str | None) -> tuple[
 @lru_cache(64)
 def _of_url(url: str, schema: str | None) -> Address:
     if not is_database(url):
-        raise ValueError(f"the URL of a database has the form {_FORMS}")
+        raise ValueError(f"a database URL must have the form {_FORMS}")
     url = url.strip()
     if _UNENCODED.match(url):
         raise ValueError(ENCODE)
     if re.search("[\0\ud800-\udfff]", url):
-        raise ValueError("the URL of a database must be text in UTF-8, without NUL")
+        raise ValueError("a database URL must be valid UTF-8, without NUL characters")
 
     url, named_schema = _split_schema(url)
     if schema is None:
@@ -129,7 +130,7 @@ def _of_url(url: str, schema: str | None) -> Address:
 
 
 def _split_schema(url: str) -> tuple[str, str | None]:
-    """A URL without ``schema=``, which no driver knows, and the value of that."""
+    """Remove ``schema=``, which no driver accepts, from a URL. Return the remaining URL and the schema."""
     start, _, query = url.partition("?")
     options = query.split("&")
     schemas = [unquote(option.partition("=")[2]) for option in options if option.startswith("schema=")]
@@ -150,7 +151,7 @@ def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
         settings.setdefault("port", 3306)
 
     shown, table = _names(kind, settings, schema)
-    if not engine.url.database:  # only a creator or a hook of the engine knows it
+    if not engine.url.database:  # only the engine's creator or a hook knows the database name
         table = f"engine {id(engine.dialect)} {schema!r}"
 
     key = (engine.dialect, schema)  # the engines that execution_options() returns have the same dialect
@@ -159,7 +160,7 @@ def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
 
 @dataclass(frozen=True)
 class _EngineLogin:
-    """The `Borrow` of an engine."""
+    """A `Borrow` that opens connections through an SQLAlchemy engine."""
 
     kind: str
     engine: AlchemyEngine
@@ -169,7 +170,7 @@ class _EngineLogin:
         return _borrow(self.kind, self.schema, partial(engine_login.connect, self.engine))
 
     def pickled(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
-        """What `pickle` stores: the URL, since an engine cannot be pickled."""
+        """Return the ``__reduce__`` value. It stores the URL, since an engine cannot be pickled."""
         if not engine_login.is_told_by_url(self.engine):
             raise TypeError(
                 "cannot pickle a lock on an engine with hooks, or with connect_args that choose TLS or the"
@@ -190,7 +191,7 @@ def _borrow(kind: str, schema: str | None, connect: Callable[[Logins], object]) 
 
 
 class _Follower:
-    """Returns the address of a connection of Django, whose test runner changes the settings in place."""
+    """Returns a Django connection's current address. Django's test runner changes the settings in place."""
 
     def __init__(self, given: DjangoConnection, schema: str | None) -> None:
         self._wrapper, self._origin = django_login.unwrap(given)
@@ -205,7 +206,10 @@ class _Follower:
         return address
 
     def first_address(self) -> Address:
-        """The address for a new lock. The follower's own ones do not refer to it, which would be a cycle."""
+        """Return the address for a new lock.
+
+        The follower's cached addresses leave ``follow`` unset, to avoid a reference cycle.
+        """
         return self._latest[1]._replace(follow=self)
 
     def _read(self) -> tuple[django_login.Login, Address]:
@@ -217,7 +221,7 @@ class _Follower:
         return login, Address(kind, login.params, *_names(kind, login.params, schema), key, borrow, schema)
 
     def pickled(self) -> tuple[Callable[..., Address], tuple[object, ...]]:
-        """What `pickle` stores: the alias, and the settings for a process that lacks it."""
+        """Return the ``__reduce__`` value: the alias, plus the settings for a process without that alias."""
         address = self()
         settings = address.dialect.read_settings(address.settings)
         key = f"{address.kind} {settings} {address.schema!r}"
@@ -225,7 +229,7 @@ class _Follower:
 
 
 def occupies_pooled_connection(address: Address) -> bool:
-    """Whether the caller is in a transaction of Django behind a pooler, whose pool the locks use as well."""
+    """Return whether the caller is in a Django transaction behind a pooler that the locks also use."""
     follower = address.follow
     return isinstance(follower, _Follower) and django_login.is_in_pooled_transaction(follower._wrapper.alias)
 

@@ -1,4 +1,4 @@
-"""The arguments of the locks on a database."""
+"""The base class of the SQL locks, which handles their arguments."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ _LEASE: Final = 30.0  # seconds
 
 
 class SqlBase(SessionLock):
-    """A lock on PostgreSQL or MySQL. Its fence is the server's time in microseconds, or the last one + 1."""
+    """A lock on PostgreSQL or MySQL.
+
+    Its fencing token is the server's time in microseconds, or the previous token + 1 if that is higher.
+    """
 
     _own_options = "schema, "
     _can_verify = True
@@ -97,7 +100,7 @@ class SqlBase(SessionLock):
     ) -> Callable[[bytes, PendingAcquire], None] | None:
         pins = pins_by_owner.get(caller.owner)
         pin = pins.get(self._lock_identity) if pins else None
-        if pin is None or isinstance(self, OnceLock):  # a job must look at its record first
+        if pin is None or isinstance(self, OnceLock):  # a job must check the record of its last run first
             return None
 
         row = self._session_backend

@@ -1,4 +1,4 @@
-"""Connections that a backend of Django opens for us, with its role, its signals and its current password."""
+"""Opens connections through a Django backend, so that its role, signals and current password apply."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _CREDENTIALS: Final = ("user", *_SECRETS)
 
 
 class Login:
-    """The database that a wrapper leads to at one time. Its credentials are read for each connection.
+    """A snapshot of a Django wrapper's database settings. Credentials are reread for each connection.
 
     Attributes:
-        params: the arguments for the driver at that time.
-        key: what decides whether connections can be shared. It has no password, which may expire.
+        params: the driver's arguments at the time of the snapshot.
+        key: equal for snapshots that can share connections. It excludes the password, which may expire.
     """
 
     def __init__(self, wrapper: DjangoConnection) -> None:
@@ -40,10 +40,11 @@ class Login:
         return self._wrapper.settings_dict != self._settings
 
     def connect(self, dialect: Logins) -> object:
-        """Open a connection of our driver, by a wrapper of its own."""
+        """Open a psycopg or PyMySQL connection through a new, private wrapper."""
         settings: Mapping[str, Any] = self._wrapper.settings_dict
         params = self._wrapper.get_connection_params()
-        if _place(params) != _place(self.params):  # Django has moved on, but our leases are here
+        # Django now uses another database, but our leases are still in the original one.
+        if _place(params) != _place(self.params):
             settings = self._settings
             is_same_server = _place(params, _SERVER) == _place(self.params, _SERVER)
             credentials = {name: params[name] for name in _CREDENTIALS if is_same_server and name in params}
@@ -54,7 +55,8 @@ class Login:
             {**settings, "OPTIONS": options, "AUTOCOMMIT": True}, self._wrapper.alias
         )
         own.get_connection_params = params.copy
-        own.isolation_level = getattr(self._wrapper, "isolation_level", None)  # set along with the params
+        # Normally set by get_connection_params(), which is replaced above.
+        own.isolation_level = getattr(self._wrapper, "isolation_level", None)
 
         try:
             with _standing_in(own):
@@ -67,7 +69,7 @@ class Login:
 
 
 def _without_pool(backend: type[DjangoConnection]) -> type[DjangoConnection]:
-    """The backend of Django from which a pooling one derives; any other as it is."""
+    """Return the built-in Django backend that a pooling backend extends, or any other backend unchanged."""
     if not any("pool" in kind.__module__ and "get_new_connection" in vars(kind) for kind in backend.__mro__):
         return backend
     return next(kind for kind in backend.__mro__ if kind.__module__.startswith("django."))
@@ -78,26 +80,29 @@ def _place(params: Mapping[str, Any], names: tuple[str, ...] = _PLACE) -> list[o
 
 
 def unwrap(given: DjangoConnection) -> tuple[DjangoConnection, int]:
-    """The wrapper behind a proxy, and a number for its settings that is the same in all threads."""
+    """Return the wrapper behind a proxy, and an id for its settings that is the same in all threads."""
     wrapper = given.ops.connection
     settings = wrapper.settings_dict if wrapper is given else _connections().settings[wrapper.alias]
     return wrapper, id(settings)
 
 
 def configured(alias: str) -> DjangoConnection | None:
-    """The wrapper for an alias, if this process has set up Django with it."""
+    """Return the wrapper for a database alias, or None if this process has not configured that alias."""
     return _connections()[alias] if _is_configured(alias) else None
 
 
 def is_in_pooled_transaction(alias: str) -> bool:
-    """Whether this thread has an open transaction behind PgBouncer, which makes up a random process id."""
+    """Return whether this thread has an open transaction behind PgBouncer.
+
+    PgBouncer is recognised by the random backend pid that it reports.
+    """
     wrapper = configured(alias)
     if not getattr(wrapper, "in_atomic_block", False):
         return False
     info = getattr(wrapper.connection, "info", None) if wrapper else None
     try:
         return not 0 < getattr(info, "backend_pid", 1) <= _HIGHEST_PID
-    except Exception:  # the driver's error for a connection that is closed
+    except Exception:  # the driver raises an error if the connection is closed
         return False
 
 
@@ -114,9 +119,10 @@ def _connections() -> DjangoConnections:
 
 @contextmanager
 def _standing_in(own: DjangoConnection) -> Iterator[None]:
-    """Put a wrapper in the place of its alias, for this thread.
+    """Temporarily register a wrapper under its alias in ``django.db.connections``, for this thread.
 
-    Receivers of ``connection_created`` may look it up there, and would open a connection that nobody closes.
+    Receivers of ``connection_created`` may look up the alias, and would otherwise open a connection that
+    nobody closes.
     """
     if not _is_configured(own.alias):
         yield

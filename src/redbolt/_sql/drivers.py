@@ -1,7 +1,7 @@
-"""What is used of the objects of drivers and SQLAlchemy to verify a lock. None is imported here.
+"""Protocols for the driver and SQLAlchemy objects that ``verify()`` uses. No driver is imported here.
 
-They are recognized by ``hasattr``, since ``isinstance`` does not look through a proxy such as Django's. A
-method whose result is typed ``object`` may return an awaitable.
+The objects are recognized with ``hasattr``, since ``isinstance`` does not see through a proxy such as
+Django's. A method whose result is typed ``object`` may return an awaitable.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = [
 
 
 class Cursor(Protocol):
-    """A cursor of the Python Database API, or its counterpart for asyncio."""
+    """A DB-API cursor, or its asyncio counterpart."""
 
     def execute(self, statement: str, /) -> object: ...
 
@@ -34,14 +34,14 @@ class Cursor(Protocol):
 
 
 class DbApiConnection(Protocol):
-    """A connection of the Python Database API, or its counterpart for asyncio."""
+    """A DB-API connection, or its asyncio counterpart."""
 
     def cursor(self) -> object:
-        """A `Cursor`."""
+        """Return a `Cursor`."""
 
 
 class AsyncpgConnection(Protocol):
-    """A connection of asyncpg, which has an API of its own."""
+    """An asyncpg connection, which does not follow the DB-API."""
 
     def fetchrow(self, statement: str, /) -> object: ...
 
@@ -55,7 +55,7 @@ def is_asyncpg(given: object) -> TypeGuard[AsyncpgConnection]:
 
 
 def is_pool(given: object) -> bool:
-    """Whether it lends connections. Some pools also have the methods of one."""
+    """Return whether the object is a connection pool. Some pools also have a connection's methods."""
     return hasattr(given, "acquire") and hasattr(given, "release")
 
 
@@ -64,7 +64,7 @@ _CLOSED: Final = 4
 
 
 def is_in_transaction(driver: object) -> bool | None:
-    """Whether a driver's connection is in a transaction after a statement; None if it does not tell."""
+    """Return whether a driver connection is in a transaction after a statement, or None if unknown."""
     if hasattr(driver, "is_in_transaction"):  # asyncpg
         return bool(driver.is_in_transaction())
     if hasattr(driver, "get_autocommit"):  # MySQL; the lowest bit is set by BEGIN
@@ -94,10 +94,10 @@ class AlchemyResult(Protocol):
 
 
 class AlchemySession(Protocol):
-    """A session or a connection, for threads or for asyncio."""
+    """An SQLAlchemy session or connection, synchronous or asynchronous."""
 
     def execute(self, statement: object, /) -> object:
-        """An `AlchemyResult`."""
+        """Return an `AlchemyResult`."""
 
 
 def is_alchemy_session(given: object) -> TypeGuard[AlchemySession]:

@@ -1,4 +1,4 @@
-"""Connections that an engine of SQLAlchemy opens for us, with its arguments and its hooks."""
+"""Opens connections through an SQLAlchemy engine, so that its arguments and hooks apply."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redbolt.errors import SetupError
 
 __all__ = ["can_log_in", "connect", "is_told_by_url", "settings_in"]
 
-_PATIENCE: Final = 10  # seconds for an engine for asyncio
+_PATIENCE: Final = 10  # the connect timeout for an asyncio engine, in seconds
 _CHOOSE_TABLE: Final = frozenset(
     [
         "host",
@@ -36,7 +36,7 @@ _CHOOSE_TABLE: Final = frozenset(
 
 
 def settings_in(url: AlchemyUrl) -> Settings:
-    """What the URL of an engine says. That names the database, but is not enough to log in."""
+    """Return the settings in an engine's URL. They identify the database, but are not enough to connect."""
     parts = {"host": url.host, "port": url.port, "user": url.username, "database": url.database}
     settings: Settings = {name: value for name, value in parts.items() if value}
     settings["password"] = url.password
@@ -46,13 +46,17 @@ def settings_in(url: AlchemyUrl) -> Settings:
 
 
 def can_log_in(engine: AlchemyEngine) -> bool:
-    """False if the URL has ``sslmode`` for asyncpg, which rejects it, and no hook could translate that."""
+    """Return whether the engine can connect.
+
+    It cannot if its URL passes ``sslmode`` to asyncpg, which rejects that option, and no hook could translate
+    the option.
+    """
     has_rejected_option = engine.driver == "asyncpg" and "sslmode" in engine.url.query
     return not (has_rejected_option and is_told_by_url(engine))
 
 
 def is_told_by_url(engine: AlchemyEngine) -> bool:
-    """Whether a login by the URL alone is as strict as the engine's, and finds the same table."""
+    """Return whether connecting with the URL alone is as secure as the engine, and finds the same table."""
     arguments = _arguments_before_hooks(engine)
     if arguments is None or list(engine.dialect.dispatch.do_connect):
         return False
@@ -69,11 +73,12 @@ def _is_of_alchemy(hook: object) -> bool:
 
 
 def connect(engine: AlchemyEngine, dialect: Logins) -> object:
-    """Open a connection of our driver. Blocks, so this thread has no running event loop."""
+    """Open a psycopg or PyMySQL connection. This blocks, so the thread must have no running event loop."""
     if not engine.dialect.is_async:
         return _connect(engine, dialect)
 
-    # The application's loop cannot do it: it may be blocked, or closed, when a lease needs a new connection.
+    # Use a private event loop: the application's loop may be blocked or closed when a lease needs a new
+    # connection.
     connecting = import_module("sqlalchemy.util").greenlet_spawn(_connect, engine, dialect)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         return runner.run(asyncio.wait_for(connecting, _PATIENCE))
@@ -88,12 +93,12 @@ def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
     pooled.detach()
 
     connection = pooled.dbapi_connection
-    pooled.dbapi_connection = None  # or its finalizer would touch the connection
+    pooled.dbapi_connection = None  # otherwise the pooled object's finalizer would touch the connection
     return dialect.adopt(connection, driver, partial(_arguments, engine))
 
 
 def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
-    """Take the hooks that run only once out of our pool.
+    """Remove the run-once hooks from our copy of the pool.
 
     One of them sets up the dialect. If it ran here, tasks that connect meanwhile would not wait for it.
     """
@@ -104,7 +109,7 @@ def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
 
 
 def _arguments(engine: AlchemyEngine) -> Settings:
-    """The URL and ``connect_args`` after the ``do_connect`` hooks."""
+    """Return the connection arguments (URL and ``connect_args``) after applying the ``do_connect`` hooks."""
     arguments = _arguments_before_hooks(engine)
     if arguments is None:
         raise _unknown_login(engine)
@@ -117,7 +122,10 @@ def _arguments(engine: AlchemyEngine) -> Settings:
 
 
 def _arguments_before_hooks(engine: AlchemyEngine) -> Settings | None:
-    """Only the engine's creator has them. None if that is the application's own."""
+    """Read the connection arguments from the engine's creator function, the only place that has them.
+
+    Return None if the application has supplied its own creator.
+    """
     creator = engine.pool._creator
     known = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
     if "cparams" not in known or any(known.get("cargs_tup") or known.get("cargs") or ()):

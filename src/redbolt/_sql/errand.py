@@ -1,4 +1,4 @@
-"""Calls that may hang. Each has a thread, so that its caller can keep a deadline."""
+"""Runs each call that may hang in its own thread, so that the caller can enforce a deadline."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def start_errand(call: Callable[[], T]) -> Future[T]:
 
 
 def dispose_later(future: Future[T], dispose: Callable[[T], object]) -> None:
-    """Dispose of the result of a call, whenever it comes."""
+    """Call ``dispose`` on the future's result once it is available."""
     future.add_done_callback(lambda done: done.exception() or dispose(done.result()))

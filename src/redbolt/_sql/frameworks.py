@@ -1,4 +1,4 @@
-"""What is used of Django's connections and SQLAlchemy's engines to log in. Neither is imported here."""
+"""Protocols for the Django and SQLAlchemy objects used to connect. Neither library is imported here."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class DjangoOperations(Protocol):
 
 
 class DjangoConnection(Protocol):
-    """Django's wrapper, whose ``connection`` is the driver's."""
+    """Django's database wrapper. Its ``connection`` attribute is the driver connection."""
 
     vendor: str
     alias: str
@@ -44,7 +44,7 @@ class DjangoConnection(Protocol):
 
 
 class DjangoConnections(Protocol):
-    """``django.db.connections``: for each alias, the wrapper of the current thread."""
+    """``django.db.connections``, which maps each alias to the current thread's wrapper."""
 
     settings: Mapping[str, object]
 
@@ -61,7 +61,7 @@ def is_django(given: object) -> TypeGuard[DjangoConnection]:
 
 
 class AlchemyPooledConnection(Protocol):
-    dbapi_connection: Any  # of the driver that the user has chosen
+    dbapi_connection: Any  # its type depends on the user's driver
     driver_connection: object
 
     def detach(self) -> None: ...

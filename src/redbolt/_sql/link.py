@@ -1,26 +1,26 @@
-"""One connection to a database, which is opened on demand and leaves no statement behind in the server.
+"""A database connection that is opened on demand and leaves no statement running on the server.
 
 A connection is tested with ``SELECT 1`` if it was idle for more than 55 seconds, or if the other connection
 has had a timeout or a reset. A call moves to a new connection if the server has closed the old one, or
 refuses the first statement after three idle seconds, as a former primary does.
 
-A firewall may silently drop an idle connection. If such a connection gives no reply for a third of the
-allowed time, redbolt opens a new one and asks whether the server is working on the statement. If it is not,
-the new connection takes over, and the call succeeds about a second late.
+A firewall may silently drop an idle connection. If such a connection does not reply within a third of the
+timeout, redbolt opens a new one and checks whether the server is executing the statement. If it is not, the
+new connection takes over, and the call succeeds about a second late.
 
-A statement that gets no reply in time is ended on the server, and the connection is kept. Short-lived threads
-connect and cancel.
+A statement that times out is cancelled on the server, and the connection is kept. Connecting and cancelling
+happen in short-lived threads.
 
-- PostgreSQL: by a cancel request. This also works behind PgBouncer, and after Ctrl-C. At the exit of the
-  process it needs libpq 17 or later, which ``psycopg[binary]`` includes. A process that is killed cannot
-  cancel, so its statement waits until the stall ends.
-- MySQL, MariaDB: the server gives up by itself: redbolt sets ``lock_wait_timeout`` and
+- PostgreSQL: redbolt sends a cancel request. This also works behind PgBouncer, and after Ctrl-C. At process
+  exit it needs libpq 17 or later, which ``psycopg[binary]`` includes. A process that is killed cannot cancel,
+  so its statement waits until the stall ends.
+- MySQL, MariaDB: the server aborts the statement itself, because redbolt sets ``lock_wait_timeout`` and
   ``innodb_lock_wait_timeout`` to 1 second on its own connections.
 
 If redbolt could not confirm that a statement has ended, its next connection looks the statement up in
-``pg_stat_activity`` or the process list, and cancels it. That needs no extra right. While two such statements
-of one connection are still running, redbolt sends no more on it, and calls raise ``NodesUnavailable``. Behind
-PgBouncer the look-up finds nothing, and the size of PgBouncer's pool is the limit instead.
+``pg_stat_activity`` or the process list, and cancels it. That needs no extra permission. While two such
+statements from one `Link` are still running, the link sends no more, and calls raise ``NodesUnavailable``.
+Behind PgBouncer the lookup finds nothing, so PgBouncer's pool size limits the stuck statements instead.
 """
 
 from __future__ import annotations
@@ -48,25 +48,27 @@ __all__ = ["Failures", "Link"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
-_MIN_NS: Final = 500 * _MS  # for a statement that has spent its time waiting for the connection
-_IDLE_NS: Final = 250 * _MS  # a connection that was not used for so long may have been dropped on the way
-_OUTDATED_NS: Final = 3000 * _MS  # after such a pause, a refusal only counts if a new connection gets it too
-_TRUSTED_NS: Final = 55_000 * _MS  # after a longer one, a connection has to answer before it is used
-_ASK_NS: Final = 800 * _MS  # for a question while nobody uses it; a caller waits at least 1 s for its turn
-_GLANCE_NS: Final = 20 * _MS  # between two looks at an attempt to connect, while a reply may come as well
-_CANCEL_NS: Final = 250 * _MS  # for so long, and the time of a login, callers wait for a statement to end
-_ENDING_NS: Final = 2500 * _MS  # and for so long a thread tries to end it
-_MAX_THREADS: Final = 4  # that end statements
-_MAX_STUCK: Final = 2  # with so many statements that the server does not end, no further one is sent
+# The minimum timeout of a statement, even if it used up its time waiting for the connection.
+_MIN_NS: Final = 500 * _MS
+_IDLE_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
+_OUTDATED_NS: Final = 3000 * _MS  # after this idle time, a rejected statement is retried on a new connection
+_TRUSTED_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
+# The timeout for checking an idle connection. It is below the 1 s that a caller always waits for its turn.
+_ASK_NS: Final = 800 * _MS
+_GLANCE_NS: Final = 20 * _MS  # how often to check a connection attempt while also waiting for a reply
+_CANCEL_NS: Final = 250 * _MS  # how long callers wait for a cancellation, on top of the connect time
+_ENDING_NS: Final = 2500 * _MS  # how long a background thread tries to cancel a statement
+_MAX_THREADS: Final = 4  # the maximum number of threads that cancel statements
+_MAX_STUCK: Final = 2  # stop sending once the server has failed to cancel this many statements
 
 
 class Session(Connection, Protocol):
-    """A connection whose statements can be watched and ended. `run` is `send` and `receive`.
+    """A connection whose statements can be monitored and cancelled. `run` is `send` plus `receive`.
 
     Attributes:
-        id: the server's number for it.
+        id: the server's session id.
         is_busy: whether the reply to a statement is outstanding.
-        gives_up_ns: the time after which the server ends a blocked statement unasked; 0 if it does not.
+        gives_up_ns: how long until the server aborts a blocked statement by itself; 0 if it never does.
     """
 
     id: int
@@ -74,7 +76,10 @@ class Session(Connection, Protocol):
     gives_up_ns: int
 
     def has_input(self) -> bool:
-        """Whether there is something to read. On an idle connection, the server has then closed it."""
+        """Return whether the socket is readable.
+
+        If the connection is idle, that means the server closed it.
+        """
 
     def blocks_maintenance(self, until_ns: int) -> bool:
         """Whether a statement such as DROP DATABASE waits for this connection to close."""
@@ -87,23 +92,23 @@ class Session(Connection, Protocol):
     def receive(self, until_ns: int) -> Rows: ...
 
     def cancel(self, until_ns: int) -> None:
-        """Ask the server to end the statement, if that can be done by the deadline. For any thread."""
+        """Ask the server to cancel the statement, if possible by the deadline. Any thread may call this."""
 
     def end_statement(self, until_ns: int) -> None:
-        """End the outstanding statement, and raise its error, if it has one. May overrun the deadline."""
+        """Cancel the outstanding statement, and raise its error, if any. May overrun the deadline."""
 
     def is_running(self, session_id: int, until_ns: int) -> bool:
-        """Whether another session is executing a statement on the table of locks."""
+        """Return whether another session is executing a statement on the lock table."""
 
     def stop(self, session_id: int, until_ns: int) -> None:
-        """Ask the server to end the statement of another session."""
+        """Ask the server to cancel another session's statement."""
 
 
 class _Errand(Generic[T]):
-    """The latest of some calls that may hang.
+    """Runs calls that may hang in background threads, and tracks the most recent call.
 
     Attributes:
-        current: the outcome of the latest call, until somebody takes or drops it.
+        current: the future of the most recent call, until it is taken or dropped.
     """
 
     def __init__(self, dispose: Callable[[T], object]) -> None:
@@ -112,7 +117,7 @@ class _Errand(Generic[T]):
         self._under_way: list[Future[T]] = []
 
     def start(self, call: Callable[[], T]) -> bool:
-        """Replace the current call, unless too many are hanging. Returns whether it has."""
+        """Start a call that replaces the current one. Return False instead if too many calls are hanging."""
         self._under_way = [future for future in self._under_way if not future.done()]
         if len(self._under_way) >= _MAX_THREADS:
             return False
@@ -128,20 +133,20 @@ class _Errand(Generic[T]):
         return self.current is not None and bool(wait([self.current], (until_ns - now_ns()) / 1e9).done)
 
     def take(self) -> T:
-        """The result of the current call, which has ended."""
+        """Return the result of the current call, which must have finished."""
         assert self.current is not None
         future, self.current = self.current, None
         return future.result()
 
     def drop(self) -> None:
-        """Dispose of the result of the current call, whenever it comes."""
+        """Abandon the current call, and dispose of its result once it arrives."""
         future, self.current = self.current, None
         if future is not None:
             dispose_later(future, self._dispose)
 
 
 class Failures:
-    """When any connection to a database has last timed out or was reset."""
+    """Records when any connection to a database last timed out or was reset."""
 
     latest_ns = 0
 
@@ -150,9 +155,9 @@ class Link:
     """One connection, on which threads take turns.
 
     Attributes:
-        replied_ns: when the database has last executed a statement of it.
-        is_connected: whether it had a connection when it was last used, and was not closed since.
-        is_pooled: whether its latest connection has led through a pooler.
+        replied_ns: when the database last executed a statement from this link.
+        is_connected: whether the link was connected when it was last used, and has not been closed since.
+        is_pooled: whether the latest connection went through a pooler.
     """
 
     def __init__(self, address: Address, table: Table, failures: Failures) -> None:
@@ -172,20 +177,21 @@ class Link:
         self._used_ns = 0
 
         self._opening = Opening(address, table)
-        self._login_ns = 0  # how long the latest login took: a measure of the distance
+        self._login_ns = 0  # how long the latest connect took, used as a latency estimate
 
         self._ending: _Errand[tuple[Session, bool]] = _Errand(lambda ended: ended[0].close())
         self._ending_id = 0
         self._ending_until_ns = 0
-        self._left_behind: deque[int] = deque(maxlen=8)  # sessions whose statements were not seen to end
+        # Ids of the sessions whose statements may still be running.
+        self._left_behind: deque[int] = deque(maxlen=8)
 
     @property
     def refused_ns(self) -> int:
-        """When it has last failed to get a new connection; 0 if never."""
+        """When this link last failed to open a connection; 0 if never."""
         return self._opening.failed_ns
 
     def defers_to(self, other: Link) -> bool:
-        """Whether its statements should go to the other link, because only that one has a connection."""
+        """Return whether to send statements through ``other``, because only that link is connected."""
         return not self.is_connected and other.is_connected and self._opening.is_failing
 
     def run(
@@ -198,8 +204,9 @@ class Link:
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
-        """Execute one statement; see `redbolt._sql.database.Database.run`. Raises `NoEffect` if it
-        `defers_to` the other link.
+        """Execute one statement; see `redbolt._sql.database.Database.run`.
+
+        Raises `NoEffect` if this link `defers_to` the other link.
         """
         turns = self._turns
         session = None
@@ -212,7 +219,7 @@ class Link:
             until_ns = max(until_ns, self.replied_ns + patience_ns)
             is_late = now >= until_ns and self._failed_ns > until_ns - patience_ns
             if is_late or self.defers_to(other):
-                raise NoEffect(self._cause_of_silence())  # others have tried in the meantime
+                raise NoEffect(self._cause_of_silence())  # other threads have tried and failed meanwhile
             until_ns = max(until_ns, now + _MIN_NS)
 
             if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
@@ -249,10 +256,11 @@ class Link:
             return rows
         finally:
             try:
-                if session is not None:  # an interrupt, or a server that may no longer be the primary
+                # The call was interrupted, or the server may no longer be the primary.
+                if session is not None:
                     self._give_up(session)
             finally:
-                try:  # `suppress` is Python code, in which an interrupt could come first
+                try:  # not `suppress`: it runs Python code, so an interrupt could arrive before the release
                     turns.lock.release()
                 except RuntimeError:
                     pass
@@ -265,7 +273,9 @@ class Link:
             if self._sent_ns > self._used_ns + _IDLE_NS:
                 self._replace_if_dropped(session, until_ns)
             return session.receive(until_ns)
-        except NoTable:  # only now, since IF NOT EXISTS needs the right to create even if it exists
+        except NoTable:
+            # Create the table only on demand: IF NOT EXISTS needs the CREATE privilege even if the table
+            # exists.
             self._table.create(session, until_ns)
             return session.run(statement, values, until_ns)
         except SetupError as error:
@@ -274,7 +284,7 @@ class Link:
             raise
 
     def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
-        """The wait counts only as far as the database is silent during it."""
+        """Wait for the connection. Waiting counts toward the timeout only while the database is silent."""
         if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + patience_ns)):
             raise NoEffect(self._cause_of_silence())
 
@@ -285,7 +295,7 @@ class Link:
     # ---- connecting ----
 
     def _connection(self, other: Link, until_ns: int) -> Session:
-        """The last connection as soon as its statement has ended, or else a new one."""
+        """Return the previous connection once its statement is cancelled, or else open a new connection."""
         if self._ending.current is not None:
             if self._ending.is_done(min(until_ns, self._ending_until_ns)):
                 with suppress(Unavailable):
@@ -296,12 +306,12 @@ class Link:
             self._left_behind.append(self._ending_id)
 
         self.is_connected = False
-        if other.is_connected:  # most of the time is kept for a try on that one
+        if other.is_connected:  # reserve most of the time for a retry on the other link
             until_ns -= (until_ns - now_ns()) * 2 // 3
         try:
             opened = self._opening.connection(until_ns)
         except SetupError as error:
-            if other.is_connected:  # a session outlasts its password
+            if other.is_connected:  # an open session keeps working after a password change
                 raise Unavailable(str(error)) from error
             raise
         self._used_ns = opened.at_ns
@@ -313,7 +323,7 @@ class Link:
         return opened.session
 
     def _check(self, session: Session, until_ns: int) -> None:
-        """Before the first statement of a connection: look after those of earlier ones."""
+        """Before first using a connection, cancel the statements that earlier connections left running."""
         for session_id in snapshot(self._left_behind):
             if _is_running(session, session_id, until_ns):
                 with suppress(SetupError):
@@ -321,22 +331,22 @@ class Link:
             else:
                 self._left_behind.remove(session_id)
         if len(self._left_behind) >= _MAX_STUCK:
-            raise NoEffect("the server does not end earlier statements")
+            raise NoEffect("earlier statements are stuck on the server despite being cancelled")
 
         self._checked = session
 
     def _ping(self, session: Session, until_ns: int) -> None:
-        """Try an idle connection with a statement whose loss leaves nothing in doubt."""
+        """Test an idle connection with a statement that is harmless if it gets lost."""
         session.send("SELECT 1", {})
         self._replace_if_dropped(session, until_ns)
         session.receive(until_ns)
         self._used_ns = now_ns()
 
     def _replace_if_dropped(self, session: Session, until_ns: int) -> None:
-        """Wait for the reply on a connection that was idle, which a firewall may have forgotten.
+        """Wait for the reply on a previously idle connection, which a firewall may have dropped.
 
-        If the reply is late, a new connection tells whether the server is at work on the statement. If it is
-        not, that one takes over, and `Unavailable` has the caller try again.
+        If the reply is late, use a new connection to check whether the server is executing the statement. If
+        it is not, switch to the new connection and raise `Unavailable`, so that the caller retries.
         """
         now = now_ns()
         if session.wait(now + (until_ns - now) // 3):
@@ -364,10 +374,13 @@ class Link:
             self.replied_ns = now_ns()
             raise Unavailable("the idle connection was dropped")
 
-    # ---- ending statements ----
+    # ---- cancelling statements ----
 
     def _put_away(self, session: Session, error: Unavailable) -> bool:
-        """Deal with the connection of a failed statement. Returns whether that has surely had no effect."""
+        """Keep or discard the connection after a statement has failed.
+
+        Return whether the statement is known to have had no effect.
+        """
         if isinstance(error, NoEffect):
             self._idle = session
             return True
@@ -383,7 +396,7 @@ class Link:
         return had_no_effect
 
     def _give_up(self, session: Session) -> None:
-        """Close a connection. If a statement is outstanding, have a thread end that instead."""
+        """Close a connection or, if a statement is outstanding, cancel that statement in a thread."""
         if not session.is_busy:
             session.close()
             return
@@ -401,7 +414,7 @@ class Link:
             self._left_behind.append(session.id)
 
     def cancel(self, until_ns: int) -> None:
-        """Ask the server to end the statement that any thread is waiting for."""
+        """Ask the server to cancel the outstanding statement, whichever thread sent it."""
         session = self._in_use
         if session is not None and session.is_busy:
             session.cancel(until_ns)
@@ -409,7 +422,7 @@ class Link:
     # ---- closing ----
 
     def is_spare(self, other: Link, idle_ns: int) -> bool:
-        """Whether its connection was idle for so long, and that of the other link has answered since."""
+        """Return whether this link has been idle for ``idle_ns``, and ``other`` has replied more recently."""
         has_connection = self.is_connected or self._opening.has_succeeded
         is_idle = now_ns() >= self._used_ns + idle_ns
         return has_connection and is_idle and other.is_connected and other.replied_ns > self.replied_ns
@@ -418,11 +431,12 @@ class Link:
         self._close_unless(lambda: not self.is_spare(other, idle_ns))
 
     def close_if_in_the_way(self) -> None:
-        """Close an idle connection, unless the server confirms that nobody waits for that."""
+        """Close an idle connection, unless the server confirms that it is not blocking maintenance."""
         self._close_unless(self._is_harmless)
 
     def _is_harmless(self) -> bool:
-        if self._idle is None or self.is_pooled:  # it may occupy one of the pooler's few server connections
+        # A pooled connection may occupy one of the pooler's few server connections.
+        if self._idle is None or self.is_pooled:
             return False
         return not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
 
@@ -457,12 +471,16 @@ class Link:
 def _is_running(session: Session, other_id: int, until_ns: int) -> bool:
     try:
         return session.is_running(other_id, until_ns)
-    except SetupError:  # this login may not look
+    except SetupError:  # this user is not permitted to list sessions
         return False
 
 
 def _end_statement(session: Session) -> tuple[Session, bool]:
-    """Returns the connection, free again, and whether the statement had no effect; or closes it."""
+    """Cancel the outstanding statement.
+
+    Return the now idle connection, and whether the statement had no effect. If cancelling fails, close the
+    connection and raise `Unavailable`.
+    """
     try:
         session.end_statement(now_ns() + _ENDING_NS)
     except (NoEffect, Conflict, NoTable):

@@ -1,4 +1,4 @@
-"""What a kind of database provides for logging in, and what all kinds do to keep passwords out of errors."""
+"""The dialect interface for connecting, and shared helpers that keep passwords out of error messages."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ __all__ = ["ENCODE", "Arguments", "Logins", "describe", "is_about_tls", "read_ro
 ENCODE: Final = "in a user name or password, write @ as %40, / as %2F, ? as %3F, & as %26 and # as %23"
 
 Arguments: TypeAlias = Callable[[], Settings]
-"""Returns what an engine passes to its driver, or raises `SetupError` if that cannot be known."""
+"""Returns the arguments that an engine passes to its driver, or raises `SetupError` if they are unknown."""
 
 
 class Logins(Dialect, Protocol):
-    """The module for one kind of database. "Our driver" is psycopg or PyMySQL, for threads."""
+    """The module for one kind of database. "Our driver" means synchronous psycopg, or PyMySQL."""
 
     def read_url(self, url: str) -> Settings:
-        """The settings in a URL."""
+        """Parse a URL into connection settings."""
 
     def read_settings(self, given: Mapping[str, Any]) -> Settings:
-        """The settings in the arguments of a driver."""
+        """Extract the connection settings from a driver's arguments."""
 
     def connect_django(self, wrapper: DjangoConnection) -> object:
-        """Let a wrapper connect. Returns a connection of our driver."""
+        """Connect through a Django wrapper, and return a connection that uses our driver."""
 
     def adopt(self, connection: Any, driver: Any, arguments: Arguments) -> object:
-        """Turn a new connection of the application into one of our driver, or replace it with one.
+        """Convert a new application connection to our driver, or replace it with an equivalent one.
 
         Args:
-            connection: has the Python Database API.
-            driver: the same, or the connection for asyncio that it adapts.
-            arguments: for drivers whose connections do not show how they have logged in.
+            connection: a DB-API connection.
+            driver: the same object, or the asyncio connection that it wraps.
+            arguments: returns the connection arguments, for drivers whose connections do not expose them.
         """
 
     def keep_former_rights(self, opened: Any) -> None:
-        """Give up an assumed role if only the login itself may use the table."""
+        """Drop an assumed role if only the session user has permission to use the lock table."""
 
 
 def is_about_tls(option: str) -> bool:
-    """Whether an argument of some driver must not be ignored."""
+    """Return whether a driver argument concerns TLS, and so must not be ignored."""
     return any(word in option.lower() for word in ("ssl", "tls"))
 
 
 def read_row(connection: Any, statement: str) -> tuple[Any, ...]:
-    """The first row of a statement, whatever type of rows the application has chosen."""
+    """Execute a statement and return its first row as a tuple, whatever row factory is configured."""
     cursor = connection.cursor()
     cursor.execute(statement)
     row = cursor.fetchall()[0]
@@ -56,12 +56,13 @@ def read_row(connection: Any, statement: str) -> tuple[Any, ...]:
 
 
 def describe(error: Exception, settings: Mapping[str, Any]) -> str:
-    """A message for an error that is no reply of a server, such as one of a hook. It shows no password."""
+    """Describe a client-side error, such as one raised by a hook, without revealing the password."""
     kind = type(error).__name__
     if isinstance(error, UnicodeError):
         return f"{kind}: the driver cannot encode the password or another setting"
     if kind in ("ProgrammingError", "ClientConfigurationError") or type(error).__module__ == "configparser":
-        return f"{kind}: a setting or a hook is invalid"  # these quote the text that cannot be parsed
+        # These errors quote the unparsable text, which may contain the password.
+        return f"{kind}: a setting or a hook is invalid"
 
     text = str(error).partition("\n")[0]
     if any(password in str(error) for password in _passwords(settings)):

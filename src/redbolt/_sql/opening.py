@@ -1,10 +1,11 @@
-"""The attempts to open one connection to a database.
+"""Manages the attempts to open one database connection.
 
-Each attempt has a thread, since neither a name server nor a driver keeps a deadline. It succeeds when the
-connection has answered its first statement: a pooler may accept a login, and then have no server connection.
+Each attempt runs in its own thread, since neither DNS lookups nor drivers honour a deadline. An attempt
+succeeds only when the connection has answered its first statement, because a pooler may accept a client and
+then have no server connection for it.
 
-An attempt that hangs gets another one beside it every two seconds, and the first to succeed is used. So a
-slow login can finish, and one that the network has lost holds up nobody for long.
+While an attempt hangs, another starts in parallel every two seconds, and the first to succeed is used. So a
+slow attempt can still finish, and an attempt lost in the network causes only a short delay.
 """
 
 from __future__ import annotations
@@ -27,13 +28,15 @@ __all__ = ["Opened", "Opening"]
 
 _SECOND: Final = 1_000_000_000
 _AGAIN_NS: Final = 2 * _SECOND
-_LOGIN_NS: Final = 10 * _SECOND  # the drivers give up a login after this time, unless the user says otherwise
-_USUAL_THREADS: Final = _LOGIN_NS // _AGAIN_NS  # more only hang if the driver has no such limit
+_LOGIN_NS: Final = 10 * _SECOND  # the drivers' connect timeout, unless the user overrides it
+# More attempts than this can hang only if the driver has no connect timeout.
+_USUAL_THREADS: Final = _LOGIN_NS // _AGAIN_NS
 _MAX_THREADS: Final = _USUAL_THREADS + 3
-_ANSWER_NS: Final = 3 * _SECOND  # for the first statement; no caller waits longer
+_ANSWER_NS: Final = 3 * _SECOND  # the timeout of the first statement; no caller waits longer
 _CANCEL_NS: Final = _SECOND // 4
-_STALE_NS: Final = 10 * _SECOND  # a connection that nobody has taken may no longer lead where its name does
-_CURRENT_NS: Final = 5 * _SECOND  # for so long a refusal is taken to last
+# Discard an unclaimed connection after this time, since its host name may now point to another server.
+_STALE_NS: Final = 10 * _SECOND
+_CURRENT_NS: Final = 5 * _SECOND  # how long a connection failure is assumed to persist
 _AT_LIMIT: Final = re.compile(
     "too many (clients|connections)|connection slots|max_user_connections|max_client_conn", re.I
 )
@@ -44,12 +47,12 @@ _NO_ANSWER: Final = "no reply in time after the login; behind a pooler, its pool
 
 
 class Opened(NamedTuple):
-    """A connection that has answered.
+    """A connection that has answered its first statement.
 
     Attributes:
-        at_ns: when it has.
-        login_ns: how long its login took: a measure of the distance.
-        is_pooled: whether a pooler is in between.
+        at_ns: when the connection answered.
+        login_ns: how long connecting took, used as a latency estimate.
+        is_pooled: whether the connection goes through a pooler.
     """
 
     session: Session
@@ -59,10 +62,10 @@ class Opened(NamedTuple):
 
 
 class Opening:
-    """Opens the connections of one `redbolt._sql.link.Link`. Only the thread whose turn it is may change it.
+    """Opens connections for one `redbolt._sql.link.Link`. Only the thread using the link may modify it.
 
     Attributes:
-        failed_ns: when a caller was last refused a connection, or waited for one in vain; 0 if never.
+        failed_ns: when a caller was last refused a connection, or timed out waiting for one; 0 if never.
     """
 
     def __init__(self, address: Address, table: Table) -> None:
@@ -70,32 +73,32 @@ class Opening:
         self._address = address
         self._table = table
         self._wanted: list[Future[Opened]] = []  # attempts that were neither taken nor dropped
-        self._under_way: list[Future[Opened]] = []  # also those that were dropped
+        self._under_way: list[Future[Opened]] = []  # running attempts, including dropped ones
         self._began_ns = 0
         self._refusal = ""
         self._refused_ns = 0
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether a connection waits to be taken."""
+        """Whether a new connection is ready to be taken."""
         return any(_is_good(attempt) for attempt in self._wanted)
 
     @property
     def is_failing(self) -> bool:
-        """Whether a caller has just failed to get a connection, and none has come since."""
+        """Whether a caller recently failed to get a connection, and no attempt has succeeded since."""
         return _is_current(self.failed_ns) and not self.has_succeeded
 
     @property
     def refusal(self) -> str:
-        """Why an attempt has just failed; empty if none has."""
+        """The error message of a recently failed attempt; empty if there is none."""
         return self._refusal if _is_current(self._refused_ns) else ""
 
     def connection(self, until_ns: int) -> Opened:
         """Wait for a new connection. After the deadline, the attempts go on for the next caller.
 
         Raises:
-            Unavailable: there is none in time, or the server has refused it for now.
-            SetupError: it has refused the login.
+            Unavailable: connecting timed out, or the server refused the connection temporarily.
+            SetupError: the server rejected the credentials or settings.
         """
         self.discard_stale()
         while not self.is_done():
@@ -108,14 +111,14 @@ class Opening:
         return self.take()
 
     def discard_stale(self) -> None:
-        """Forget the outcomes that nobody has waited for, unless they are fresh connections."""
+        """Discard finished attempts that nobody has taken, except for fresh connections."""
         for attempt in [attempt for attempt in self._wanted if attempt.done()]:
             if attempt.exception() is not None or now_ns() > attempt.result().at_ns + _STALE_NS:
                 self._wanted.remove(attempt)
                 dispose_later(attempt, _close)
 
     def is_done(self) -> bool:
-        """Whether an attempt has ended. If none has, begin another one when that is due."""
+        """Return whether an attempt has finished. If none has, start another attempt if one is due."""
         if any(attempt.done() for attempt in self._wanted):
             return True
 
@@ -130,12 +133,13 @@ class Opening:
         return False
 
     def take(self) -> Opened:
-        """The outcome of an attempt that has ended; a good one if there is any. Raises as `connection`."""
+        """Return the result of a finished attempt, preferring a successful one. Raises like `connection`."""
         attempt = max((attempt for attempt in self._wanted if attempt.done()), key=_is_good)
         self._wanted.remove(attempt)
         try:
             opened = attempt.result()
-        except (Unavailable, SetupError):  # of any kind, since a server reports its limit in its own words
+        except (Unavailable, SetupError):
+            # Count every error as a failure, since servers report their connection limits in different ways.
             self.failed_ns = now_ns()
             raise
 
@@ -144,7 +148,7 @@ class Opening:
         return opened
 
     def drop(self) -> None:
-        """Close the connections of all attempts, whenever they come."""
+        """Abandon all attempts, and close their connections as they arrive."""
         wanted, self._wanted = self._wanted, []
         for attempt in wanted:
             dispose_later(attempt, _close)
@@ -164,7 +168,7 @@ class Opening:
         return Opened(session, now_ns(), login_ns, is_pooled)
 
     def _inspect(self, session: Session) -> bool:
-        """Send the first statement, and return whether a pooler is in between. Closes it on a failure."""
+        """Send the first statement, and return whether there is a pooler. Close the session on failure."""
         try:
             own_id = self._table.inspect(session, now_ns() + _ANSWER_NS)
         except BaseException as error:
@@ -175,7 +179,7 @@ class Opening:
             if is_unanswered:
                 raise Unavailable(_NO_ANSWER) from error
             raise
-        return own_id not in (None, session.id)  # a pooler makes up the number that it tells at the login
+        return own_id not in (None, session.id)  # a pooler reports a made-up session id when connecting
 
 
 def _is_current(at_ns: int) -> bool:

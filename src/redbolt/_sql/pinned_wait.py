@@ -1,4 +1,4 @@
-"""Ends the wait for a row that is pinned by somebody's open transaction.
+"""Times out a wait for a row that another caller's open transaction has pinned.
 
 The database cannot see that such a waiter may block that transaction in turn, so it reports no deadlock.
 """
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 __all__ = ["check_wait"]
 
-_TAKE_NS: Final = 500_000_000  # a free row that a waiter may take is taken within this time
-_HEIR_NS: Final = 1_000_000_000  # for so long a dead heir can keep the others from it
+_TAKE_NS: Final = 500_000_000  # a waiter acquires an available row within this time
+_HEIR_NS: Final = 1_000_000_000  # how long a dead process registered as next waiter can block the others
 
 
 def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
-    """Look at a row that a waiter has just read, and has not got.
+    """Check whether to stop waiting for a row that the waiter has just read and failed to acquire.
 
     Raises:
-        LockTimeout: nobody has held it for the length of a lease, and still it cannot be taken.
+        LockTimeout: the lock has had no holder for a full lease duration, but still cannot be acquired.
     """
     if state.left_us > 0 or not state.fence:
         return
@@ -38,14 +38,14 @@ def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
     is_overdue = bool(state.token) or -state.left_us * 1000 >= row.length_ns
     if is_overdue and now - began_ns >= row.length_ns:
         raise LockTimeout(
-            f"lock {quoted(row.key)} was not acquired in {row.length_ns / 1e9:g} s: an open transaction has"
-            " called verify() for it, and keeps others out until its commit or rollback. End that"
-            " transaction inside the lock, or take all of its locks at once with a MultiLock",
+            f"timed out waiting for lock {quoted(row.key)} after {row.length_ns / 1e9:g} s: an open"
+            " transaction has called verify() for it, and keeps others out until it commits or rolls back."
+            " End that transaction inside the lock, or acquire all of its locks at once with a MultiLock",
             row.key,
         )
 
 
 @lru_cache(4096)
 def _first_seen_free(row_id: bytes, fence: int, heir: bytes) -> int:
-    """When this process has first found a row free in this state. Its waiters share that knowledge."""
+    """Return when this process first saw the row free in this state. All its waiters share the result."""
     return now_ns()

@@ -1,10 +1,12 @@
-"""The rows that `verify` has pinned in open transactions, and how their callers enter again.
+"""Tracks the rows that `verify` has pinned in open transactions, and lets their callers reacquire them.
 
-A pin keeps every successor out until its transaction ends, also the caller that is to end it. That caller
-gets a real lease again, with the same fence, since nobody else has held the lock in between:
+A pin blocks every new acquire until its transaction ends, even an acquire by the caller that owns the
+transaction. That caller therefore gets a real lease again, with the same fencing token, since nobody else has
+held the lock in between:
 
-- On PostgreSQL all of a pinned row but its fence can change, so a new lease is written into it.
-- On MySQL nothing can change. The release has been refused, so the rest of the former lease is taken over.
+- On PostgreSQL, everything in a pinned row except the fencing token can change, so a new lease is written.
+- On MySQL, a pinned row cannot change. The release was refused, so the caller takes over the rest of the
+  previous lease.
 """
 
 from __future__ import annotations
@@ -29,15 +31,15 @@ from redbolt.errors import LockError, quoted
 
 __all__ = ["Pin", "Transaction", "note_pin", "pins_by_owner"]
 
-_ANSWER_S: Final = 0.002  # between two looks at a release that is under way
+_ANSWER_S: Final = 0.002  # the polling interval while a release is in progress
 
 
 class Transaction(NamedTuple):
     """The user's transaction in which a lock was verified.
 
     Attributes:
-        driver: gives the driver's connection; None once that is gone.
-        number: tells it from other transactions of that connection; 0 if the database has none.
+        driver: returns the driver connection, or None once it has been garbage collected.
+        number: the transaction id, to tell apart transactions on one connection; 0 if the database has none.
         framework: "django", "sqlalchemy", or empty for a bare driver.
     """
 
@@ -47,12 +49,12 @@ class Transaction(NamedTuple):
 
     @property
     def may_be_open(self) -> bool:
-        """False if the driver knows that it has ended. Sends nothing."""
+        """False if the driver knows that the transaction has ended. Does not contact the server."""
         return self._is_open() is not False
 
     @property
     def is_surely_open(self) -> bool:
-        """Whether Django is still in ``atomic()``. MySQL's drivers by themselves do not show a commit."""
+        """Whether Django is still in ``atomic()``. MySQL drivers alone do not reveal a commit."""
         return self.framework == "django" and self._is_open() is True
 
     def _is_open(self) -> bool | None:
@@ -63,7 +65,7 @@ class Transaction(NamedTuple):
             return False
 
     def replaces(self, earlier: Transaction) -> bool:
-        """Whether it is known to be a later transaction of the same connection."""
+        """Return whether this transaction is known to follow ``earlier`` on the same connection."""
         return self.driver() is earlier.driver() and self.number != earlier.number
 
 
@@ -71,8 +73,8 @@ class Pin:
     """A row that a transaction has verified, and the latest grant of its caller.
 
     Attributes:
-        valid_until_ns: the end of the lease that the row had then.
-        is_resumed: whether its caller has entered again.
+        valid_until_ns: the lease's expiry at the time of the verification.
+        is_resumed: whether the caller has reacquired the lock through this pin.
     """
 
     def __init__(self, grant: RowGrant, transaction: Transaction, caller: Caller) -> None:
@@ -84,24 +86,25 @@ class Pin:
         self.valid_until_ns = grant.confirmed_until_ns()
         self._is_writable = bool(grant.row.statements.resume)
 
-        # A thread of a pool may serve the next request before the commit. Django has one connection for both.
+        # A pool thread may serve the next request before the commit, so tie the pin to the request. This is
+        # unnecessary with Django, where both requests use the same connection.
         is_shared = caller.is_thread and transaction.framework != "django"
         self._request: UnitOfWork | None = current_request(caller.owner) if is_shared else None
 
         self._mutex = real_rlock()
-        self._releases = 0  # those that were sent, and not refused
+        self._releases = 0  # the number of releases that were sent and not refused
 
     @property
     def is_over(self) -> bool:
-        """Whether its caller can no longer enter by it."""
+        """Whether the caller can no longer reacquire the lock through this pin."""
         if not self._is_writable and (self._grant() is None or now_ns() >= self.valid_until_ns):
             return True
         return not self.transaction.may_be_open
 
     def admits(self, caller: Caller, row: Row, waits: bool) -> bool:
-        """Whether an acquire of its caller belongs to the same transaction.
+        """Return whether the caller's new acquire belongs to the transaction that pinned the row.
 
-        One that does not wait is told that the lock is taken, unless it comes by the same framework.
+        A non-blocking acquire finds the lock taken, unless it goes through the same framework.
         """
         grant = self._grant()
         if self.is_over or (grant is not None and not grant.ended):
@@ -111,7 +114,7 @@ class Pin:
         return self._request is None or self._request == current_request(caller.owner)
 
     def release(self, grant: RowGrant, send: Callable[[], bool]) -> bool:
-        """Send the release of a grant, unless a later one has taken its token over."""
+        """Send the release of a grant, unless a later grant has taken over its token."""
         with self._mutex:
             if not self._is_writable and self._grant() is not grant:
                 return True
@@ -148,14 +151,14 @@ class Pin:
                 raise
             return grant if changed else None
 
-        with suppress(Unavailable):  # the usual acquire knows how long to keep trying
+        with suppress(Unavailable):  # fall back to the normal acquire, which handles retries and timeouts
             if grant := row.persist(write):
                 self._grant = weakref.ref(grant)
                 return grant
         return None
 
     def _take_over(self, row: Row) -> RowGrant | None:
-        """Continue the former lease, if its release is still refused and no other one can arrive later."""
+        """Take over the previous lease, if its release is still refused and no other release is in flight."""
         former = self._grant()
         until_ns = now_ns() + row.patience_ns
         if former is None or former.lost or not _is_refused(former, until_ns):
@@ -183,7 +186,7 @@ def _is_refused(grant: RowGrant, until_ns: int) -> bool:
 
 
 pins_by_owner: Final[dict[int, dict[object, Pin]]] = {}
-"""The pins of each thread or task by the identity of their locks, the oldest first."""
+"""The pins of each thread or task, keyed by lock identity, oldest first."""
 
 process.on_fork(pins_by_owner.clear)
 
@@ -192,7 +195,7 @@ def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Tra
     """Remember that a caller has verified a lock.
 
     Raises:
-        LockError: it has entered ahead of the commit of another transaction.
+        LockError: the caller reacquired the lock through the pin of a different, uncommitted transaction.
     """
     pin = grant.pin
     if pin is None:
@@ -217,7 +220,7 @@ def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Tra
 
 
 def _pins_of(caller: Caller) -> dict[object, Pin]:
-    """The pins of a caller, which are kept for as long as it runs."""
+    """Return a caller's pins, which are kept for the lifetime of its thread or task."""
     life = caller.life()
     if life is None:
         return {}

@@ -1,4 +1,4 @@
-"""Has another thread execute a statement. Under gevent and eventlet, a connection belongs to one thread."""
+"""Executes a statement in another thread. Under gevent and eventlet, a connection belongs to one thread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from redbolt._sql.dialect import Rows
 
 __all__ = ["Relay"]
 
-_POLL_S: Final = 0.001  # no event works between the greenlets of two threads
+_POLL_S: Final = 0.001  # poll, because events do not work between greenlets in different threads
 
 
 class Relay:
@@ -36,7 +36,10 @@ class Relay:
             self._outcome = error
 
     def result(self, deliver: Callable[[Callable[[], None]], object], deadline_ns: Callable[[], int]) -> Rows:
-        """Pass `execute` to the other thread, and wait for the rows until a deadline that may move."""
+        """Pass `execute` to the other thread, and wait for the rows.
+
+        The deadline may be extended meanwhile.
+        """
         try:
             deliver(self.execute)
             while self._outcome is None and now_ns() < deadline_ns():

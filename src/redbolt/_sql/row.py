@@ -1,10 +1,10 @@
 """The row of one lock, as a `redbolt._sessions.backend.SessionBackend`.
 
-An acquire and a release take two statements, or three for a new name on MySQL.
+An acquire and a release take two statements in total, or three for a new lock name on MySQL.
 
 If PgBouncer's pool is full, an acquire in a Django transaction raises ``NodesUnavailable`` after about three
-seconds, and names the pool. With SQLAlchemy or a URL the transaction cannot be seen, so the acquire keeps
-trying.
+seconds, with a message that mentions the pool. With SQLAlchemy or a URL, redbolt cannot detect the
+transaction, so the acquire keeps retrying.
 """
 
 from __future__ import annotations
@@ -36,19 +36,20 @@ __all__ = ["Row", "RowGrant"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
-_RETRY_NS: Final = 50 * _MS  # after a fault
-_HEIR_AFTER_NS: Final = 100 * _MS  # a waiter has waited so long before it asks to be the next
-_HEIR_US: Final = 1_000_000  # for so long nobody else may acquire; a live waiter signs in again
-_BUSY_NS: Final = 250 * _MS  # a row that is locked for longer belongs to a user's transaction
+_RETRY_NS: Final = 50 * _MS  # the backoff after a failure
+_HEIR_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
+_HEIR_US: Final = 1_000_000  # how long that registration keeps others out; a live waiter refreshes it
+_BUSY_NS: Final = 250 * _MS  # if a row stays locked for longer, assume that a user's transaction locks it
 _POOL_IS_FULL: Final = (
     ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
     " callers: give the locks a pool of their own, as in docs/sql.md"
 )
-_SWEEP_EVERY: Final = 101  # acquisitions, on average; a prime, since some clocks count in coarse steps
+# Sweep once per this many acquires, on average. The number is prime because some clocks tick in coarse steps.
+_SWEEP_EVERY: Final = 101
 
 
 class State(NamedTuple):
-    """What a row has, with its times relative to the server's ``now_us``. The defaults: there is no row."""
+    """A row's contents, with times relative to the server's ``now_us``. The defaults mean a missing row."""
 
     token: bytes = b""
     fence: int = 0
@@ -61,12 +62,12 @@ class State(NamedTuple):
 
 
 class Row:
-    """One name in a database.
+    """The database row for one lock name.
 
     Attributes:
-        id: a hash, so that no collation or limit of an index joins two names.
+        id: a hash of the name, so that neither a collation nor an index length limit makes two names equal.
         length_ns: the length of a lease.
-        patience_ns: the time that the database has for an answer.
+        patience_ns: the timeout for a reply from the database.
     """
 
     def __init__(self, database: Database, key: bytes, timeout: float) -> None:
@@ -75,7 +76,8 @@ class Row:
         self.key = key
         self.id = hashlib.sha256(key).digest()
         self.length_ns = int(timeout * 1e9)
-        self.may_block_pool = False  # its caller occupies a connection of the pool in which it needs one
+        # Whether the caller occupies a connection in the pool that the lock also needs.
+        self.may_block_pool = False
         self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
 
     @property
@@ -98,11 +100,11 @@ class Row:
         return State(*rows[0]) if rows else State()
 
     def deadline_after_line(self, until_ns: int) -> int:
-        """A deadline without the time for which its statement has waited while others were served."""
+        """Extend a deadline to exclude the time spent queued while other statements were executed."""
         return max(until_ns, self.database.served_ns + self.patience_ns)
 
     def persist(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
-        """Call ``question(until_ns)`` until it gets an answer, or the patience is over."""
+        """Retry ``question(until_ns)`` until it gets a reply or times out."""
         until_ns = max(patient_from(self.database.served_ns) + self.patience_ns, at_least_until_ns)
         has_failed = False
         while True:
@@ -117,14 +119,14 @@ class Row:
                 time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
 
     def ask(self, question: Callable[[int], T]) -> T:
-        """As `persist`, for a question of a user."""
+        """Like `persist`, but raise the public `NodesUnavailable` on failure."""
         try:
             return self.persist(question)
         except Unavailable as error:
             raise self.unavailable(str(error)) from error
 
     def unavailable(self, cause: str) -> NodesUnavailable:
-        """The error for a database that does not answer."""
+        """Return the error for a database that does not answer."""
         text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
         if self.may_block_pool:
             text += _POOL_IS_FULL
@@ -159,13 +161,16 @@ class Row:
 
 @dataclass(eq=False)
 class RowGrant(SessionGrant):
-    """A token in a row. Each attempt has a new one, so that the late undo of one cannot free another.
+    """A lease, stored as a token in a row.
+
+    Each attempt uses a new token, so that the late cleanup of one attempt cannot release another attempt's
+    lease.
 
     Attributes:
-        until_ns: the end of its validity; after it is abandoned, the end of the tries to remove it.
-        due_ns: the time of its next renewal, or of the next try.
-        record: of a job, for the release.
-        pin: set once it is verified in a transaction.
+        until_ns: when the lease expires. Once it is abandoned, when to stop trying to remove it.
+        due_ns: when the next renewal or retry is due.
+        record: the job record that the release stores.
+        pin: set once the lock is verified in a transaction.
     """
 
     row: Row
@@ -189,13 +194,14 @@ class RowGrant(SessionGrant):
         return self.row.workers
 
     def confirm(self, sent_ns: int) -> None:
-        """Note that a statement has given it a full lease. Clocks may drift apart by 1%."""
+        """Record that a statement sent at ``sent_ns`` has granted a full lease. Allow for 1% clock drift."""
         length_ns = self.row.length_ns
         self.until_ns = sent_ns + length_ns - length_ns // 100
         self.due_ns = sent_ns + length_ns // 3
 
     def is_renewable(self, now: int) -> bool:
-        return self.due_ns <= now + self.row.length_ns // 30 and self.held  # near ones go together
+        # Include leases that are nearly due, so that their renewals are batched.
+        return self.due_ns <= now + self.row.length_ns // 30 and self.held
 
     def note_renewal(self, sent_ns: int) -> None:
         if self.held:
@@ -205,7 +211,7 @@ class RowGrant(SessionGrant):
         return self.until_ns
 
     def _change(self, statement: str, until_ns: int, purpose: Purpose) -> bool:
-        """Change the row if it has this token, and return whether it has."""
+        """Update the row if it contains this token. Return whether it did."""
         row = self.row
         values: Values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
         if row.run(statement, until_ns, purpose, **values):
@@ -215,7 +221,7 @@ class RowGrant(SessionGrant):
         return False
 
     def remove(self, until_ns: int, purpose: Purpose = Purpose.RELEASE) -> bool:
-        """Free the row if it has this token, and return whether it had."""
+        """Release the row if it contains this token. Return whether it did."""
         release = self.row.statements.release
         if self.pin is None:
             found = self._change(release, until_ns, purpose)
@@ -225,7 +231,7 @@ class RowGrant(SessionGrant):
         return found
 
     def tend(self) -> bool:
-        """Renew it, or remove it if it is abandoned. Returns whether it needs further care."""
+        """Renew the lease, or remove it if it is abandoned. Return whether to keep tracking it."""
         row = self.row
         sent_ns = now_ns()
         if self.due_ns > sent_ns and not self.is_renewable(sent_ns):
@@ -246,7 +252,11 @@ class RowGrant(SessionGrant):
         return not self.is_abandoned or sent_ns < self.until_ns
 
     def _pause_after(self, error: Exception) -> int:
-        """Until the next try. A transaction that is in the way of a release is usually about to commit."""
+        """Return the backoff before the next retry.
+
+        It starts short if a transaction blocks the release, because that transaction is usually about to
+        commit.
+        """
         if not self.is_abandoned or not isinstance(error, Conflict):
             return _RETRY_NS
         abandoned_ns = self.until_ns - self.row.length_ns
@@ -283,7 +293,7 @@ class RowGrant(SessionGrant):
                 was_there = self.remove(until_ns)
                 if was_there or not is_in_doubt:
                     return ReleaseEvidence(was_there)
-                # A release leaves the fence in the row, and each later holder raises it.
+                # A release leaves the fencing token in the row, and each later holder increases it.
                 is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
                 return ReleaseEvidence(False, is_repeat=True, is_undisputed=is_undisputed)
             except Conflict:
@@ -310,8 +320,10 @@ class RowGrant(SessionGrant):
 
 
 class _Acquire:
-    """One acquire. It polls, and that alone would let others overtake it for ever. So the waiter that has
-    waited longest signs in as the row's heir, and only the heir may acquire.
+    """The state of one acquire.
+
+    Waiters poll, so a waiter could starve while others overtake it. To prevent that, the longest-waiting
+    caller registers in the row as the next waiter (the ``heir`` column), and only that caller may acquire.
     """
 
     def __init__(self, row: Row, label: bytes, waiter: PendingAcquire) -> None:
@@ -319,13 +331,13 @@ class _Acquire:
         self._label = label
         self._waiter = waiter
         self._id = fresh_token()
-        self._began_ns = self._eager_ns = 0  # pauses grow with the time since `_eager_ns`
+        self._began_ns = self._eager_ns = 0  # the polling interval grows with the time since `_eager_ns`
         self._has_tried = False
         self._has_signed_in = False
         self._unanswered: RowGrant | None = None
 
     def run(self, deadline_ns: int | None) -> Pauses:
-        """Wait until the lock is granted or the waiter is cancelled, and leave nothing behind otherwise."""
+        """Wait until the lock is granted, the deadline passes or the waiter is cancelled, then clean up."""
         row = self._row
         database = row.database
         waiter = self._waiter
@@ -377,8 +389,11 @@ class _Acquire:
             asked_ns = patient_from(database.served_ns)
 
     def _try(self, until_ns: int, is_last: bool) -> bool:
-        """Take the lock if it may be free, or else sign in as its heir. Returns whether it was granted."""
-        if self._unanswered is not None:  # it may have been granted, and be in the way
+        """Acquire the lock if it may be free, or else register as the next waiter.
+
+        Return whether the lock was granted.
+        """
+        if self._unanswered is not None:  # an unanswered attempt may have succeeded, and would block this one
             self._unanswered.remove(until_ns)
             self._unanswered = None
             self._has_tried = False
@@ -401,7 +416,10 @@ class _Acquire:
         return False
 
     def _sign_in(self, until_ns: int, is_heir: bool) -> None:
-        """Become the heir, or stay it. A new heir polls quickly again."""
+        """Register as the next waiter, or refresh the registration.
+
+        A new registration resets the polling backoff.
+        """
         row = self._row
         self._has_signed_in = True
         waited_us = (now_ns() - self._began_ns) // 1000

@@ -1,4 +1,4 @@
-"""The name of the schema that has the table: a database on MySQL. It is text, and never SQL."""
+"""Validates the name of the lock table's schema (a database on MySQL). The name is never treated as SQL."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Final
 
 __all__ = ["check_schema"]
 
-_POSTGRESQL_BYTES: Final = 63  # it would cut a longer name without an error
+_POSTGRESQL_BYTES: Final = 63  # PostgreSQL silently truncates longer names
 
 
 def check_schema(schema: object, kind: str) -> None:
-    """Refuse what cannot be the name of a schema."""
+    """Raise an error if ``schema`` is not a valid schema name."""
     if not isinstance(schema, str):
         raise TypeError(f"schema must be a str or None, not {type(schema).__name__}")
     if not schema:

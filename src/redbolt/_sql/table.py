@@ -1,8 +1,8 @@
-"""The table of the locks in one database, and the warnings about whatever could give a lock two holders.
+"""The lock table of one database, and warnings about conditions that could give a lock two holders.
 
-``id`` is the SHA-256 of the lock's name, so names that differ in case or accents are different locks. Now and
-then, an acquire has the renewal thread delete rows that have been free for a day. The rows of ``once`` jobs
-are kept.
+``id`` is the SHA-256 of the lock's name, so names that differ in case or accents are different locks.
+Occasionally, an acquire tells the renewal thread to delete rows that have been free for a day. The rows of
+``once`` jobs are kept.
 
 Each new connection runs one query on the catalog, to check the table and the server's settings.
 """
@@ -28,16 +28,19 @@ _NOT_DURABLE: Final = {
     ("innodb_flush_log_at_trx_commit", 2): (logging.INFO, "machine"),
     ("fsync", 0): (logging.INFO, "machine"),
 }
-"""Settings that no statement can override: how loudly each is reported, and whose crash loses commits."""
+"""Non-durable settings that no statement can override.
+
+Each maps to a log level, and to the component whose crash can lose commits.
+"""
 
 
 class _Survey(NamedTuple):
-    """What `Statements.survey` has found.
+    """The result of `Statements.survey`.
 
     Attributes:
-        tables: the number of the table in each schema that has one.
-        default: the schema in which the session finds the table by itself; None if it does not.
-        settings: those of the server that matter here.
+        tables: the lock table's id in each schema that has the table.
+        default: the schema that the unqualified table name resolves to; None if it does not resolve.
+        settings: the server settings that affect locks.
     """
 
     tables: dict[str, int]
@@ -47,10 +50,10 @@ class _Survey(NamedTuple):
 
 @dataclass
 class _History:
-    """What a process has seen at one address. It outlasts the connections.
+    """What this process has observed at one address. It is kept across reconnects.
 
     Attributes:
-        tables: the number that the table in use has last had, by its schema.
+        tables: the last known id of the table in use, by schema.
         reported: the messages that were logged.
     """
 
@@ -77,17 +80,18 @@ class Table:
             self.statements = self.statements.in_schema(address.schema)
 
     def verification(self, row_id: bytes, fence: int) -> str:
-        """The statement that pins a row in a user's transaction."""
+        """Return the statement that pins a row in a user's transaction."""
         statement = self.statements.verify.format(id=row_id.hex(), fence=fence)
-        if self._has_snapshot_isolation:  # it would refuse a row that was renewed, or that has a new heir
+        # Snapshot isolation would reject a row that was renewed, or whose next waiter has changed.
+        if self._has_snapshot_isolation:
             return f"SET STATEMENT {_SNAPSHOT_ISOLATION} = OFF FOR {statement}"
         return statement
 
     def inspect(self, connection: Connection, until_ns: int) -> int | None:
-        """Look at the database by a new connection, and report what endangers the locks.
+        """Inspect the database through a new connection, and log anything that makes locks unsafe.
 
         Returns:
-            The number of the session that has answered; None if this login may not read the catalog.
+            The id of the session that answered; None if this user is not permitted to read the catalog.
         """
         survey = self._survey(connection, until_ns)
         self._has_snapshot_isolation |= _SNAPSHOT_ISOLATION in survey.settings
@@ -115,7 +119,7 @@ class Table:
             self._report_others(self._schema, [str(survey.default)])
 
     def _survey(self, connection: Connection, until_ns: int) -> _Survey:
-        """Read the catalog. Locks also work for a user who may not."""
+        """Read the catalog. A permission error is ignored, since locks work without the catalog."""
         try:
             rows = connection.run(self.statements.survey, {"schema": (self._schema or "").encode()}, until_ns)
         except SetupError as error:
@@ -132,8 +136,8 @@ class Table:
         if survey.settings.get("binlog_format"):
             self._report_once(
                 logging.WARNING,
-                f"{self._shown} runs with binlog_format = STATEMENT: a replica can have other leases than its"
-                " primary, and after a switchover a lock has two holders. Set it to ROW or MIXED",
+                f"{self._shown} runs with binlog_format = STATEMENT: a replica's leases can differ from the"
+                " primary's, so a lock can have two holders after a switchover. Set it to ROW or MIXED",
             )
         for (name, value), (level, what) in _NOT_DURABLE.items():
             if survey.settings.get(name) == value:
@@ -144,7 +148,7 @@ class Table:
                 )
 
     def _check_tables(self, survey: _Survey) -> None:
-        """Notice a table that another process has created again, and the tables of other schemas."""
+        """Warn if another process has recreated the table, or if other schemas also have a lock table."""
         schema = self._schema or survey.default
         if schema is None or schema not in survey.tables:
             return

@@ -18,7 +18,7 @@ __all__ = ["Purpose", "Turns"]
 class Purpose(IntEnum):
     """Why a statement is sent. Releases go first, and calls take turns with the polls of waiters.
 
-    What is sent in the background has a connection of its own.
+    Background statements use a separate connection.
     """
 
     RELEASE = 0
@@ -28,11 +28,12 @@ class Purpose(IntEnum):
 
 
 class Turns:
-    """A lock for which threads stand in line.
+    """A lock that queues the waiting threads by `Purpose`.
 
     Attributes:
-        lock: held during a turn. It knows its owner, so an interrupt cannot leave it locked.
-        first: the one in line that gets the next turn; None if nobody waits.
+        lock: held while a thread uses the connection. It tracks its owner, so an interrupt cannot leave it
+            locked.
+        first: the event of the thread that goes next; None if no thread is waiting.
     """
 
     def __init__(self) -> None:
@@ -43,7 +44,7 @@ class Turns:
         self._order = [Purpose.CALL, Purpose.POLL, Purpose.BACKGROUND]
 
     def wait(self, purpose: Purpose, deadline_ns: Callable[[], int]) -> bool:
-        """Acquire ``lock`` in turn. Returns False if the deadline, which may move, has passed before."""
+        """Queue for ``lock`` and acquire it. Return False if the deadline, which may move, passes first."""
         mine = threading.Event()
         try:
             with self._mutex:

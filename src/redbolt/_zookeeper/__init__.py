@@ -1,4 +1,4 @@
-"""Locks on ZooKeeper: the session, the recipe, and what threads and tasks have in common."""
+"""Locks on ZooKeeper: the session, the lock recipe, and the base classes for thread and task locks."""
 
 from redbolt._base.extras import missing_extra
 

@@ -1,12 +1,12 @@
-"""How long a session is guaranteed to last, judged by the replies on one connection.
+"""Computes how long a session is guaranteed to last, from the replies on one connection.
 
-The leader ends a session that it has not heard from within its timeout. A reply alone does not show
-that it has heard: a server that is cut off answers reads from its memory, and a follower reports its active
-sessions only when the leader pings it, twice per tick. So a request counts once a quorum has committed a
-write that was sent at least one such interval after its reply.
+The leader expires a session that it has not heard from within the session timeout. A reply alone does not
+prove that the leader has heard from the session: a partitioned server answers reads from memory, and a
+follower reports its active sessions only when the leader pings it, twice per tick. So a request counts only
+once a quorum has committed a write that was sent at least one ping interval after the request's reply.
 
-The interval is taken to be a quarter of the session timeout, which is enough if a session lasts at least two
-ticks.
+The ping interval is assumed to be a quarter of the session timeout, which is safe if the timeout is at least
+two ticks.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from typing import Final
 
 __all__ = ["Validity"]
 
-_DRIFT: Final = 0.01  # of the timeout: how far clocks may drift apart
+_DRIFT: Final = 0.01  # the allowed clock drift, as a fraction of the timeout
 _MARGIN_NS: Final = 2_000_000
-_PINGS: Final = 4  # at least, per timeout: servers grant no less than two ticks by default
-_SAMPLES: Final = 50  # requests that are remembered per timeout
+# The minimum number of leader pings per timeout. By default, servers grant at least two ticks.
+_PINGS: Final = 4
+_SAMPLES: Final = 50  # the number of requests sampled per timeout
 
 
 class Validity:
-    """The signs of life on one connection. Not thread-safe.
+    """Tracks the requests on one connection that prove the session alive. Not thread-safe.
 
     Args:
         connected_ns: when connecting began. The leader itself opens or revalidates the session.
@@ -33,7 +34,7 @@ class Validity:
 
     def __init__(self, connected_ns: int, granted_ns: int, asked_ns: int) -> None:
         self._heard_ns, self._granted_ns, self._asked_ns = connected_ns, granted_ns, asked_ns
-        self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)  # when sent, and when answered
+        self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)  # (sent_ns, replied_ns) pairs
 
     def answered(self, sent_ns: int, replied_ns: int) -> None:
         """Note a request that the server has answered."""

@@ -1,10 +1,10 @@
-"""MySQL and MariaDB, by PyMySQL. See `redbolt._sql.logins.Logins`.
+"""The MySQL and MariaDB dialect, using PyMySQL. See `redbolt._sql.logins.Logins`.
 
-On its own connections, redbolt turns ``autocommit`` on, even against ``init_connect``, and sets ``sql_mode``
-to ``STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION``. It lifts the restrictions of ``sql_safe_updates``,
-``sql_big_selects`` and ``sql_select_limit``. Each acquire and renewal checks ``read_only``, but with
-``binlog_format = STATEMENT`` only the login does. A statement that has lost a race under
-``innodb_snapshot_isolation`` is repeated.
+On its own connections, redbolt turns ``autocommit`` on, even if ``init_connect`` turns it off, and sets
+``sql_mode`` to ``STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION``. It lifts the restrictions of
+``sql_safe_updates``, ``sql_big_selects`` and ``sql_select_limit``. Each acquire and renewal checks
+``read_only``; with ``binlog_format = STATEMENT``, it is checked only when connecting. A statement that loses
+a race under ``innodb_snapshot_isolation`` is retried.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""From a connection that the application has opened with any driver to one of PyMySQL.
+"""Converts a connection that the application opened with any driver into a PyMySQL connection.
 
-One of PyMySQL is taken over. Any other shows how to log in, and the role and database set by its hooks.
+A PyMySQL connection is used as it is. For any other driver, a new connection is opened with the same
+credentials, and with the role and database that the application's hooks have set.
 """
 
 from __future__ import annotations
@@ -22,14 +23,13 @@ _READ_SESSION: Final = "SELECT CURRENT_ROLE(), DATABASE()"
 
 
 def connect_django(wrapper: DjangoConnection) -> object:
-    """See `redbolt._sql.logins.Logins`. The backend for mysqlclient works with PyMySQL's connections too."""
+    """See `redbolt._sql.logins.Logins`. Django's mysqlclient backend also accepts PyMySQL connections."""
     wrapper.get_connection_params = {**wrapper.get_connection_params(), **TIMEOUTS}.copy
     if getattr(wrapper.Database, "connect", None) is not pymysql.connect:
         wrapper.get_new_connection = connect_like_mysqlclient
     wrapper.connect()
-    return adopt(
-        wrapper.connection, wrapper.connection, wrapper.get_connection_params
-    )  # a pool lends a proxy
+    # A pooling backend returns a proxy rather than the driver connection.
+    return adopt(wrapper.connection, wrapper.connection, wrapper.get_connection_params)
 
 
 def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
@@ -42,7 +42,7 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
         is_aiomysql = type(driver).__module__.startswith("aiomysql.")
         given = _arguments_of_aiomysql(driver) if is_aiomysql else arguments()
 
-    # Only the role may have the right to use the database.
+    # Select the database only after setting the role, since access to it may depend on the role.
     if type(driver).__module__.startswith("MySQLdb."):
         opened = connect_like_mysqlclient(given, database=None)
     else:
@@ -56,7 +56,7 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
 
 
 def keep_former_rights(opened: object) -> None:
-    """See `redbolt._sql.logins.Logins`. Here a role only adds to the rights of the login."""
+    """See `redbolt._sql.logins.Logins`. A no-op, since a MySQL role only adds to the user's privileges."""
 
 
 def _copy_session(role: str | None, database: str | None, opened: Any) -> None:
@@ -67,14 +67,17 @@ def _copy_session(role: str | None, database: str | None, opened: Any) -> None:
 
 
 def _quoted_role(role: str | None) -> str:
-    """MySQL shows a list of quoted roles or NONE, and MariaDB one bare name or NULL."""
+    """Quote the result of CURRENT_ROLE() for SET ROLE.
+
+    MySQL returns a list of quoted roles or NONE. MariaDB returns one unquoted name or NULL.
+    """
     if role is None or role == "NONE":
         return "NONE"
     return role if role.startswith("`") else "`{}`".format(role.replace("`", "``"))
 
 
 def _arguments_of_aiomysql(driver: Any) -> Settings:
-    """aiomysql has no public way to show some of them."""
+    """Return an aiomysql connection's arguments. Some are available only as private attributes."""
     return {
         "host": driver.host,
         "port": driver.port,

@@ -1,4 +1,4 @@
-"""Statements on MySQL and MariaDB."""
+"""Executes statements on MySQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -28,14 +28,15 @@ __all__ = ["Connection"]
 
 
 _SETUP_NS: Final = 10_000_000_000
-# After a refusal, a connection asks again whether the server is read-only, but at most this often.
+# After a write that changed nothing, recheck whether the server is read-only, but at most this often.
 _CHECK_NS: Final = 1_000_000_000
 
-# What the statements assume. PyMySQL trusts the greeting about autocommit, but init_connect runs after that.
+# The session settings that the statements rely on. Set autocommit explicitly: PyMySQL trusts the value in the
+# server's greeting, but init_connect runs later and may change it.
 _AUTOCOMMIT: Final = "autocommit = 1"
 _SETTINGS: Final = (
-    # A statement can only be cancelled through another connection. So the server is told to give up by
-    # itself, which also holds if this process dies.
+    # A statement can only be cancelled through another connection. So use server-side timeouts, which also
+    # work if this process dies.
     "lock_wait_timeout = 1, innodb_lock_wait_timeout = 1",
     "sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
     "sql_safe_updates = 0, sql_big_selects = 1, sql_select_limit = 18446744073709551615",
@@ -53,7 +54,7 @@ class _Result(Protocol):
 
 
 class _PyMySqlConnection(Protocol):
-    """What is used of a connection. With its public methods, a late reply would cost the connection."""
+    """The PyMySQL internals used here. With the public methods, a late reply would close the connection."""
 
     _sock: socket
     _result: _Result
@@ -83,7 +84,8 @@ class Connection:
         self._poll.register(self._opened._sock.fileno(), select.POLLIN)
 
         self._checked_ns = 0
-        self._may_be_read_only = False  # if the outstanding statement changes nothing
+        # Whether to suspect a read-only server if the outstanding statement changes nothing.
+        self._may_be_read_only = False
         self._replicates_text = False
         try:
             until_ns = now_ns() + _SETUP_NS
@@ -113,9 +115,11 @@ class Connection:
         return self.receive(until_ns)
 
     def send(self, statement: str, values: Values) -> None:
-        if self._replicates_text and statement is not _LOOK:  # a read-only replica would skip it
+        # With statement-based replication, the read_only check would make a read-only replica skip the write.
+        if self._replicates_text and statement is not _LOOK:
             statement = statement.replace(IS_WRITABLE, "TRUE")
-        # The first statement of an acquire changes nothing for a new name, and the second one follows.
+        # Exclude an acquire's first statement: for a new name it changes nothing, and the second statement
+        # follows anyway.
         self._may_be_read_only = IS_WRITABLE in statement and "GREATEST" not in statement
         text = statement % {name: _literal(value) for name, value in values.items()}
         self.is_busy = True
@@ -144,10 +148,10 @@ class Connection:
             return list(result.rows)
         if not count and self._may_be_read_only and now_ns() > self._checked_ns + _CHECK_NS:
             self._check_server(max(until_ns, now_ns() + _CHECK_NS))
-        return [(result.insert_id,)] * count  # LAST_INSERT_ID has put the fence there
+        return [(result.insert_id,)] * count  # LAST_INSERT_ID() has stored the fencing token in insert_id
 
     def cancel(self, until_ns: int) -> None:
-        """The server needs no request."""
+        """Do nothing: the server times out the statement by itself."""
 
     def end_statement(self, until_ns: int) -> None:
         self.receive(until_ns)
@@ -165,12 +169,15 @@ class Connection:
         self.run("KILL QUERY %(session)s", {"session": session_id}, until_ns)
 
     def close(self) -> None:
-        with suppress(pymysql.Error):  # it has closed itself
+        with suppress(pymysql.Error):  # the connection may already be closed
             self._opened.close()
 
 
 def _literal(value: bytes | int | None) -> str | int:
-    """The driver has no parameters on the server. Hexadecimal digits are safe in any character set."""
+    """Format a value as an SQL literal, since PyMySQL has no server-side parameters.
+
+    Hexadecimal literals are safe in any character set.
+    """
     if isinstance(value, bytes):
         return f"x'{value.hex()}'"
     return "NULL" if value is None else int(value)

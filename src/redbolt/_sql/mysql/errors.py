@@ -1,4 +1,4 @@
-"""What the errors of MySQL and PyMySQL mean for a lock."""
+"""Translates MySQL and PyMySQL errors into redbolt's errors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["STANDBY", "meaning"]
 STANDBY: Final = "it is a standby or read-only, and locks need the primary"
 _NO_TABLE: Final = 1146
 _READ_ONLY: Final = (1290, 1792, 1836)
-# A lost race under snapshot isolation, a table that was just created, a deadlock.
+# The error codes for a lost race under snapshot isolation, a table that was just created, and a deadlock.
 _CONFLICTS: Final = (1020, 1050, 1213)
 _BLOCKED: Final = 1205  # the server has given up waiting for the table or a row
 _OUTAGES: Final = (
@@ -42,7 +42,7 @@ _OUTAGES: Final = (
 
 
 def meaning(error: Exception) -> Exception:
-    """The error of `Connection` for one of the driver."""
+    """Translate a driver error into the error that `Connection` raises."""
     code = error.args[0] if isinstance(error, pymysql.Error) and error.args else None
     text = str(error.args[-1] if error.args else error) or "the connection is closed"
     if code == _NO_TABLE:

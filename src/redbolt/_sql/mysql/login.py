@@ -26,37 +26,40 @@ __all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
 TIMEOUTS: Final = {"connect_timeout": 10, "read_timeout": 10, "write_timeout": 10}
 _KEYWORDS: Final = frozenset(inspect.signature(pymysql.connections.Connection).parameters)
 _RENAMED: Final = {"db": "database", "passwd": "password"}
-_FOR_RESULTS: Final = ("conv", "cursorclass")  # they may belong to another driver
+_FOR_RESULTS: Final = ("conv", "cursorclass")  # ignored, since their values may belong to another driver
 
 
 class _Connection(pymysql.connections.Connection):
-    """A connection whose ``ssl`` is a context, or is left out to use TLS where it is offered."""
+    """A connection whose ``ssl`` argument is an SSLContext, or is omitted to use TLS if available."""
 
     client_flag: int
     server_capabilities: int
 
     def _create_ssl_ctx(self, given: object) -> ssl.SSLContext:
-        """PyMySQL would load the system's authorities although it checks nothing, which is slow."""
+        """Avoid loading the system's CA certificates, which is slow.
+
+        PyMySQL would load them even when it verifies nothing.
+        """
         return given if isinstance(given, ssl.SSLContext) else unchecked_context()
 
     def _get_server_information(self) -> None:
-        """Before version 1.2, PyMySQL would go on without TLS."""
+        """Fail if TLS is required but not offered. Before version 1.2, PyMySQL would continue without TLS."""
         super()._get_server_information()  # type: ignore[misc]
         if self.client_flag & CLIENT.SSL and not self.server_capabilities & CLIENT.SSL:
             raise SetupError("TLS is required, but the server does not offer it")
 
 
 def read_url(url: str) -> Settings:
-    """The settings in a URL."""
+    """Parse a URL into connection settings."""
     login, rest = _split_login(url)
     user, _, password = login.partition(":")
     parts = None
-    with suppress(ValueError):  # its message may have a part of the password
+    with suppress(ValueError):  # the error message may contain part of the password
         split = urlsplit(f"//{rest}")
         port = split.port or 3306
         parts = split
     if parts is None:
-        raise ValueError("the URL of MySQL has one host, and a port from 1 to 65535")
+        raise ValueError("a MySQL URL must have one host, and a port from 1 to 65535")
     if re.search("[=@]", parts.fragment):
         raise ValueError(ENCODE)
 
@@ -69,11 +72,15 @@ def read_url(url: str) -> Settings:
     except ValueError as error:
         if "no option" not in str(error) or not re.search("@|passw(or)?d=", parts.query):
             raise
-    raise ValueError(f"PyMySQL does not know one of the options; {ENCODE}")  # it may be part of a password
+    # Do not name the option, since it may be part of a password.
+    raise ValueError(f"PyMySQL does not know one of the options; {ENCODE}")
 
 
 def _split_login(url: str) -> tuple[str, str]:
-    """``user:password``, and what follows. `urlsplit` would take brackets in a password for those of IPv6."""
+    """Split a URL into ``user:password`` and the rest.
+
+    `urlsplit` would mistake brackets in a password for an IPv6 address.
+    """
     rest = url.partition("://")[2]
     login = re.match("([^/?#]*)@", rest)
     return (login[1], rest[login.end() :]) if login else ("", rest)
@@ -86,7 +93,7 @@ def _read_options(given: Mapping[str, Any]) -> Settings:
 
 
 def read_settings(given: Mapping[str, Any]) -> Settings:
-    """Those of a driver's arguments that have a meaning for PyMySQL. None about TLS is left out."""
+    """Return the driver arguments that PyMySQL understands. TLS options are never dropped."""
     settings = {
         _RENAMED.get(name, name): value
         for name, value in given.items()
@@ -101,12 +108,12 @@ def _about_tls(settings: Mapping[str, Any]) -> Settings:
 
 
 def connect(given: Mapping[str, Any], in_file: Mapping[str, str] | None = None) -> Any:
-    """Open a connection with settings alone. Raises the errors of the driver."""
+    """Open a connection directly from settings. Driver errors propagate unchanged."""
     in_file = options_in_file(given) if in_file is None else in_file
     tls = read_tls(_about_tls(given), _about_tls(in_file))
     arguments = {name: value for name, value in given.items() if not is_about_tls(name)}
     arguments |= {**tls.arguments(), **TIMEOUTS, "autocommit": True}
-    arguments.pop("compress", None)  # PyMySQL has none, and our statements are short
+    arguments.pop("compress", None)  # PyMySQL does not support compression, and our statements are short
     if ";" in (arguments.get("init_command") or ""):
         arguments["client_flag"] = int(arguments.get("client_flag", 0)) | CLIENT.MULTI_STATEMENTS
 
@@ -118,7 +125,7 @@ def connect(given: Mapping[str, Any], in_file: Mapping[str, str] | None = None) 
     except pymysql.OperationalError as error:
         if error.args[0] != ER.ACCESS_DENIED_ERROR or not "\x7f" < max(password, default="") <= "\xff":
             raise
-    return _Connection(password=password.encode("latin-1"), **arguments)  # as PyMySQL itself sends it
+    return _Connection(password=password.encode("latin-1"), **arguments)  # retry with PyMySQL's own encoding
 
 
 def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> Any:
@@ -126,7 +133,7 @@ def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> Any:
     try:
         opened = connect(settings) if borrow is None else borrow()
         opened.autocommit(True)
-    except Exception as error:  # it may refer to the password, so it does not become a cause
+    except Exception as error:  # do not chain this error, since it may contain the password
         failure = _meaning(error, settings)
     else:
         return opened
@@ -140,12 +147,13 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
         return Unavailable("not connected in time")
 
     cause = error.__cause__ or error.__context__
-    if isinstance(cause, OSError) and "CERTIFICATE" in str(cause):  # aiomysql does not say so
+    # Aiomysql's own message does not mention the certificate error.
+    if isinstance(cause, OSError) and "CERTIFICATE" in str(cause):
         return SetupError(str(cause))
     if isinstance(error, (pymysql.Error, OSError)):
         return meaning(error)
 
-    error = getattr(error, "orig", None) or error  # of SQLAlchemy
-    if len(error.args) > 1 and isinstance(error.args[0], int):  # all drivers use the same numbers
+    error = getattr(error, "orig", None) or error  # unwrap an SQLAlchemy error
+    if len(error.args) > 1 and isinstance(error.args[0], int):  # all drivers use the same error codes
         return meaning(pymysql.OperationalError(*error.args[:2]))
     return SetupError(describe(error, settings))

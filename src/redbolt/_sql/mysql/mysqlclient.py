@@ -1,4 +1,4 @@
-"""Settings as mysqlclient understands them, for PyMySQL."""
+"""Connects with PyMySQL, interpreting the settings as mysqlclient does."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _USUAL_SOCKETS: Final = "/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", 
 
 
 def connect_like_mysqlclient(given: Mapping[str, Any], **overrides: Any) -> Any:
-    """Open a connection of PyMySQL to where mysqlclient would connect. Raises the errors of the driver."""
+    """Open a PyMySQL connection to the server that mysqlclient would use. Driver errors propagate."""
     in_file = options_in_file(given, _OF_FILE)
     settings = {
         name: value for name, value in read_settings(given).items() if not name.startswith("read_default_")
@@ -38,7 +38,7 @@ def connect_like_mysqlclient(given: Mapping[str, Any], **overrides: Any) -> Any:
     settings |= overrides
 
     if _names_only_authority(settings, in_file):
-        settings["ssl_mode"] = "VERIFY_CA"  # it does not check the name of the host
+        settings["ssl_mode"] = "VERIFY_CA"  # mysqlclient does not verify the host name in this case
 
     if settings.get("host") not in (None, "", "localhost"):
         if not given.get("unix_socket"):
@@ -47,12 +47,12 @@ def connect_like_mysqlclient(given: Mapping[str, Any], **overrides: Any) -> Any:
         try:
             return connect(settings | {"unix_socket": path}, in_file)
         except pymysql.OperationalError:
-            pass  # a login by TCP has always worked where the server permits it
+            pass  # fall back to TCP, which works if the server permits it
     return connect(settings, in_file)
 
 
 def _names_only_authority(settings: Settings, in_file: Mapping[str, str]) -> bool:
-    """Whether a certificate authority is given, and nothing says what to check."""
+    """Return whether a CA is given without any option that sets the verification mode."""
     nested = settings.get("ssl")
     names = {f"ssl_{name}" for name in nested} if isinstance(nested, Mapping) else set()
     names |= {name for name in (*settings, *in_file) if is_about_tls(name) and name != "ssl"}

@@ -1,4 +1,4 @@
-"""What an option file such as ``my.cnf`` says about TLS and the password. PyMySQL reads only a part."""
+"""Reads TLS options and the password from an option file such as ``my.cnf``. PyMySQL reads only some."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from redbolt._sql.logins import is_about_tls
 __all__ = ["options_in_file"]
 
 _SWITCHES: Final = {"ssl": ("ssl_mode", "REQUIRED"), "skip_ssl": ("ssl_mode", "DISABLED")}
-_DEEPEST: Final = 10  # of !include, as in MySQL
+_DEEPEST: Final = 10  # the maximum nesting depth of !include, as in MySQL
 
 
 def options_in_file(settings: Mapping[str, Any], further: Container[str] = ()) -> dict[str, str]:
-    """The options from the file that ``read_default_file`` or ``read_default_group`` stands for: those about
-    TLS, the password, and the ``further`` ones.
+    """Read the option file selected by ``read_default_file`` or ``read_default_group``.
+
+    Return the TLS options, the password, and the options named in ``further``.
     """
     path = settings.get("read_default_file") or (settings.get("read_default_group") and "/etc/my.cnf")
     if not path:
@@ -37,7 +38,7 @@ def options_in_file(settings: Mapping[str, Any], further: Container[str] = ()) -
 
 
 def _entries(path: Path, depth: int) -> Iterator[tuple[str, str, str]]:
-    """The group, name and value of each option."""
+    """Yield the group, name and value of each option."""
     if not depth or not path.is_file():
         return
 

@@ -15,11 +15,17 @@ from redbolt._sql.dialect import (
 __all__ = ["IS_WRITABLE", "STATEMENTS"]
 
 IS_WRITABLE: Final = "CAST(@@read_only AS BINARY) IN ('0', 'OFF')"
-"""read_only does not stop an administrator. From MariaDB 12 on, its value is a word."""
+"""An explicit check, since read_only does not stop an administrator.
+
+From MariaDB 12 on, the value of read_only is a word rather than a number.
+"""
 
 
 def _update(changes: str, condition: str, rows: str = "id = %(id)s LIMIT 1") -> str:
-    """A plain UPDATE would wait for a transaction that has verified the lock, and block its connection."""
+    """Build an UPDATE that skips locked rows.
+
+    A plain UPDATE would block the connection while it waits for a transaction that has verified the lock.
+    """
     return (
         f"UPDATE (SELECT id AS wanted FROM redbolt_locks WHERE {rows} FOR UPDATE SKIP LOCKED)"
         " AS unlocked STRAIGHT_JOIN redbolt_locks FORCE INDEX (PRIMARY) ON id = wanted"
@@ -31,7 +37,8 @@ def _quote(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 
-# Other databases of the server belong to other applications. Only MariaDB reads the last part.
+# Ignore the server's other databases, which belong to other applications. Only MariaDB executes the last
+# part.
 _SURVEY: Final = (
     "SELECT _binary'default', CAST(table_schema AS BINARY), 1 FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name = 'redbolt_locks'"
@@ -51,7 +58,8 @@ STATEMENTS: Final = Statements.of(
     create="CREATE TABLE redbolt_locks (id binary(32) PRIMARY KEY, name mediumblob NOT NULL, token blob NOT"
     " NULL, fence bigint NOT NULL, expires bigint NOT NULL, record blob NOT NULL, heir blob NOT NULL,"
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL) ENGINE = InnoDB",
-    # No upsert: for a client with FOUND_ROWS, as Django is, its refusal counts a row like its success.
+    # An upsert would not work: with FOUND_ROWS, which Django sets, it reports one row whether or not it
+    # succeeds.
     take=(
         _update(TAKE.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"), f"{FREE} AND {IS_WRITABLE}"),
         f"INSERT IGNORE INTO {COLUMNS} SELECT {ADD.format(fence='LAST_INSERT_ID({now})')}"

@@ -1,4 +1,4 @@
-"""The many spellings of TLS for MySQL, as one rule. PyMySQL ignores some, alone or in a mixture."""
+"""Normalises the many forms of MySQL TLS options. PyMySQL ignores some of them, alone or in combination."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from redbolt.errors import SetupError
 
 __all__ = ["Tls", "read_tls", "unchecked_context"]
 
-_MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")  # ever stricter
+_MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")  # strictest last
 _TEXTS: Final = (
     "ssl_ca",
     "ssl_capath",
@@ -22,7 +22,7 @@ _TEXTS: Final = (
     "tls_version",
 )
 _VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
-# The least mode that each of these asks for if it is true.
+# The minimum mode that each option requires when it is true.
 _SWITCHES: Final = {
     "ssl": "REQUIRED",
     "ssl_verify_cert": "VERIFY_CA",
@@ -31,18 +31,20 @@ _SWITCHES: Final = {
     "ssl_verify_server_cert": "VERIFY_IDENTITY",
 }
 _KNOWN: Final = frozenset((*_TEXTS, *_SWITCHES, "ssl_mode", "ssl_disabled"))
-_RENAMED: Final = {"password": "ssl_key_password", "verify_mode": "ssl_verify_cert"}  # in ``ssl={...}``
-_TRUE: Final = ("true", "1", "yes", "on", "required", "optional", "2")  # the last three: for verify_mode
+# The option names used inside ``ssl={...}``.
+_RENAMED: Final = {"password": "ssl_key_password", "verify_mode": "ssl_verify_cert"}
+# The last three are values of verify_mode.
+_TRUE: Final = ("true", "1", "yes", "on", "required", "optional", "2")
 _FALSE: Final = ("false", "0", "no", "off", "none")
 
 
 class Tls(NamedTuple):
-    """What is asked of a connection.
+    """The TLS requirements for a connection.
 
     Attributes:
-        mode: one of MySQL's modes.
-        texts: the files, ciphers, versions and the password of the key, by the names of their options.
-        context: the user's own, in place of all that.
+        mode: a value of MySQL's ``ssl_mode``.
+        texts: the file paths, ciphers, TLS versions and key password, by option name.
+        context: the user's own SSLContext, which replaces the other settings.
     """
 
     mode: str
@@ -54,13 +56,16 @@ class Tls(NamedTuple):
         return self.mode not in ("DISABLED", "PREFERRED")
 
     def arguments(self) -> dict[str, Any]:
-        """The arguments for PyMySQL. The files are read each time, since certificates are replaced."""
+        """Return the arguments for PyMySQL.
+
+        The files are reread each time, since certificates are rotated.
+        """
         if not self.is_required:
             return {"ssl_disabled": self.mode == "DISABLED"}
         try:
             return {"ssl": self.context or self._new_context()}
         except OSError as error:
-            raise SetupError(f"a file or the ciphers for TLS cannot be used: {error}") from None
+            raise SetupError(f"a TLS file or the TLS ciphers cannot be used: {error}") from None
 
     def _new_context(self) -> ssl.SSLContext:
         texts = self.texts
@@ -84,7 +89,7 @@ class Tls(NamedTuple):
 
 
 def unchecked_context() -> ssl.SSLContext:
-    """A context that encrypts, and accepts any certificate."""
+    """Return a context that encrypts, and accepts any certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -110,11 +115,14 @@ def _versions_in(listed: str) -> list[ssl.TLSVersion]:
 
 
 def read_tls(given: Mapping[str, Any], in_file: Mapping[str, str]) -> Tls:
-    """The strictest reading of options about TLS. Raises `ValueError` for what cannot be honoured."""
+    """Combine TLS options, using their strictest interpretation.
+
+    Raises `ValueError` for options that cannot be honoured.
+    """
     options = _flattened(given)
     if isinstance(context := options.get("ssl"), ssl.SSLContext):
         if len(options) > 1:
-            raise ValueError("an SSLContext cannot be combined with other options about TLS")
+            raise ValueError("an SSLContext cannot be combined with other TLS options")
         return Tls("REQUIRED", {}, context)
 
     if not _is_disabled(options):
@@ -154,14 +162,15 @@ def _mode_of(options: Mapping[str, Any], texts: Mapping[str, Any]) -> str:
     if (has_authority and switches.get("ssl_verify_cert", True)) or "ssl_crl" in texts:
         asked.append("VERIFY_CA")
     says_what_to_check = "ssl_mode" in options or switches.keys() - {"ssl"}
-    if (has_authority or switches.get("ssl")) and not says_what_to_check:  # as an engine with that URL does
+    # Verify the host name, as an SQLAlchemy engine with the same URL does.
+    if (has_authority or switches.get("ssl")) and not says_what_to_check:
         asked.append("VERIFY_IDENTITY")
 
     mode = max(asked, key=_MODES.index)
     if not _is_disabled(options):
         return mode
     if mode not in ("DISABLED", "PREFERRED"):
-        raise ValueError("TLS is both disabled and asked for")
+        raise ValueError("TLS is both disabled and required by the given options")
     return "DISABLED"
 
 

@@ -1,10 +1,10 @@
-"""PostgreSQL, by psycopg. See `redbolt._sql.logins.Logins`.
+"""The PostgreSQL dialect, using psycopg. See `redbolt._sql.logins.Logins`.
 
 ``synchronous_commit = off`` becomes ``on`` for redbolt's writes, which then also wait for a synchronous
 standby. Any other value is left as it is.
 
-If somebody cancels a statement that waits for the synchronous standby, redbolt treats it as unanswered. It
-grants and renews no lease that the standby may lack.
+If somebody cancels a statement that is waiting for the synchronous standby, redbolt treats the statement as
+unanswered. So redbolt never grants or renews a lease that may be missing on the standby.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from redbolt._base.extras import missing_extra
 
 try:
     import psycopg  # noqa: F401
-except ImportError:  # also if it finds no libpq
+except ImportError:  # also raised if psycopg cannot find libpq
     _error = missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"')
     if find_spec("psycopg2") and find_spec("django"):
         _error.args = (

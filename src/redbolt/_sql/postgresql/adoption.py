@@ -1,6 +1,7 @@
-"""From a connection that the application has opened with any driver to one of psycopg for threads.
+"""Converts a connection that the application opened with any driver into a synchronous psycopg connection.
 
-One of psycopg is taken over. Any other shows how to log in, and which role and schema its hooks have chosen.
+A psycopg connection is taken over. For any other driver, a new connection is opened with the same
+credentials, and with the role and schema that the application's hooks have set.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from redbolt.errors import SetupError
 
 __all__ = ["adopt", "connect_django", "keep_former_rights"]
 
-_SESSION: Final = ("session_authorization", "role", "search_path")  # the first one resets the second
+# The order matters: setting session_authorization resets the role.
+_SESSION: Final = ("session_authorization", "role", "search_path")
 _READ_SESSION: Final = "SELECT " + ", ".join(f"current_setting('{name}') AS {name}" for name in _SESSION)
 _NO_CERTIFICATE: Final = (
     "the client's certificate cannot be read from an SSLContext: name its files in PGSSLCERT and PGSSLKEY"
@@ -58,14 +60,15 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
         return driver
     if isinstance(driver, psycopg.AsyncConnection):
         opened = psycopg.Connection(driver.pgconn)
-        del driver.pgconn  # or it would warn that it has not been closed
+        del driver.pgconn  # otherwise the async connection would warn that it was not closed
         return opened
 
     with ExitStack() as files:
         is_secured = _secured(driver) is not None
         with closing(connection):
             session = _session_of(connection, driver)
-            connection.rollback()  # a pooler drops the session of a client that leaves in a transaction
+            # A pooler drops the server session if its client disconnects during a transaction.
+            connection.rollback()
             settings = _settings_of(driver, arguments, files)
 
         try:
@@ -85,8 +88,10 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
 
 
 def keep_former_rights(opened: psycopg.Connection) -> None:
-    """See `redbolt._sql.logins.Logins`. Former releases set no role and no path, so their table is the
-    login's.
+    """See `redbolt._sql.logins.Logins`.
+
+    Earlier redbolt versions set neither a role nor a search path, so a table that they created belongs to the
+    session user.
     """
     cursor = psycopg.Cursor(opened, row_factory=tuple_row)
     table = cursor.execute(_LOOK_AT_TABLE, prepare=False).fetchone()
@@ -103,7 +108,7 @@ def keep_former_rights(opened: psycopg.Connection) -> None:
         raise SetupError(
             f"the table redbolt_locks is in the schema {former[0]}, which is not on the application's"
             " search_path."
-            " A second table would not exclude the locks in that one: say with schema= which one to use"
+            " A second table would not exclude the locks in that one: pass schema= to choose the table"
         )
 
 
@@ -113,7 +118,8 @@ def _session_of(connection: Any, driver: Any) -> tuple[str, ...]:
 
     async def read(driver: Any) -> tuple[str, ...]:
         await driver.execute("BEGIN")
-        statement = await driver.prepare(_READ_SESSION, name="")  # one with a name would stay in a pooler
+        # Use an unnamed statement, since a named one would remain in a pooler's session.
+        statement = await driver.prepare(_READ_SESSION, name="")
         row = await statement.fetchrow()
         await driver.execute("ROLLBACK")
         return tuple(row)
@@ -123,19 +129,22 @@ def _session_of(connection: Any, driver: Any) -> tuple[str, ...]:
 
 
 def _wait_for(awaitable: Awaitable[Any]) -> Any:
-    """Await in the greenlet in which an engine for asyncio connects."""
+    """Await from inside the greenlet in which an asyncio engine connects."""
     return import_module("sqlalchemy.util").await_only(awaitable)
 
 
 def _copy_session(session: tuple[str, ...], opened: psycopg.Connection) -> None:
-    """Set only what differs, so that an application without hooks leaves nothing in a pooler's sessions."""
+    """Copy the session settings that differ.
+
+    An application without hooks therefore leaves no state in a pooler's sessions.
+    """
     for name, value in zip(_SESSION, session, strict=True):
         change = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setting(%(name)s) <> %(value)s"
         opened.execute(change, {"name": name, "value": value}, prepare=False)
 
 
 def _secured(driver: Any) -> ssl.SSLObject | ssl.SSLSocket | None:
-    """The TLS of a connection of asyncpg or pg8000."""
+    """Return the TLS object of an asyncpg or pg8000 connection, or None if there is none."""
     transport = getattr(driver, "_transport", None)
     found = getattr(driver, "_usock", None) if transport is None else transport.get_extra_info("ssl_object")
     return found if isinstance(found, (ssl.SSLObject, ssl.SSLSocket)) else None
@@ -159,14 +168,17 @@ def _settings_of(driver: Any, arguments: Arguments, files: ExitStack) -> Setting
 
 
 def _settings_of_psycopg2(driver: Any) -> Settings:
-    """Its libpq may be newer than ours, and shows the defaults of options that ours does not have."""
+    """Return a psycopg2 connection's settings.
+
+    psycopg2's libpq may be newer than ours, so omit the default values of options that ours may not support.
+    """
     shown = driver.get_dsn_parameters()
     chosen = {name: value for name, value in shown.items() if value != _NEWER_DEFAULTS.get(name)}
     return read_settings({**chosen, "password": driver.info.password})
 
 
 def _settings_of_asyncpg(driver: Any) -> Settings:
-    """asyncpg has no public way to show them."""
+    """Return an asyncpg connection's settings, which are available only as private attributes."""
     params = driver._params
     if isinstance(driver._addr, str):
         host, _, port = driver._addr.rpartition("/.s.PGSQL.")

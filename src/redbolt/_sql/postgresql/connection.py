@@ -1,4 +1,4 @@
-"""Statements on PostgreSQL, by psycopg's binding of libpq. Its cursors would wait without a limit."""
+"""Executes statements on PostgreSQL through psycopg's libpq binding, since its cursors have no timeout."""
 
 from __future__ import annotations
 
@@ -30,20 +30,22 @@ if TYPE_CHECKING:
 
 __all__ = ["Connection"]
 
-_BYTEA: Final = 17  # the OIDs of the two types
+_BYTEA: Final = 17  # the type OIDs of bytea and bigint
 _BIGINT: Final = 20
 _FAILED: Final = int(psycopg.pq.ExecStatus.FATAL_ERROR)
 _NO_TABLE: Final = "42P01"
 _READ_ONLY: Final = "25006"
-_CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")  # the last three: the table was just created
+# The last three codes mean that another session has just created the table.
+_CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")
 _OUTAGES: Final = ("08", "53", "57", "58")
 _CANCELLED: Final = "57014"
-_CANCEL_AGAIN_NS: Final = 500_000_000  # a request to cancel is ignored if it overtakes its statement
+# Resend cancel requests at this interval: one that arrives before its statement is ignored.
+_CANCEL_AGAIN_NS: Final = 500_000_000
 _RUNNING: Final = (
     "FROM pg_catalog.pg_stat_activity WHERE pid = %(session)s AND pid <> pg_backend_pid()"
     " AND state = 'active' AND strpos(query, 'redbolt_locks') > 0"
 )
-# Whoever drops, renames, moves or copies a database locks it, and then waits 5 s for its sessions to end.
+# Dropping, renaming, moving or copying a database locks it, and then waits 5 s for its sessions to end.
 _MAINTENANCE: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks JOIN pg_catalog.pg_database AS own"
     " ON classid = own.tableoid AND objid = own.oid WHERE datname = current_database()"
@@ -53,7 +55,7 @@ _MAINTENANCE: Final = (
 
 @lru_cache(64)
 def _numbered(statement: str) -> tuple[bytes, list[str]]:
-    """A statement with libpq's parameters, and their names in order."""
+    """Convert named placeholders to libpq's $n form. Return the statement, and the names in order."""
     names = sorted(set(re.findall(r"%\((\w+)\)s", statement)))
     return (statement % {name: f"${at}" for at, name in enumerate(names, 1)}).encode(), names
 
@@ -61,7 +63,7 @@ def _numbered(statement: str) -> tuple[bytes, list[str]]:
 class Connection:
     """See `redbolt._sql.link.Session`. ``borrow`` returns a connection of an SQLAlchemy engine."""
 
-    gives_up_ns = 0  # a timeout would be state of the session, which a pooler hands to others
+    gives_up_ns = 0  # a server-side timeout would be session state, which a pooler leaks to other clients
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened = log_in(settings, borrow)
@@ -122,15 +124,15 @@ class Connection:
 
         results, self._results = self._results, []
         if not results:
-            raise Unavailable("the reply was lost")  # to an interrupt
-        return _rows(results[-1])  # an error of the commit follows the rows
+            raise Unavailable("the reply was lost")  # an interrupt discarded it
+        return _rows(results[-1])  # use the last result, since a commit error arrives after the rows
 
     def _broken(self, error: psycopg.Error) -> Unavailable:
         self.is_busy = False
         return Unavailable(str(error).partition("\n")[0])
 
     def cancel(self, until_ns: int) -> None:
-        if psycopg.capabilities.has_cancel_safe():  # before version 17, libpq keeps no deadline
+        if psycopg.capabilities.has_cancel_safe():  # before libpq 17, cancelling has no timeout
             with suppress(psycopg.Error):
                 self._request_cancel(until_ns)
 
@@ -139,7 +141,8 @@ class Connection:
 
     def end_statement(self, until_ns: int) -> None:
         while self.is_busy and now_ns() < until_ns:
-            self._request_cancel(until_ns)  # if it fails, it may still hit a later statement
+            # Let errors propagate: a failed cancel request may still hit a later statement.
+            self._request_cancel(until_ns)
             self.wait(min(until_ns, now_ns() + _CANCEL_AGAIN_NS))
         self._receive(until_ns)
 
@@ -160,7 +163,10 @@ class Connection:
 
 
 def _note_doubt(doubts: list[str], notice: Diagnostic) -> None:
-    """A commit whose wait for the standby is cancelled succeeds with a warning, in the server's language."""
+    """Record the warning that a commit's wait for the standby was cancelled.
+
+    Such a commit still succeeds. The warning's text is localised, so match its source function instead.
+    """
     if notice.source_function == "SyncRepWaitForLSN":
         doubts.append(notice.message_primary or "")
 

@@ -1,4 +1,4 @@
-"""Settings that list several servers, of which some may be silent."""
+"""Connects with multi-host settings, where some of the servers may be unresponsive."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from redbolt._sql.errand import dispose_later, start_errand
 __all__ = ["connect_to_primary", "in_order", "note_good", "wants_primary"]
 
 _LISTS: Final = "host", "hostaddr", "port"
-_HEAD_START: Final = 0.25  # seconds until the next server is tried as well
+_HEAD_START: Final = 0.25  # seconds until the next server is tried in parallel
 _last_good: dict[tuple[str, ...], tuple[str, str]] = {}
 
 
 def wants_primary(settings: Mapping[str, Any]) -> bool:
-    """Whether they list several servers and accept only the primary, so that the order does not matter."""
+    """Return whether the settings list several servers and accept only the primary.
+
+    If so, the servers can be tried in any order.
+    """
     return settings.get("target_session_attrs") in ("read-write", "primary") and len(_servers(settings)) > 1
 
 
@@ -29,7 +32,10 @@ def _lists(settings: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _servers(settings: Mapping[str, Any]) -> list[Settings]:
-    """The address of each server, the last good one first. Empty if the lists do not fit together."""
+    """Return each server's address, starting with the server that last worked.
+
+    Return an empty list if the host and port lists differ in length.
+    """
     lists = {name: text.split(",") for name, text in zip(_LISTS, _lists(settings), strict=True) if text}
     count = max(map(len, lists.values()), default=0)
     if len(lists.get("port", ())) == 1:
@@ -45,7 +51,7 @@ def _servers(settings: Mapping[str, Any]) -> list[Settings]:
 
 
 def in_order(settings: Mapping[str, Any]) -> Settings:
-    """The same settings, with the last good server first."""
+    """Return the settings, reordered so that the server that last worked comes first."""
     if not wants_primary(settings):
         return dict(settings)
     servers = _servers(settings)
@@ -53,7 +59,7 @@ def in_order(settings: Mapping[str, Any]) -> Settings:
 
 
 def note_good(settings: Mapping[str, Any], opened: Any) -> None:
-    """Remember to which of the servers a connection leads."""
+    """Remember which server a successful connection reached."""
     if wants_primary(settings):
         _last_good[_lists(settings)] = opened.info.host, str(opened.info.port)
 
@@ -61,7 +67,7 @@ def note_good(settings: Mapping[str, Any], opened: Any) -> None:
 def connect_to_primary(
     settings: Mapping[str, Any], connect: Callable[..., psycopg.Connection]
 ) -> psycopg.Connection:
-    """Try each server without waiting long for those before it, and return the first connection."""
+    """Try the servers in parallel with staggered starts, and return the first connection that succeeds."""
     untried = _servers(settings)
     running: set[Future[psycopg.Connection]] = set()
     errors: list[BaseException] = []

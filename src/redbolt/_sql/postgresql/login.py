@@ -21,8 +21,8 @@ _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Co
 _ASYNCPG_MODE: Final = re.compile(
     r"(?<=[?&])ssl=(?=(disable|allow|prefer|require|verify-ca|verify-full)(&|$))"
 )
-_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")  # of any driver
-# A failure to connect has no code.
+_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")  # the class names in any driver
+# Connection errors have no SQLSTATE, so permanent failures are recognised by their message.
 _REFUSED: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied (for|to)|not permitted|no such "
     "(database|user)|certificate|not support SSL|rejected SSL|invalid .* value|unsupported startup"
@@ -30,19 +30,20 @@ _REFUSED: Final = (
 
 
 def read_url(url: str) -> Settings:
-    """The settings in a URL."""
+    """Parse a URL into connection settings."""
     if "sslmode=" not in url:
         url = _ASYNCPG_MODE.sub("sslmode=", url)
 
     try:
         settings = psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
-    except (psycopg.ProgrammingError, UnicodeError) as error:  # it may have the password, so it is no context
+    except (psycopg.ProgrammingError, UnicodeError) as error:
+        # Raise outside this handler: the error may contain the password, so it must not be chained.
         problem = _problem_of(url, str(error))
     else:
         if re.fullmatch(r"[\d, ]*", str(settings.get("port", ""))):
             return settings
         problem = "its port is not a number"
-    raise ValueError(f"the URL of PostgreSQL cannot be read: {problem}")
+    raise ValueError(f"the PostgreSQL URL cannot be read: {problem}")
 
 
 def _problem_of(url: str, message: str) -> str:
@@ -55,14 +56,14 @@ def _problem_of(url: str, message: str) -> str:
 
 
 def read_settings(given: Mapping[str, Any]) -> Settings:
-    """Those of a driver's arguments that are for libpq. None about TLS is left out."""
+    """Return the driver arguments that libpq understands. An unknown TLS option raises `ValueError`."""
     if lost := [name for name in given if name not in _KEYWORDS and is_about_tls(name)]:
         raise ValueError(f"libpq has no option {lost[0]!r}")
     return {name: value for name, value in given.items() if name in _KEYWORDS}
 
 
 def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
-    """Open a connection with settings alone. Raises the errors of the driver."""
+    """Open a connection directly from settings. Driver errors propagate unchanged."""
     arguments: Settings = {**TIMEOUTS, **settings}
     if hosts.wants_primary(arguments):
         return hosts.connect_to_primary(arguments, psycopg.connect)
@@ -73,8 +74,8 @@ def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> psycopg.Connec
     """Open a connection. Blocks, and raises `SetupError` or `Unavailable`."""
     try:
         opened: psycopg.Connection = connect(settings) if borrow is None else borrow()
-        opened.commit()  # what the hooks of the application have set
-    except Exception as error:  # it may refer to the password, so it does not become a cause
+        opened.commit()  # commit any settings made by the application's hooks
+    except Exception as error:  # do not chain this error, since it may contain the password
         failure = _meaning(error, settings)
     else:
         return opened
@@ -86,14 +87,15 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
         return SetupError(str(error))
 
     error = error.__cause__ if _is_wrapper(error) and isinstance(error.__cause__, Exception) else error
-    if error.args and isinstance(fields := error.args[0], dict) and "M" in fields:  # a reply, from pg8000
+    # Pg8000 reports a server error as a dict of fields.
+    if error.args and isinstance(fields := error.args[0], dict) and "M" in fields:
         error = psycopg.OperationalError(fields["M"])
 
     has_code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     is_of_login = has_code or isinstance(error, OSError) or type(error).__name__ in _CONNECTION_ERRORS
     text = (str(error) or "not connected in time") if is_of_login else describe(error, settings)
 
-    if refusal := re.search(f".*({_REFUSED}).*", text):  # it has a line for each address
+    if refusal := re.search(f".*({_REFUSED}).*", text):  # the message has one line per address tried
         return SetupError(refusal[0])
     if not is_of_login and isinstance(error, (TypeError, ValueError, psycopg.ProgrammingError)):
         return SetupError(text)
@@ -101,5 +103,5 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
 
 
 def _is_wrapper(error: Exception) -> bool:
-    """Whether an error is a framework's copy of a driver's."""
+    """Return whether an error is Django's or SQLAlchemy's wrapper around a driver error."""
     return type(error).__module__.startswith(("django.db", "sqlalchemy."))

@@ -16,7 +16,8 @@ from redbolt._sql.dialect import (
 __all__ = ["STATEMENTS"]
 
 _TAKE: Final = TAKE.format(fence="GREATEST(fence + 1, {now})")
-# The commit of a change waits for the disk, whatever the session does otherwise. The setting ends with it.
+# Make each write's commit wait for the disk, regardless of the session's setting. The override lasts only for
+# that transaction.
 _DURABLY: Final = (
     "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 )
@@ -34,7 +35,7 @@ def _update(changes: str, condition: str) -> str:
 
 
 def _quote(name: str) -> str:
-    """With escapes, so that no driver or encoding finds a meaning in any character."""
+    """Quote an identifier with Unicode escapes, so that no driver or encoding misinterprets a character."""
     escaped = re.sub(r"[^A-Za-z0-9_]", lambda found: f"\\+{ord(found[0]):06X}", name)
     return f'"{name}"' if escaped == name else f'U&"{escaped}"'
 
@@ -42,7 +43,8 @@ def _quote(name: str) -> str:
 STATEMENTS: Final = Statements.of(
     "(extract(epoch FROM statement_timestamp()) * 1000000)::bigint",
     _update,
-    # As part of a key, the fence cannot change while `verify` shares the row; the expiry can.
+    # The fence column is part of a unique key, so it cannot change while `verify` holds FOR KEY SHARE on the
+    # row. The expiry can still change.
     create="CREATE TABLE redbolt_locks (id bytea PRIMARY KEY, name bytea NOT NULL, token bytea NOT NULL,"
     " fence bigint NOT NULL, expires bigint NOT NULL, record bytea NOT NULL, heir bytea NOT NULL,"
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL, UNIQUE (id, fence))",
