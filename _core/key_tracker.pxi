@@ -35,7 +35,7 @@ cdef char* SUBSCRIBE = b"*2\r\n$9\r\nSUBSCRIBE\r\n"
 
 
 cdef bint put_ttl(
-    Connection* conn, const Bytes* key, uint64_t key_id, const Bytes* channel, int64_t node_timeout_ns
+    Connection* conn, const Bytes* key, uint64_t key_id, const Bytes* channel, EncodedTimeout node_timeout_ns
 ) noexcept nogil:
     """Query a key's TTL, first subscribing to ``channel`` unless that is the latest subscription.
 
@@ -69,7 +69,7 @@ cdef bint put_ttl(
 
 
 cdef void track_on(
-    Engine_* e, ConnectionSet* cs, int i, const Bytes* key, uint64_t key_id, const Bytes* channel, int64_t node_timeout_ns
+    Engine_* e, ConnectionSet* cs, int i, const Bytes* key, uint64_t key_id, const Bytes* channel, EncodedTimeout node_timeout_ns
 ) noexcept nogil:
     cdef NodeState* node = e.node[i]
     cdef Connection* conn = &cs.conn[i]
@@ -98,7 +98,7 @@ cdef void track_on(
 
 
 cdef void track_key(
-    Engine_* e, ConnectionSet* cs, Bytes key, uint64_t nodes, Bytes channel, int64_t node_timeout_ns
+    Engine_* e, ConnectionSet* cs, Bytes key, uint64_t nodes, Bytes channel, EncodedTimeout node_timeout_ns
 ) noexcept nogil:
     """Track a key on the given nodes.
 

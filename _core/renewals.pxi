@@ -136,7 +136,7 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     """Service a renewal connection like an idle one. A connection that becomes ready takes over pending undos. The
     engine's mutex is held until their tokens are noted, so that no request overlooks them.
     """
-    cdef int64_t node_timeout_ns = e.node[conn.node].connect_ns
+    cdef EncodedTimeout node_timeout_ns = e.node[conn.node].connect_ns
     cdef bint shaky = conn.state < READY, was_probed = conn.is_probed
     if shaky:
         pthread_mutex_lock(&e.mutex)

@@ -14,6 +14,7 @@ from redbolt._base import clock, greenlets, process
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
 from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
+from redbolt._redis.timeouts import EncodedTimeout
 
 __all__ = ["ThreadTracker"]
 
@@ -49,7 +50,7 @@ class ThreadTracker:
         self._woken = self._closed = self._forked = self._flush_is_due = False
         _trackers.add(self)
 
-    def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
+    def track(self, key: bytes, nodes: int, node_timeout_ns: EncodedTimeout, channel: bytes = b"") -> None:
         """Like `LoopConnections.track`, but the query is sent immediately."""
         try:
             self._busy = True

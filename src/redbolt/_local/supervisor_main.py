@@ -119,7 +119,7 @@ class Supervisor:
             return {}
         if action == "start":
             if index in self.servers and self.servers[index].alive:
-                raise OSError(f"process {self.servers[index].pid} still runs")
+                raise OSError(f"process {self.servers[index].pid} is still running")
             self.servers[index] = Server(request["argv"], request["log"])
         server = self.servers[index]
         if action == "pause":

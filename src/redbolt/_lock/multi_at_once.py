@@ -32,6 +32,7 @@ from redbolt._operations.release import is_only_queued, release
 from redbolt._profile.profile import Profile
 from redbolt._redis.commands import MAX_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED
+from redbolt._redis.timeouts import EncodedTimeout
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
@@ -130,7 +131,7 @@ def _is_awaited(lock: LockBase, lease: Lease) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _settings_for(lease_ms: int, drift_ns: int, node_timeout_ns: int) -> Settings:
+def _settings_for(lease_ms: int, drift_ns: int, node_timeout_ns: EncodedTimeout) -> Settings:
     return Settings(lease_ms, 1, drift_ns, node_timeout_ns, MULTI_ACQUIRE)
 
 

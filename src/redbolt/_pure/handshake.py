@@ -13,7 +13,7 @@ from redbolt._pure.request import Request
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
 from redbolt._redis.commands import TYPE
 from redbolt._redis.server_errors import lacks_hello, meaning_of, passes, turns_away
-from redbolt._redis.timeouts import probe_ns
+from redbolt._redis.timeouts import EncodedTimeout, probe_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -56,7 +56,7 @@ def greet(conn: Connection) -> bool:
     return bool(conn.unanswered)
 
 
-def ask(conn: Connection, now: int, node_timeout_ns: int) -> None:
+def ask(conn: Connection, now: int, node_timeout_ns: EncodedTimeout) -> None:
     """Check an idle connection with a PING, and send nothing else until the reply arrives. A firewall or NAT
     may have dropped the connection, in which case commands would be lost. If no reply arrives, the connection
     is replaced immediately.

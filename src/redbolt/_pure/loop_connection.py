@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from redbolt._base.system import select
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
 from redbolt._pure.request import Confirmation, PipelinedCommand, PipelinedCommands, Request
+from redbolt._redis.timeouts import EncodedTimeout
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -30,7 +31,9 @@ class LoopConnection(Connection):
     # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
     full_backlog = _MAX_OF_ALL // 2
 
-    def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
+    def __init__(
+        self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: EncodedTimeout
+    ) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
         self.stuck = False  # the socket's send buffer is full
         self._unconfirmed: dict[bytes, list[PipelinedCommand]] = {}

@@ -27,6 +27,7 @@ from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_pause_ns, verdict
+from redbolt._redis.timeouts import EncodedTimeout
 from redbolt.retry import jitter
 
 if TYPE_CHECKING:
@@ -366,7 +367,7 @@ class RenewalScheduler:
         renewal.lose(reason)
         self._forget(renewal)
 
-    def _connect(self, now: int, node_timeout_ns: int) -> None:
+    def _connect(self, now: int, node_timeout_ns: EncodedTimeout) -> None:
         """Make sure that each node has a connection, unless it is unresponsive or backing off."""
         pool = self._pool
         conn_set = self.conn_set

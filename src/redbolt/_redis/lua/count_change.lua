@@ -16,6 +16,7 @@ if not tonumber(redis.call('get', key) or 0) then
   return redis.status_reply('no number')
 end
 local free = redis.call('incrby', key, ARGV[2])
+-- Publish the number of free permits, which tells Redisson how many waiters to wake.
 if free > 0 then  -- Redisson wakes as many waiters
   redis.pcall('publish', 'redisson_sc:' .. name, free)
 end

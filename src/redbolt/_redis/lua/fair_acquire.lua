@@ -26,6 +26,7 @@ while first and first ~= owner do
     end
     break
   end
+  -- The first waiter's queue entry has expired, so remove that waiter.
   redis.call('zrem', places, first)  -- it is gone
   redis.call('lpop', queue)
   first = redis.call('lindex', queue, 0)

@@ -17,6 +17,7 @@ if kind ~= 'none' and kind ~= 'string' then
 end
 local ended = redis.call('zremrangebyscore', permits, 0, now)
 if kind == 'none' then
+  -- Recreate a missing counter, subtracting the permits that are still held.
   redis.call('set', key, ARGV[2] - redis.call('zcard', permits))  -- only the number was deleted
   local left = redis.call('pttl', permits)
   if left > 0 then
@@ -29,6 +30,7 @@ local free = tonumber(redis.call('get', key))
 if free and free < 1 and redis.call('zcard', permits) == 0 then  -- the holders were evicted
   free = redis.call('incrby', key, ARGV[2] - free)
 end
+-- Refuse if no permit is free, or if the key holds another lock type's token instead of a count.
 if not free or free < 1 then  -- the text of another lock is not a number
   return 0
 end
@@ -38,6 +40,7 @@ if redis.call('zadd', permits, 'NX', now + ARGV[3], id) == 0 then
 end
 redis.call('decr', key)
 local life = redis.call('pttl', key)
+-- If Redisson has set a TTL on the semaphore, apply that TTL to the set of permits too.
 if life > 0 then  -- Redisson can give a semaphore an end, and then its permits end with it
   redis.call('pexpire', permits, life)
 end

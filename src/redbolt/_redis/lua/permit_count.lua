@@ -25,6 +25,7 @@ elseif ARGV[1] ~= '' then
   redis.call('zremrangebyscore', name .. ':timeout', 0, now)
   free = ARGV[1] - redis.call('zcard', name .. ':timeout')
   redis.call('incrby', KEYS[1], free - (redis.call('get', KEYS[1]) or 0))
+  -- Publish the number of free permits, which tells Redisson how many waiters to wake.
   if free > 0 then  -- Redisson wakes as many waiters
     redis.pcall('publish', 'redisson_sc:' .. name, free)
   end

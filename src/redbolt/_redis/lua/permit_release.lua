@@ -16,6 +16,7 @@ end
 redis.call('zrem', name .. ':timeout', id)
 if redis.call('exists', KEYS[1]) == 1 then  -- else the next acquire restarts the count
   local free = redis.call('incr', KEYS[1])
+  -- Publish the number of free permits, which tells Redisson how many waiters to wake.
   if free > 0 then  -- Redisson wakes as many waiters
     redis.pcall('publish', 'redisson_sc:' .. name, free)
   end
