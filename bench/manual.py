@@ -1,4 +1,4 @@
-"""``python -m bench.manual``: one run that gives docs/performance.md and the READMEs their figures."""
+"""``python -m bench.manual``: measures and rewrites the figures in docs/performance.md and the READMEs."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from bench.workers.shop import LUA_WITH_ID
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
+OVERVIEWS = "overview", "overview-2", "overview-3"
+FIRST_SECTION = *OVERVIEWS, "saturated"
 RUNS = {
-    "overview": "overview",
+    **dict.fromkeys(OVERVIEWS, "overview"),
+    "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
     "switch": "switch --only clients",
     "usage": "usage",
     "sales": "sales",
@@ -35,14 +38,17 @@ RUNS = {
     "ways": f"--ways --engine native {PLAN}",
     "sql": "--sql --passes 12 --seconds 0.15",
     "server": "instructions --rows ^server:",
-    "workers": "workers --passes 2 --seconds 2 --rows ^32|RTT|:.(Lock|Stock.take)$ --plot workers.svg",
+    "workers": "workers --passes 2 --seconds 2 --rows ^32|workers?:.(Lock|Stock.take)$ --plot workers.svg",
 }
-TRIALS = {"overview": "--seconds 0.4", "switch": "--passes 1 --seconds 1", "server": ""}
+TRIALS = {**dict.fromkeys(OVERVIEWS, "--seconds 0.4"), "switch": "--passes 1 --seconds 1", "server": ""}
 """The options for ``--trial``, where they differ from those of the other runs."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 LEFT_OUT = re.compile(r"url|connect|lock_class|kept|acquire|max_hold|on_lost|with,|fingerprint|await|async @")
 """Rows of ``usage`` that would only repeat a figure."""
 PLAIN_LOCK = "with Lock(client, name)"
+NATIVE_LOCK, NATIVE_REDLOCK = "redbolt Lock, native", "redbolt RedLock, native"
+PLAIN_CONNECTION = "redbolt, plain, to the same primary"
+VS_LOCK = "time vs. a plain `Lock`"
 BARE = "two bare statements"
 ON_DATABASES = {
     BARE: "the two statements alone, by the same driver",
@@ -64,7 +70,6 @@ ON_THE_SERVER = {
     "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
 }
 """The rows of ``instructions`` that are sales, and their labels in the manual."""
-SCREEN = re.compile(r"(?s)(?<=```text\n).*?(?=```)")
 ORIGIN = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
 """The paragraph that says when and where the figures were measured."""
 READMES = "README.md", "README.zh-CN.md"
@@ -88,6 +93,15 @@ def read(run: str) -> Any:
     return json.loads((FOLDER / f"{run}.json").read_text())
 
 
+def overview() -> Any:
+    """Return the results of ``make bench``, with each row taken from the run in which it was the median."""
+    runs = [read(name) for name in OVERVIEWS]
+    for sections in zip(*(run["sections"] for run in runs), strict=True):
+        repeats = zip(*(section["rows"] for section in sections), strict=True)
+        sections[0]["rows"] = [sorted(each, key=lambda row: row["value"] or 0)[1] for each in repeats]
+    return runs[0]
+
+
 def rows(run: str, title: str) -> Rows:
     """Return the rows, by name, of the scenario whose title begins like this."""
     [scenario] = (each for each in read(run)["scenarios"] if each["title"].startswith(title))
@@ -100,10 +114,17 @@ def markdown(head: Cells, body: Iterable[Cells]) -> str:
     return "\n".join([first, rule, *others, ""])
 
 
-def times(title: str, found: Rows, without: str = "^$") -> str:
+def times(title: str, found: Rows) -> str:
     """Return a table of median durations."""
-    shown = {name: row for name, row in found.items() if not re.search(without, name)}
-    return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in shown.items()))
+    return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in found.items()))
+
+
+def relative_times(head: Cells, found: Rows, unit: str, without: str = "^$") -> str:
+    """Return a table of durations as multiples of the row ``unit``, which the overview already measures."""
+    shown = {name: row for name, row in found.items() if name != unit and not re.search(without, name)}
+    return markdown(
+        head, ((name, f"{row['p50_us'] / found[unit]['p50_us']:.1f}") for name, row in shown.items())
+    )
 
 
 def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
@@ -119,16 +140,15 @@ def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
 
 
 def usage_tables() -> Iterator[str]:
-    """Yield the table of options and types beside a plain `Lock`, and that of other uses beside redis-py.
+    """Yield two tables: options and types compared with a plain `Lock`, and other uses with redis-py.
 
     Only the screen of ``make bench`` compares a plain `Lock` with redis-py's.
     """
     found = rows("usage", "a new lock")
     shown = {name: row for name, row in found.items() if not LEFT_OUT.search(name)}
     plain_peer = found[PLAIN_LOCK]["peer"]
-    variants = {name: round(row["p50_us"]) for name, row in shown.items() if row.get("peer") == plain_peer}
-    body = ((name, f"{took:,}", f"{took / variants[PLAIN_LOCK]:.1f}") for name, took in variants.items())
-    yield markdown(("a new lock each time", "µs", "time vs. a plain `Lock`"), body)
+    variants = {name: row for name, row in shown.items() if row.get("peer") == plain_peer}
+    yield relative_times(("a new lock each time", VS_LOCK), variants, PLAIN_LOCK)
 
     others = {name: row for name, row in shown.items() if name not in {*variants, plain_peer, "C baseline"}}
     yield speeds(("other uses", "µs", "speed vs. redis-py"), others, found, "p50_us")
@@ -136,14 +156,25 @@ def usage_tables() -> Iterator[str]:
 
 def workers() -> str:
     """Return the table of multi-process sales. Each column is one interleaved measurement."""
-    columns = [rows("workers", title) for title in ("32 workers", "16 workers,", "32 gunicorn")]
+    columns = [rows("workers", title) for title in ("32 workers", "32 gunicorn")]
 
     def cell(row: Mapping[str, Any]) -> str:
         return f"{row['sales']:,.0f} ({row['share']:.0%})"
 
     body = ((name, *(cell(column[name]) for column in columns)) for name in columns[0])
-    head = "sales per second (fairness)", "32 workers", "16 workers, +0.5 ms RTT", "32 gunicorn workers"
+    head = "sales per second (fairness)", "32 workers", "32 gunicorn workers"
     return markdown(head, body)
+
+
+def saturated() -> str:
+    """Return the table of threaded workers at a saturated lock."""
+    holds = "2 ms holds", "20 ms holds"
+    columns = [rows("saturated", f"4 x 4 threads, {hold}") for hold in holds]
+    body = (
+        (name, *("{sales:,.0f} ({tail:.1f})".format(**column[name]) for column in columns))
+        for name in columns[0]
+    )
+    return markdown(("sales per second (p99 wait vs. a perfect queue)", *holds), body)
 
 
 def lock_types() -> str:
@@ -160,7 +191,7 @@ def lock_types() -> str:
 
 
 def switching() -> str:
-    """Return the table of the ways of switching, on the clients whose figures ``make bench`` lacks."""
+    """Return the table of migration paths, for the clients that ``make bench`` does not measure."""
     ways = (way if " " in way else f"`{way}`" for way in WAYS)
     body = (
         (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
@@ -198,6 +229,7 @@ def databases() -> str:
 
 def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, in their order."""
+    yield saturated()
     yield from usage_tables()
     yield switching()
     yield workers()
@@ -206,18 +238,16 @@ def tables() -> Iterator[str]:
     shown = {name: row for name, row in sales.items() if "kept" not in name}
     yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
     yield times("a granted call", rows("usage", "a granted call"))
-    yield times("one server", rows("peers", "one node"), "eentrant|compat|^redis-py")
-    yield times("five servers", rows("peers", "5 nodes"), "^redlock-py")
+    yield relative_times(
+        ("one server", VS_LOCK), rows("peers", "one node"), NATIVE_LOCK, "eentrant|compat|^redis-py|^C "
+    )
+    yield relative_times(
+        ("five servers", "time vs. `RedLock`"), rows("peers", "5 nodes"), NATIVE_REDLOCK, "^redlock-py|^C "
+    )
     yield lock_types()
-    yield times("lock", rows("zookeeper", "where"))
+    yield relative_times(("lock", VS_LOCK), rows("zookeeper", "where"), NATIVE_LOCK, "RedLock")
     yield databases()
-    yield times("connection", rows("ways", "ways"))
-
-
-def screen() -> str:
-    """Return the output of ``make bench``, without its head and its foot."""
-    _, *sections, _ = (FOLDER / "overview.txt").read_text(encoding="utf-8").strip().split("\n\n")
-    return "".join(f"{line.rstrip()}\n" for line in "\n\n".join(sections).splitlines())
+    yield relative_times(("connection", VS_LOCK), rows("ways", "ways"), PLAIN_CONNECTION, "plain")
 
 
 def is_optimised() -> bool:
@@ -236,31 +266,30 @@ def circumstances() -> str:
 
 
 def origin(old: str, only_overview: bool) -> str:
-    """Return the paragraph that says which run the figures are from, in the place of the ``old`` one."""
-    text = f"All figures on this page and in the README are from one run, {circumstances()}"
+    """Return the paragraph that says when and where the figures were measured, to replace ``old``."""
+    text = f"All figures on this page and in the README were measured {circumstances()}"
     if only_overview:
-        of_tables = " ".join(old.split()).rpartition(" run, ")[2]
-        text = f"The first section and the README are from one run, {circumstances()}"
-        text += f" All other figures are from an earlier run, {of_tables}"
+        of_tables = " ".join(old.split()).rpartition(" were measured ")[2]
+        text = f"The first section and the README were measured {circumstances()}"
+        text += f" All other figures were measured {of_tables}"
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
 def performance(page: str, only_overview: bool) -> str:
     """Return docs/performance.md with new figures. Its prose stays."""
-    if not only_overview:
+    if only_overview:
+        page = TABLE.sub(saturated(), page, count=1)
+    else:
         *prose, end = TABLE.split(page)
         page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
     [old_origin] = ORIGIN.findall(page)
-    for place, text in (SCREEN, screen()), (ORIGIN, origin(old_origin, only_overview)):
-        before, after = place.split(page)
-        page = before + text + after
-    return page
+    return page.replace(old_origin, origin(old_origin, only_overview))
 
 
 def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's page and the READMEs, with new figures, below a folder."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
-    new = {name: front_page.with_figures(old[name], read("overview")) for name in READMES}
+    new = {name: front_page.with_figures(old[name], overview()) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
 
     (into / "docs").mkdir(exist_ok=True)
@@ -270,7 +299,7 @@ def write_pages(into: Path, only_overview: bool = False) -> None:
 
 def write_plots(into: Path) -> None:
     """Draw the overview, and copy all plots of the run into the manual below a folder."""
-    results = read("overview")
+    results = overview()
     picture = {**results["head"], "bars": front_page.panels(results)}
     draw(environments.python("matplotlib"), picture, FOLDER / "overview.svg")
     for plot in FOLDER.glob("*.svg"):
@@ -280,14 +309,14 @@ def write_plots(into: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.manual", description=__doc__)
     add = parser.add_argument
-    add("--overview", action="store_true", help="measure and rewrite only what `make bench` shows")
+    add("--overview", action="store_true", help="measure and rewrite only the READMEs and the first section")
     add("--trial", action="store_true", help="install the peers, measure briefly, write to build/manual")
     add("--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted")
     args = parser.parse_args()
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    for name in ["overview"] if args.overview else RUNS:
+    for name in FIRST_SECTION if args.overview else RUNS:
         if not (FOLDER / f"{name}.json").exists():
             started = time.monotonic()
             measure(name, args.trial)

@@ -20,7 +20,7 @@ STOCK_SALES = "Sales per second without a lock"
 TUNED = "redis-py, sleep=0.005"
 
 SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
-"""Matches the rows of a README's speed table. The first two cells are labels, and the rest are figures."""
+"""Matches the rows of a README's speed table. The first cell is a label, and the rest are figures."""
 WIDEST_RATIO = 8
 """A bar is truncated at this multiple of the shortest bar in its panel."""
 
@@ -39,6 +39,8 @@ PANELS = (
     Panel(NEAR_QUORUM, "The same on loopback", "Time to acquire and release", "redlock-py|RedLock"),
     Panel(DISTANT_LOCK, "Uncontended lock, +0.5 ms RTT", "Time to acquire and release"),
     Panel(NEAR_LOCK, "The same on loopback", "Time to acquire and release"),
+    Panel("Workers that", "One lock every 3 seconds, +0.5 ms RTT", "Time to acquire and release"),
+    Panel("ReentrantLock", "ReentrantLock, +0.5 ms RTT", "Time for ten nested blocks"),
     Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
     Panel(LOCK_SALES, "Sales under a lock, +0.5 ms RTT", "Per second, 16 processes; longer is better"),
     Panel(QUORUM_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
@@ -65,15 +67,23 @@ def with_figures(readme: str, results: Results) -> str:
         _sales(results, STOCK_SALES, "Lua script", "Stock.take"),
     ]
 
+    near, distant = _round_trip(results, NEAR_LOCK), _round_trip(results, DISTANT_LOCK)
+    round_trips = [distant, near, *[distant] * 5]
+
     new = ""
-    for row, cells in zip(old.splitlines(), figures, strict=True):
-        words = [cell.strip() for cell in row.split("|")[1:3]]
-        new += f"| {' | '.join([*words, *cells])} |\n"
+    for row, round_trip, cells in zip(old.splitlines(), round_trips, figures, strict=True):
+        case = row.split("|")[1].strip()
+        new += f"| {' | '.join([case, round_trip, *cells])} |\n"
     return readme.replace(old, new)
 
 
 def _values(results: Results, title: str) -> dict[str, float]:
     return {row["name"]: row["value"] for row in section(results, title)["rows"]}
+
+
+def _round_trip(results: Results, title: str) -> str:
+    """Return the measured round-trip time. The C baseline makes two round trips, and does nothing else."""
+    return f"{_values(results, title)['C baseline'] / 2:,.0f} µs"
 
 
 def _factors(*ratios: float) -> str:

@@ -4,7 +4,6 @@ The overview is a real run, recorded on a busy machine. The other parts have mad
 """
 
 import json
-import shutil
 from pathlib import Path
 
 from bench import manual
@@ -15,18 +14,23 @@ ROWS = {
         "a new lock": {
             "redis-py": None,
             manual.PLAIN_LOCK: "redis-py",
+            "with a fence": "redis-py",
             "redis-py: a sale": None,
             "a sale": "redis-py: a sale",
         },
         "a granted call": {"a limiter": None},
     },
-    "workers": {title: {"Stock.take": None} for title in ("32 workers", "16 workers,", "32 gunicorn")},
+    "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn")},
+    "saturated": {f"4 x 4 threads, {ms} ms holds": {"Lock": None} for ms in (2, 20)},
     "sales": {"100 contenders": {"a script": None, "update": "a script"}},
-    "peers": {"one node": {"a lock": None}, "5 nodes": {"a RedLock": None}},
+    "peers": {
+        "one node": {manual.NATIVE_LOCK: None, "a lock": None},
+        "5 nodes": {manual.NATIVE_REDLOCK: None, "a RedLock": None},
+    },
     "types": {"types of locks, one node": {"Redisson": None, "FairLock": "Redisson"}},
-    "zookeeper": {"where": {"kazoo": None}},
+    "zookeeper": {"where": {manual.NATIVE_LOCK: None, "kazoo": None}},
     "sql": {server: dict.fromkeys(manual.ON_DATABASES) for server in ("PostgreSQL", "MariaDB")},
-    "ways": {"ways": {"TLS": None}},
+    "ways": {"ways": {manual.PLAIN_CONNECTION: None, "TLS": None}},
 }
 """By part and table: the rows, each with its peer."""
 
@@ -36,14 +40,16 @@ def overview():
 
 
 def row(name, peer):
-    figures = {"row": name, "p50_us": 77_777, "sales": 77_777, "share": 0.5}
+    is_unit = name in (manual.PLAIN_LOCK, manual.NATIVE_LOCK, manual.NATIVE_REDLOCK, manual.PLAIN_CONNECTION)
+    figures = {"row": name, "p50_us": 10_100 if is_unit else 77_777, "sales": 77_777, "share": 0.5, "tail": 1}
     return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
 
 
 def write_results(folder):
     """Fill a folder as a finished run does."""
-    shutil.copytree(RECORDED, folder)
+    folder.mkdir()
     parts = {
+        **dict.fromkeys(manual.OVERVIEWS, overview()),
         "switch": {"clients": {"plain": {"install()": 7.7}, "subclass": {"install()": 7.7}}},
         "server": {"rows": {f"server: {name}": {"instructions": 7_777_000} for name in manual.ON_THE_SERVER}},
     }

@@ -1,5 +1,6 @@
 """``python -m bench.manual`` puts each figure into its place in the READMEs and in the manual."""
 
+import json
 import re
 import sys
 from unittest.mock import Mock
@@ -23,7 +24,7 @@ def prose(text):
     """A page without the parts that a run rewrites."""
     if "## Method" not in text:
         return front_page.SPEED_TABLE.sub("", text)
-    for part in manual.TABLE, manual.SCREEN, manual.ORIGIN:
+    for part in manual.TABLE, manual.ORIGIN:
         text = part.sub("", text)
     return text
 
@@ -63,12 +64,11 @@ def test_a_run_leaves_no_old_figure_in_the_manual(rewritten):
     old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten))
 
     assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
-    assert "9,043 us" in manual.SCREEN.search(new)[0]
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
 
 
 def test_workers_table_takes_every_cell_from_the_workers_run(folder):
-    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%)" * 3 + " |"]
+    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%)" * 2 + " |"]
 
 
 @pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
@@ -78,9 +78,7 @@ def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, 
     manual.write_pages(folder)
 
     said = " ".join(manual.ORIGIN.search(read(folder, manual.PERFORMANCE))[0].split())
-    assert said.startswith(
-        "All figures on this page and in the README are from one run, on 2026-12-31: Intel"
-    )
+    assert said.startswith("All figures on this page and in the README were measured on 2026-12-31: Intel")
     assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in said
 
 
@@ -96,7 +94,7 @@ def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rew
     page = read(rewritten, manual.PERFORMANCE)
     assert manual.TABLE.findall(page) == manual.TABLE.findall(whole)
     said = " ".join(manual.ORIGIN.search(page)[0].split())
-    assert "one run, on another day. All other figures are from an earlier run, on 2026-12-31: Intel" in said
+    assert "measured on another day. All other figures were measured on 2026-12-31: Intel" in said
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -122,7 +120,7 @@ def test_a_run_writes_the_pages_and_both_plots(folder):
     plot = read(folder, "docs/overview.svg")
     assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "9,043 µs", "alternatives"))
     assert read(folder, "docs/workers.svg") == "the new plot"
-    assert all("9,043" in read(folder, page) for page in PAGES)
+    assert all("9,043" in read(folder, page) for page in manual.READMES)
 
 
 @pytest.mark.parametrize("theirs", [1 / 3, 1, 3])
@@ -172,7 +170,7 @@ def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):
 
     variants, others = (table.splitlines()[2:] for table in manual.usage_tables())
 
-    assert variants == [f"| {manual.PLAIN_LOCK} | 20 | 1.0 |", "| with a fence | 30 | 1.5 |"]
+    assert variants == ["| with a fence | 1.5 |"]
     assert others == ["| redis-py: sale | 150 |  |", "| sale | 75 | 2.0 |"]
 
 
@@ -183,3 +181,12 @@ def test_a_ratio_follows_from_the_numbers_beside_it(figure, speed):
     table = manual.speeds(("row", "figure", "speed"), found, found, figure)
 
     assert table.splitlines()[2:] == ["| theirs | 400 |  |", f"| ours | 100 | {speed} |"]
+
+
+def test_each_row_of_the_overview_is_the_median_of_three_runs(folder):
+    for name, value in zip(manual.OVERVIEWS, (9, 1, 4), strict=True):
+        results = overview()
+        results["sections"][0]["rows"][0]["value"] = value
+        (folder / f"{name}.json").write_text(json.dumps(results))
+
+    assert manual.overview()["sections"][0]["rows"][0]["value"] == 4
