@@ -1,0 +1,173 @@
+"""The web recipes and examples as shops. Each is the manual's own code, with a sale put into it."""
+
+import re
+from typing import NamedTuple
+
+from tests.support.docs import ROOT, block_with
+
+STOCK = 50
+RECIPES, DATABASE_PAGE = "docs/recipes.md", "docs/stock-in-a-database.md"
+COUNT = 'parts.client.incr("sold")'
+
+
+class Shop(NamedTuple):
+    """A module that defines ``app``, and a buyer's request, in which ``{n}`` is the buyer's number."""
+
+    interface: str
+    code: str
+    request: str = "POST /buy"
+    body: str = ""
+
+
+def edited(code, *replacements):
+    for old, new in zip(replacements[::2], replacements[1::2], strict=True):
+        assert old in code, old
+        code = code.replace(old, new)
+    return code
+
+
+def before(code, statement, work):
+    return edited(code, statement, f"{work}; {statement}")
+
+
+def example(name):
+    return (ROOT / "examples" / name).read_text()
+
+
+def fastapi_session():
+    code = edited(
+        block_with(DATABASE_PAGE, "FastAPI()"),
+        '"sqlite:///shop.db"',
+        'sqlalchemy_url(os.environ["SHOP_DATABASE"])',
+    )
+    code = before(code, "hold_until_commit(lock", 'parts.is_member() and session.scalar(text("SELECT 1"))')
+    return Shop("asgi", code, "POST /buy/chair")
+
+
+def fastapi_async_session():
+    shop = fastapi_session()
+    code = edited(
+        shop.code,
+        *("orm import Session", "ext.asyncio import AsyncSession as Session, create_async_engine"),
+        *("create_engine(", "create_async_engine("),
+        *('"SHOP_DATABASE"]', '"SHOP_DATABASE"], is_async=True'),
+        *("redbolt.sqlalchemy", "redbolt.asyncio.sqlalchemy"),
+        *("redbolt.Lock(", "redbolt.asyncio.Lock("),
+        *("def ", "async def "),
+        *("with Session", "async with Session"),
+    )
+    return shop._replace(code=re.sub(r"\b(session\.\w+|hold_until_commit)\(", r"await \g<0>", code))
+
+
+def commit_in_a_dependency():
+    """The rule of the 0.6.0 manual."""
+    shop = fastapi_session()
+    code = edited(
+        shop.code,
+        *("session.commit()", "pass"),
+        *("session.rollback()", "pass"),
+        *("parts.is_member()", "False"),
+        *("yield session", "yield session; session.commit()"),
+        *("Depends(get_session)", 'Depends(get_session, scope="function")'),
+    )
+    return shop._replace(code=code)
+
+
+def fastapi_dependency():
+    code = before(block_with(RECIPES, "OrderLock ="), 'return {"paid"', "await parts.sell_in_task()")
+    return Shop("asgi", code, "POST /orders/17/pay")
+
+
+def fastapi_dependency_with_sync_endpoint():
+    shop = fastapi_dependency()
+    return shop._replace(
+        code=edited(shop.code, "async def pay", "def pay", "await parts.sell_in_task", "parts.sell")
+    )
+
+
+def readme_view():
+    code = before(block_with("README.md", "non_atomic_requests"), "...  #", "parts.sell_in_django()")
+    code = before(code, "lock = ", "parts.look_up_member()")
+    return Shop("wsgi", code + 'app = parts.django_app(buy, sku="chair")')
+
+
+def django_until_commit():
+    code = before(
+        block_with(RECIPES, "redbolt.django"), 'return JsonResponse({"paid"', "parts.sell_in_django()"
+    )
+    code = before(code, "lock = ", "parts.look_up_member()")
+    return Shop("wsgi", code + "app = parts.django_app(pay, order=17)")
+
+
+def django_async_view():
+    code = edited(
+        block_with("docs/asyncio.md", "async def pay(request"), 'print("charging", order)', "parts.sell()"
+    )
+    return Shop("asgi", code + "app = parts.django_app(pay, order=17)")
+
+
+def django_redis():
+    code = edited(block_with(RECIPES, "make_key"), 'print("refunding", order)', "parts.sell()")
+    view = "lambda request: HttpResponse(status=200 if refund(17) else 503)"
+    return Shop("wsgi", f"{code}from django.http import HttpResponse\napp = parts.django_app({view})")
+
+
+def django_rate_limit():
+    code = before(block_with(RECIPES, "def search"), 'return JsonResponse({"results"', COUNT)
+    return Shop("wsgi", edited(code, "20/min", f"{STOCK}/day") + "app = parts.django_app(search)")
+
+
+def plain_wsgi():
+    return Shop("wsgi", before(block_with(RECIPES, "start_response"), 'status, body = "200', "parts.sell()"))
+
+
+def django_pay_example():
+    code = edited(example("django_pay.py"), "charged.append(order)", "parts.sell()")
+    return Shop(
+        "wsgi", code + 'servers.append(os.environ["SHOP_REDIS"])\napp = parts.django_app(pay, order=17)'
+    )
+
+
+def django_stock_example():
+    code = edited(
+        example("django_stock.py"),
+        *("DATABASE_URL", "SHOP_DATABASE"),
+        *("max_length=50", 'max_length=50, db_column="sku"'),
+        *("IntegerField()", 'IntegerField(db_column="available")'),
+        *('app_label = "example"', 'app_label = "example"; db_table = "items"'),
+    )
+    return Shop("wsgi", code + "app = application", "POST /buy/chair")
+
+
+def web_shop_example():
+    code = example("web_shop.py") + 'TTL = 600\napp = shop(os.environ["SHOP_REDIS"])'
+    return Shop("wsgi", code, "POST /reserve", '{"order": "{n}", "customer": "{n}"}')
+
+
+def ticket_shop_example():
+    return Shop("asgi", example("ticket_shop.py"), "PUT /orders/{n}?customer={n}&tickets=1")
+
+
+def idempotency_key_example():
+    """Four buyers share each of 50 keys."""
+    code = before(example("idempotency_key.py"), "charges.append(", COUNT)
+    code += 'app.state.redis = os.environ["SHOP_REDIS"]'
+    return Shop("asgi", code, "POST /accounts/7/payments", '{"cents": 1}')
+
+
+def rate_limit_example():
+    code = before(example("api_rate_limit.py"), "response.headers.update(", COUNT)
+    code += f'LIMIT = "{STOCK}/day"\napp = create_app(os.environ["SHOP_REDIS"], node_timeout=5)'
+    return Shop("asgi", code, "GET /search")
+
+
+def locked_stream_example():
+    return Shop("asgi", example("locked_stream.py"), "GET /ann/chat/{n}")
+
+
+SELLING = [
+    fastapi_session, fastapi_async_session, fastapi_dependency, fastapi_dependency_with_sync_endpoint,
+    readme_view, django_until_commit, django_async_view, django_redis, django_rate_limit, plain_wsgi,
+    django_pay_example, django_stock_example, web_shop_example, ticket_shop_example, idempotency_key_example,
+    rate_limit_example,
+]  # fmt: skip
