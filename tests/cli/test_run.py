@@ -295,7 +295,7 @@ def test_what_cannot_work(node: LocalNode) -> None:
     for arguments, told in {
         ("job",): "Missing argument 'COMMAND...'",
         ("job", "--ttl", "soon", "--", "true"): "it must be a duration such as '24h'",
-        ("job", "--wait", "1s", "--no-wait", "--", "true"): "exclude each other",
+        ("job", "--wait", "1s", "--no-wait", "--", "true"): "are mutually exclusive",
         ("job", "--ttl", "1ms", "--", "true"): "--ttl of 0.001 seconds leaves no validity",
         ("job", "--cron", "daily", "--", "true"): "--cron must have five fields",
         ("job", "--tz", "UTC", "--", "true"): "--tz needs --cron",

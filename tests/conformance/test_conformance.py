@@ -167,7 +167,7 @@ def test_memory_does_not_grow_with_names(scene, monkeypatch):
             sizes.append(allocated())
             if batch > 2 and max(sizes[-2:]) - max(sizes[1:-2]) < names:
                 return
-        raise AssertionError(f"memory grows with each name: {visit}")
+        raise AssertionError(f"memory grows with each name: {visit}, {sizes} blocks")
 
     for way in scene.ways:
         scene.run(visits(way))

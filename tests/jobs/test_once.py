@@ -308,7 +308,7 @@ def test_a_stall_of_the_servers_does_not_lose_the_run(job_of, engine_kind, caplo
         for node in nodes:
             node.pause()
         calls = [hosts.submit(job) for _ in range(2)]
-        eventually(lambda: caplog.text.count("job 'report' waits for its servers") == 2, 20 * SLACK)
+        eventually(lambda: caplog.text.count("job 'report' is waiting for its servers") == 2, 20 * SLACK)
         for node in nodes:
             node.resume()
         assert {call.result() for call in calls} == {True, None}

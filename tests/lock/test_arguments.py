@@ -211,7 +211,7 @@ def test_a_drift_factor_that_is_none(
 def test_no_nodes(engine_kind: str) -> None:
     nothing: Any
     for nothing in ([], (), iter(())):
-        assert "at least one node" in refused(ValueError, RedLock, nothing, "name", engine=engine_kind)
+        assert "at least one server" in refused(ValueError, RedLock, nothing, "name", engine=engine_kind)
 
 
 @pytest.mark.parametrize(
@@ -230,10 +230,12 @@ def test_no_nodes(engine_kind: str) -> None:
 )
 def test_the_same_node_twice(engine_kind: str, silent: ScriptedNode, one: str, other: str) -> None:
     text = refused(ValueError, RedLock, [one, silent.url, other], "name", engine=engine_kind)
-    assert "the same node twice" in text
+    assert "the same server is listed twice" in text
     assert "two" not in text.replace("twice", "")  # the password is not shown
     clients = [redis.Redis.from_url(one), redbolt.Node.from_url(other)]
-    assert "the same node twice" in refused(ValueError, RedLock, clients, "name", engine=engine_kind)
+    assert "the same server is listed twice" in refused(
+        ValueError, RedLock, clients, "name", engine=engine_kind
+    )
 
 
 def test_one_node_where_a_sequence_is_wanted(engine_kind: str, silent: ScriptedNode) -> None:

@@ -275,7 +275,7 @@ def test_the_holder_waits_for_itself_by_another_object(
     with redbolt.Lock(valkey.url, NAME, **options):
         for url in (valkey.url, valkey.url.replace("127.0.0.1", "localhost")):
             other = redbolt.Lock(url, NAME, **options)
-            with pytest.raises(LockError, match="by another lock object: it would wait for itself"):
+            with pytest.raises(LockError, match="through another object, so it would wait for itself"):
                 other.acquire()
             assert other.acquire(blocking=False) is False
             assert other.acquire(blocking_timeout=0.05) is False

@@ -117,7 +117,7 @@ def test_a_message_names_the_lock_as_it_was_typed(
     raw(valkey, "SET", name, "somebody else's")
     with pytest.raises(LockTimeout) as taken:
         lock.__enter__()
-    assert f"lock {shown} was" in str(taken.value)
+    assert f"waiting for lock {shown}:" in str(taken.value)
     valkey.kill()
     with pytest.raises(NodesUnavailable) as away:
         lock.acquire()

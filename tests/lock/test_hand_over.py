@@ -154,7 +154,7 @@ def test_who_holds_it_already_adopts_nothing(deployment: Deployment, actors, clo
     eventually(lambda: count(lease) == 1)
     ask_all(deployment.servers, "DEL", NAME)
     second.acquire()
-    with pytest.raises(LockError, match="is held by this caller already"):
+    with pytest.raises(LockError, match="this caller already holds"):
         second.adopt(lease)
     second.release()
 

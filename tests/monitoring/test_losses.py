@@ -39,7 +39,7 @@ def test_a_write_without_the_lock_is_found(lock_losses, engine_kind: str, valkey
         lock_losses(lambda: sell(valkey.url, engine_kind))
     read, write = lines(sell, "shop.get", "shop.set")
     here = __file__.rpartition("/")[2]
-    found = re.findall(r"lost at (\S+): (\S+) has written all the same \((.*)\)", str(caught.value))
+    found = re.findall(r"lost at (\S+): (\S+) wrote without the lock \((.*)\)", str(caught.value))
     assert found == [(f"{here}:{line}", f"{here}:{write}", "SET chairs") for line in (read, write)]
 
 
@@ -130,7 +130,7 @@ def test_documents_and_groups(lock_losses, engine_kind: str, valkey: LocalNode) 
                 with suppress(redis.ResponseError):
                     shop.execute_command(*words.split())
 
-        with pytest.raises(AssertionError, match="has written all the same"):
+        with pytest.raises(AssertionError, match="wrote without the lock"):
             lock_losses(write)
 
 
@@ -178,5 +178,5 @@ def test_a_lock_that_the_server_has_dropped_counts_as_taken_away(lock_losses, va
             shop.set("chairs", 1)
             lock.release()
 
-    with pytest.raises(AssertionError, match=r"has written all the same \(SET chairs\)"):
+    with pytest.raises(AssertionError, match=r"wrote without the lock \(SET chairs\)"):
         lock_losses(sell_after_a_flush)

@@ -67,7 +67,7 @@ def name_of(path: Path) -> str:
 MODULES = {
     name_of(path): path
     for path in SOURCES.rglob("*.py")
-    if not path.read_text().startswith('"""Pickles of earlier versions')  # only `pickle` imports these
+    if not path.read_text().startswith('"""Keeps the import path that')  # only `pickle` imports these
 }
 
 

@@ -109,7 +109,7 @@ def test_one_server_is_not_two_nodes_by_its_recipes() -> None:
         redis.Redis("example.org", ssl=True),
         own_client(Node("example.org")),
     ):
-        with pytest.raises(ValueError, match="same node twice"):
+        with pytest.raises(ValueError, match="same server is listed twice"):
             RedLock(["rediss://example.org", other], "name")
 
 

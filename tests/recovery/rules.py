@@ -47,7 +47,7 @@ def released_is_free(trial):
         rival = trial.rivals[use.name]
         if (rival.entered or math.inf) > trial.free_by(use):
             got = f"only at {at(trial, rival.entered)}" if rival.entered else "never"
-            yield f"not free within {FREE_WITHIN} s: {story(trial, use)}; the watcher got it {got}"
+            yield f"not free within {trial.free_within} s: {story(trial, use)}; the watcher got it {got}"
 
 
 def deadlines_are_kept(trial):

@@ -14,6 +14,7 @@ from tests.recovery.sites import SITES, Database
 from tests.support.time_checks import Late
 
 FREE_WITHIN = 3  # seconds until a released lock is free
+FREE_AFTER_HUNG_PRIMARY = 4.5  # a release that is retried at a cluster's hung primary waits 3 s there
 NORMAL_WITHIN = 1  # until new calls succeed
 SPARE_WITHIN = 3  # until spare connections are closed
 EXIT_WITHIN = 60  # only the exit status matters, unless the process hangs
@@ -201,9 +202,17 @@ class Trial:
         is_released = use.entered and not self.call.window and (self.call.finishes_release or not use.error)
         return bool(is_released) and use.name in self.rivals
 
+    @property
+    def free_within(self):
+        is_retried_there = (self.case.fault, self.case.moment) == (
+            "cluster_failover_silent",
+            "repeats_release",
+        )
+        return FREE_AFTER_HUNG_PRIMARY if is_retried_there else FREE_WITHIN
+
     def free_by(self, use):
         reachable = self.reachable if use is self.released else self.fault_ended
-        return max(use.ended, reachable) + FREE_WITHIN + self.slack
+        return max(use.ended, reachable) + self.free_within + self.slack
 
     @property
     def first_timeout(self):

@@ -19,7 +19,10 @@ def test_it_does_not_wait_for_locks_that_do_not_block_and_names_the_holder(datab
             pass
 
     enter = both.__enter__ if api == "threads" else lambda: asyncio.run(in_task())
-    with redbolt.sql.Lock(database.url, "b"), pytest.raises(LockTimeout, match="lock 'b' was not") as caught:
+    with (
+        redbolt.sql.Lock(database.url, "b"),
+        pytest.raises(LockTimeout, match="timed out waiting for lock 'b'") as caught,
+    ):
         background.submit(enter).result(20)
     assert caught.value.lock_name == "b"
     assert str(os.getpid()) in str(caught.value)

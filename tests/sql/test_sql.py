@@ -59,7 +59,7 @@ def test_usual_spellings_of_a_url(url, shown):
         (lambda: Lock("mysql://db.invalid/shop?useSSL=true", "a"), ValueError, "option 'useSSL'"),
         (lambda: Lock("mysql://u:hunter@db.invalid:x/shop", "a"), ValueError, "port"),
         (lambda: Lock("sqlite:///shop", "a"), ValueError, "postgresql://"),
-        (lambda: Lock(object(), "a"), TypeError, "connection of Django"),
+        (lambda: Lock(object(), "a"), TypeError, "a Django connection"),
         (lambda: Lock("mysql://db.invalid/shop", "a", renew=True), TypeError, "MySQL has no option renew"),
         (lambda: Lock("mysql://db.invalid/shop", "a").extend(1), TypeError, "renewed until its release"),
         (lambda: redbolt.connect("mysql://db.invalid/shop").semaphore("a", 2), TypeError, "is for Redis"),

@@ -26,7 +26,7 @@ def test_a_cart_is_taken_whole_or_not_at_all(new_stock, valkey):
     raw(valkey, "SET", "stock:lamp", 5, "EX", 1000)
     assert stock.add({"chair": 100}) == {"chair": 100}
     assert stock.take({"chair": 2, "lamp": 1}) == {"chair": 98, "lamp": 4}
-    with pytest.raises(OutOfStock, match="lacks 2 of 'lamp', 1 of 'sofa'") as caught:
+    with pytest.raises(OutOfStock, match="short by 2 of 'lamp', 1 of 'sofa'") as caught:
         stock.take({"chair": 1, "lamp": 6, "sofa": 1})
     assert caught.value.short == pickle.loads(pickle.dumps(caught.value)).short == {"lamp": 2, "sofa": 1}
     assert raw(valkey, "MGET", "stock:chair", "stock:lamp", "stock:sofa") == [b"98", b"4", None]

@@ -83,7 +83,7 @@ def test_carts_that_overlap(data, check_out):
 async def test_not_inside_a_block_of_a_member(data):
     lock = data.lock()
     async with Block(lock):
-        with pytest.raises(LockError, match="held by this caller already"):
+        with pytest.raises(LockError, match="this caller already holds"):
             await awaited(multi(data, lock, data.lock("other")).update(print))
         assert lock.held
 

@@ -338,12 +338,12 @@ def test_nested_blocks(engine_kind: str, valkey: LocalNode) -> None:
     for lock_type in ("Lock", "ReentrantLock"):
         data = Data("threads", engine_kind, valkey, lock_type)
         lock, same = data.lock(), data.lock()
-        with lock, pytest.raises(LockError, match="held by this caller already"), lock.transaction():
+        with lock, pytest.raises(LockError, match="this caller already holds"), lock.transaction():
             pass
         with lock.transaction("key") as tx:
-            with pytest.raises(LockError, match="held by this caller already"), lock.transaction():
+            with pytest.raises(LockError, match="this caller already holds"), lock.transaction():
                 pass
-            text = "it would wait for itself" if lock_type == "Lock" else "held by this caller already"
+            text = "it would wait for itself" if lock_type == "Lock" else "this caller already holds"
             with pytest.raises(LockError, match=text), same.transaction():
                 pass
             with (

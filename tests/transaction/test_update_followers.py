@@ -28,7 +28,7 @@ def test_the_holder_does_not_follow_its_own_waiters(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
         monkeypatch.setattr("redbolt._operations.acquire.WaitLoop", lambda *_, **__: pytest.fail("it waits"))
-        with pytest.raises(LockError, match="held by this caller"):
+        with pytest.raises(LockError, match="this caller already holds"):
             lock.update(count, "n")
     assert ahead.result(30) == 1
 

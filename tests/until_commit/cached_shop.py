@@ -4,6 +4,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import django
+import pytest
 from django.conf import settings
 from django.db import connection, models, transaction
 
@@ -14,9 +15,9 @@ from redbolt.django import hold_until_commit
 URL, DATABASE = sys.argv[1:]
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": DATABASE}},
-    INSTALLED_APPS=["cacheops"],
+    INSTALLED_APPS=["cacheops", "tests.until_commit"],
     CACHEOPS_REDIS=URL,
-    CACHEOPS={"shop.*": {"ops": "all", "timeout": 600}},
+    CACHEOPS={"until_commit.*": {"ops": "all", "timeout": 600}},
 )
 django.setup()
 
@@ -25,7 +26,7 @@ class Item(models.Model):
     available = models.IntegerField()
 
     class Meta:
-        app_label = "shop"
+        app_label = "until_commit"
 
 
 @transaction.atomic
@@ -46,7 +47,8 @@ with connection.schema_editor() as editor:
 Item(pk=1, available=20).save()
 
 workers = [ThreadPoolExecutor(1), ThreadPoolExecutor(1)]
-assert isinstance(workers[0].submit(buy, stalls=True).exception(), redbolt.LockLost)
+with pytest.raises(redbolt.LockLost):
+    workers[0].submit(buy, stalls=True).result()
 sold = 0
 for worker in workers * 25:
     Item.objects.get(pk=1)  # a page view fills the cache

@@ -1,6 +1,7 @@
 """Tests that need Django's global settings, and so their own process. test_django.py runs them."""
 
 import gc
+import itertools
 import os
 import pickle
 import threading
@@ -23,6 +24,7 @@ from tests.support.clients import eventually, raw
 from tests.until_commit.settings import django_database
 
 URL = os.environ["SHOP_LOCKS"]
+OFFSETS_NS = itertools.count(101 * 10**9, 101 * 10**9)  # a monotonic clock is never set back
 settings.configure(
     DATABASES={
         "default": django_database(os.environ["SHOP_DATABASE"]),
@@ -53,6 +55,12 @@ def buy(name="item", **options):
     return lease
 
 
+def lose_connection():
+    """Close the connection as its driver does after a network error."""
+    driver = connection.connection
+    (driver._force_close if connection.vendor == "mysql" else driver.close)()
+
+
 def setUpModule():
     sql("CREATE TABLE orders (id int)")
 
@@ -63,7 +71,6 @@ class InAtomic:
     def setUp(self):
         sql("DELETE FROM orders")
         warn_once.cache_clear()
-        self.addCleanup(clock.set_offset_ns, 0)
 
     def test_commit_releases_without_a_warning(self):
         with self.assertNoLogs("redbolt"), atomic():
@@ -102,7 +109,7 @@ class InAtomic:
             buy(timeout=100)
             buy("other", timeout=1000)
             transaction.on_commit(self.fail)
-            clock.set_offset_ns(101 * 10**9)
+            clock.set_offset_ns(next(OFFSETS_NS))
         assert (orders(), is_locked("other")) == (0, False)
         assert isinstance(caught.value, DatabaseError)
         copy = pickle.loads(pickle.dumps(caught.value))
@@ -166,7 +173,7 @@ class InProduction(InAtomic, unittest.TestCase):
 
     def test_commit_that_loses_its_connection_leaves_the_lock_to_expire(self):
         def time_out():
-            connection.connection.close()
+            lose_connection()
             raise OperationalError("timed out")
 
         with patch.object(connections["default"], "_commit", time_out):
@@ -178,7 +185,7 @@ class InProduction(InAtomic, unittest.TestCase):
     def test_connection_lost_before_the_commit_releases(self):
         with self.assertNoLogs("redbolt"), pytest.raises(django.db.Error), atomic():
             buy()
-            connection.connection.close()
+            lose_connection()
         assert not is_locked()
 
     def test_second_open_database_warns_once_unless_using_is_given(self):

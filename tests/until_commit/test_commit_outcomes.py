@@ -39,6 +39,7 @@ def test_interrupted_commit_leaves_the_lock_to_expire(shop, error, caplog):
 
 def test_driver_timeout_that_is_not_a_disconnect_leaves_the_lock_to_expire(shop):
     shop.buy()
+    shop.run(shop.session.flush())
     timeout = sqlite3.OperationalError("timed out")
     with driver(shop, "do_commit", timeout), driver(shop, "do_rollback", timeout):
         with pytest.raises(sa.exc.OperationalError):

@@ -1,5 +1,7 @@
 """The warning for a caller that holds one lock and waits long for another."""
 
+from concurrent.futures import as_completed
+
 import pytest
 
 from redbolt._base.clock import NEVER
@@ -33,9 +35,9 @@ def warnings_of_wait(actors, clock, monkeypatch, caplog):
         eventually(lambda: set(due.values()) == {NEVER})
 
         holder.do(blocker.release)
-        for caller, wait in zip(callers, waits, strict=True):
-            assert wait.result(20)
-            caller.do(wanted.release)
+        for wait in as_completed(waits, 20):  # after the clock's jump, an event loop may count as stalled
+            assert wait.result()
+            callers[waits.index(wait)].do(wanted.release)
         return [message for message in caplog.messages if "opposite order" in message]
 
     monkeypatch.setattr(DeadlockCheck, "poll", record)

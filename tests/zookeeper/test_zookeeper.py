@@ -94,7 +94,7 @@ def test_who_holds_it(people: People) -> None:
     assert found.place.partition(":")[0].endswith(".py")
     with pytest.raises(LockNotOwned):
         two.do(lock.release)
-    with pytest.raises(LockError, match="held by this caller already"):
+    with pytest.raises(LockError, match="this caller already holds"):
         one.do(lock.acquire)
     assert not one.do(lambda: lock.acquire(blocking=False))
     one.do(lock.release)
@@ -228,8 +228,8 @@ def test_what_zookeeper_lacks(people: People) -> None:
     with pytest.raises(AttributeError, match="lease is for locks on Redis"):
         lock.lease
     for url, problem in (
-        ("redis://a", "begins with zk://"),
-        ("host:2181", "begins with zk://"),
+        ("redis://a", "must begin with zk://"),
+        ("host:2181", "must begin with zk://"),
         ("zk://", "cannot be read"),
         ("zk://a,,b", "cannot be read"),
         ("zk://secret@a", "a user and a password"),
@@ -317,7 +317,7 @@ def test_connect_and_several_locks_at_once(zookeepers: ZooKeepers) -> None:
     assert not r.lock("stock:3").locked()
     with pytest.raises(TypeError, match="red_lock is for Redis"):
         r.red_lock("a")
-    with pytest.raises(LockTimeout, match="somebody else holds it: process"), r.lock("a"):
+    with pytest.raises(LockTimeout, match="held by somebody else: process"), r.lock("a"):
         with r.lock("a", blocking=False):
             pass
     redbolt.zookeeper.close()

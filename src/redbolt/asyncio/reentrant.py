@@ -49,7 +49,8 @@ class ReentrantLock(AsyncLock):
             Whether the lock was held. A key of another type is not changed.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not answer.
+            NodesUnavailable, SetupError: the server did not reply, or is not set up for locks.
+            LockError: the holder keeps restoring its keys.
         """
         return self._run_operation(force_unlock)
 

@@ -62,7 +62,7 @@ async def test_a_guard_of_what_is_held(for_tasks: Tasks) -> None:
 async def test_a_guard_that_cannot_begin(plain: Tasks, clock: Clock) -> None:
     lock = plain.lock(blocking=False)
     plain.take()
-    with pytest.raises(LockTimeout, match="somebody else holds it"):
+    with pytest.raises(LockTimeout, match="held by somebody else"):
         async with lock.guard():
             raise AssertionError("the lock is taken")
     plain.free()

@@ -148,7 +148,7 @@ async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: Loc
         with Tasks(lock_type, engine_kind, servers, urls) as for_tasks:
             lock = for_tasks.lock()
             for call in (lock.acquire, lock.locked):
-                with pytest.raises(SetupError, match="not set up for it"):
+                with pytest.raises(SetupError, match="the server setup does not allow it"):
                     await call()
 
 

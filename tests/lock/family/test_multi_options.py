@@ -56,7 +56,7 @@ def test_it_does_not_wait_for_locks_that_do_not_block(actors: Actors, lock_type:
         assert lock.blocking is False
         assert actors.new().start(lock.acquire).result(SLACK) is False
     for manager in both, both.transaction("data"):
-        with pytest.raises(LockTimeout, match=r"lock b?'b' .*somebody else holds it") as caught:
+        with pytest.raises(LockTimeout, match=r"lock b?'b', held by somebody else") as caught:
             block(actors, manager)
         assert caught.value.lock_name == "b"
         assert lock_type != "Lock" or str(os.getpid()) in str(caught.value)

@@ -119,7 +119,7 @@ def test_who_reads_cannot_begin_to_write(actors: Actors) -> None:
     assert not actor.do(lambda: lock.write.acquire(blocking=False))
     started = time.monotonic()
     for timeout in (None, 60):
-        with pytest.raises(LockError, match="held by this caller for reading: release that before writing"):
+        with pytest.raises(LockError, match=r"caller already holds .* for reading.*Release the read lock"):
             actor.do(lambda timeout=timeout: lock.write.acquire(blocking_timeout=timeout))
     assert time.monotonic() - started < 5 * SLACK
     actor.do(lock.read.release)

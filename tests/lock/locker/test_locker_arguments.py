@@ -115,8 +115,8 @@ def test_arguments_of_the_constructor_that_are_none(silent: ScriptedNode) -> Non
     client: Any
     for client in (None, 6379, url.encode(), [None], [6379], [[url]], object()):
         refused(TypeError, Locker, client)
-    assert "at least one node" in refused(ValueError, Locker, [])
-    assert "the same node twice" in refused(ValueError, Locker, [url, url])
+    assert "at least one server" in refused(ValueError, Locker, [])
+    assert "the same server is listed twice" in refused(ValueError, Locker, [url, url])
     refused(ValueError, Locker, "http://127.0.0.1")
 
 

@@ -61,7 +61,8 @@ def test_each_call_raises_an_error_without_a_majority(
     bad = len(servers) // 2 + 1
     for server in servers[:bad]:
         server.kill()
-    with pytest.raises(NodesUnavailable, match=f"cannot acquire .*it needs {bad}") as caught:
+    cause = "the server is unavailable" if bad == 1 else f"a quorum needs {bad}"
+    with pytest.raises(NodesUnavailable, match=f"cannot acquire .*{cause}") as caught:
         locks.take("another key")
     assert set(caught.value.causes) == addresses(servers[:bad])
     if actors.api == "threads":  # the pauses of tasks are not recorded

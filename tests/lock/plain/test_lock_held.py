@@ -210,7 +210,7 @@ def test_shorter_of_old_and_new_validity_applies_while_extend_is_in_flight(
 
 # ---- with ----
 
-REFUSED = "lock 'name' was not acquired in the time given"
+REFUSED = "timed out waiting for lock 'name'"
 LOSSES = {"deleted": "lost", "ran out": "lost", "released": "not held by this caller"}
 
 
@@ -240,7 +240,7 @@ def test_with_block_raises_lock_timeout_if_key_is_taken(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
         for other in (place.lock(blocking_timeout=0.05), place.lock(blocking=False)):
-            with pytest.raises(LockTimeout, match=f"^{REFUSED}: somebody else holds it: ") as caught, other:
+            with pytest.raises(LockTimeout, match=f"^{REFUSED}, held by somebody else: ") as caught, other:
                 pytest.fail("this block must not run")
             assert caught.value.lock_name == "name"
         place.key_is(token)
@@ -310,7 +310,7 @@ def test_release_error_is_logged_if_raise_on_release_error_is_false(
 def test_nested_with_block_raises_and_keeps_lock_held(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
-        with pytest.raises(LockError, match="held by this caller already"):
+        with pytest.raises(LockError, match="this caller already holds"):
             with lock:
                 pytest.fail("this block must not run")
         assert lock.held

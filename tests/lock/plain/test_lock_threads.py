@@ -31,7 +31,7 @@ def test_other_thread_cannot_see_extend_or_release_lease(place: Place) -> None:
             with pytest.raises(LockNotOwned, match=r"held by (another|this caller)") as caught:
                 elsewhere(verb)
             assert type(caught.value) is LockNotOwned
-        with pytest.raises(LockError, match="held by this caller already"):
+        with pytest.raises(LockError, match="this caller already holds"):
             lock.acquire()
         assert writes(monitor.seen()) == []
     assert elsewhere(lambda: lock.held) is False

@@ -255,7 +255,7 @@ def test_custom_quorum_applies_to_lock_extend_and_unlock(
         raw(server, "SET", "order:2", "token", "PX", 10_000)
     with pytest.raises(NodesUnavailable, match="needs 4"):
         manager.extend("order:2", "token", 30_000)
-    with pytest.raises(ReleaseUnconfirmed, match="4 are needed"):
+    with pytest.raises(ReleaseUnconfirmed, match="the quorum is 4"):
         manager.unlock("order:2", "token")
 
 

@@ -61,7 +61,7 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> 
             assert lock.acquire() is False
     with within(0.1 + T + E):
         assert lock.acquire(blocking=True, blocking_timeout=0.1, sleep=0.01) is False
-    with pytest.raises(LockTimeout, match="somebody else holds it"), lock:
+    with pytest.raises(LockTimeout, match="held by somebody else"), lock:
         raise AssertionError("the block ran")
     foreign.check()
     field.heal()

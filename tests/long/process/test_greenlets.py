@@ -234,7 +234,7 @@ def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkey
     assert said["Lock"].startswith(
         f"SetupError: {library} has patched threads after locks of the pure engine"
     )
-    assert said["Lock"].endswith("it has to patch first")
+    assert said["Lock"].endswith("apply the monkey patch before using any lock")
 
 
 @contextmanager

@@ -18,7 +18,9 @@ def test_a_block_with_both_methods_mocked(caller, valkey):
         acquire.return_value = True
         assert caller.inside(engine_kind(valkey.url, "name"), lambda: raw(valkey, "EXISTS", "name")) == 0
         acquire.return_value = False
-        with pytest.raises(redbolt.LockTimeout, match=r"time given$"):  # no server was asked for the holder
+        with pytest.raises(
+            redbolt.LockTimeout, match=r"waiting for lock '[^']*'$"
+        ):  # no server was asked for the holder
             caller.inside(engine_kind(valkey.url, "name"), pytest.fail)
     assert (acquire.call_count, release.call_count) == (2, 1)
 

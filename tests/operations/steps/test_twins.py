@@ -53,14 +53,14 @@ def test_the_native_steps_fulfil_the_protocol(valkey, method):
 @pytest.mark.every_case
 @pytest.mark.parametrize("method", METHODS)
 def test_a_step_says_that_it_has_a_native_twin(method, engine_kind):
-    assert "# Native twin: " in (inspect.getcomments(getattr(python_steps, method)) or "")
+    assert "# Cython implementation: " in (inspect.getcomments(getattr(python_steps, method)) or "")
 
 
 def test_each_native_twin_is_where_its_comment_says(engine_kind):
     sources = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
-    twins = re.findall(r"# Native twin: `(\w+)` in (\S+)\.$", sources, re.MULTILINE)
+    twins = re.findall(r"# Cython implementation: `(\w+)` in (\S+)\.$", sources, re.MULTILINE)
 
-    assert len(twins) == sources.count("# Native twin")
+    assert len(twins) == sources.count("# Cython implementation")
     for name, path in twins:
         assert re.search(rf"def (\S+ )*{name}\(", (ROOT / path).read_text()), (name, path)
 

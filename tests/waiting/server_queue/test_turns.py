@@ -213,6 +213,7 @@ def test_only_a_plain_reentrant_lock_takes_the_fast_path_and_all_reenter(rivals,
     holder, other = rivals.holder(), rivals.waiter()
     holder.release()
     other.holds()
+    other.lock._lock_profile.table.leases.clear()  # as if that holder were in another process
     holder.acquire()
     rivals.listed(2)
     assert (holder.lock._wait_queue.ticket_cache is not None) == (lock_type == "ReentrantLock")
@@ -221,6 +222,6 @@ def test_only_a_plain_reentrant_lock_takes_the_fast_path_and_all_reenter(rivals,
     holder.holds().acquire().holds()
     other.acquire()
     rivals.listed(2)
-    assert b"2" in rivals.ask("HVALS", "name")
+    assert holder.do(lambda: holder.lock.hold_count) == 2
     holder.release()
     rivals.serve(holder, other)
