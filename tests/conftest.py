@@ -316,6 +316,12 @@ def clock() -> Iterator[Callable[[float], None]]:
 
 
 @pytest.fixture
+def untimed_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let only their number end a series of hand-offs, however slow the machine is."""
+    monkeypatch.setattr("redbolt._waiting.queue.turn_limit_ns", lambda *_: 1 << 62)
+
+
+@pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The length in seconds of each pause of an algorithm. Pauses end immediately, also those of a waiting
     acquire, but the engines use the real clock.

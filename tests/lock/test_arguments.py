@@ -182,7 +182,8 @@ def test_a_majority_is_more_than_half(engine_kind: str, nodes: int, majority: in
         ValueError, RedLock, urls, "name", quorum=majority - 1, engine=engine_kind
     )
     RedLock(urls, "name", quorum=majority, engine=engine_kind, node_timeout=PATIENT)
-    with pytest.raises(NodesUnavailable, match=f"needs {majority}"):  # nothing listens on these ports
+    cause = "the server is unavailable" if nodes == 1 else f"needs {majority}"
+    with pytest.raises(NodesUnavailable, match=cause):  # nothing listens on these ports
         RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT).acquire(blocking=False)
 
 

@@ -212,6 +212,7 @@ def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_typ
 # ---- who follows whom ----
 
 
+@pytest.mark.usefixtures("untimed_turns")
 def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
     server, tokens = queue.data.server, set()
 

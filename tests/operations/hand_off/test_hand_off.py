@@ -267,6 +267,7 @@ def test_a_lease_that_is_over_is_not_handed_on(deployment: Deployment, line: Wai
 
 @each_way
 @pytest.mark.parametrize("most", [0, 1, 3])
+@pytest.mark.usefixtures("untimed_turns")
 def test_so_many_in_a_row_and_then_a_real_release(deployment: Deployment, most: int) -> None:
     """After ``max_handoffs`` hand-offs the key is deleted, so that other processes can acquire the lock."""
     line = Waiters(lambda: deployment.lock(max_handoffs=most))
@@ -289,6 +290,7 @@ def test_so_many_in_a_row_and_then_a_real_release(deployment: Deployment, most: 
     nothing_left(deployment.servers)
 
 
+@pytest.mark.usefixtures("untimed_turns")
 def test_the_limit_is_sixteen(deployment: Deployment) -> None:
     line, in_a_row = Waiters(deployment.lock), []
     with Monitor(deployment.in_order()[0]) as monitor:
@@ -322,6 +324,7 @@ def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
+@pytest.mark.usefixtures("untimed_turns")
 def test_every_server_can_do_it(engine_kind: str, nodes: LocalNodes, lock_type: str) -> None:
     """A server without a compare-and-set command runs a script, which is sent in full if it is not
     cached there.

@@ -52,6 +52,7 @@ def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None
     nothing_left(deployment.servers)
 
 
+@pytest.mark.usefixtures("untimed_turns")
 def test_only_the_first_talks_to_the_servers(
     deployment: Deployment, line: Waiters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
