@@ -57,6 +57,7 @@ def test_a_fetched_key_is_not_named_for_the_next_block(queue):
 
 
 @pytest.mark.parametrize("api", ["tasks"])
+@pytest.mark.usefixtures("untimed_turns")
 @in_both
 async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
     order = []
