@@ -58,8 +58,12 @@ def create_app(url: str) -> FastAPI:
     app = FastAPI()
     r = redbolt.asyncio.connect(url)
 
+    @app.exception_handler(redbolt.NodesUnavailable)
+    async def ask_for_a_retry(request, error) -> Response:
+        return Response(status_code=503)
+
     @app.get("/{user}/chat/{conversation}")
-    async def chat(user: str, conversation: str):
+    async def chat(user: str, conversation: str) -> LockedStream:
         locks = [(r.semaphore(f"streams:{user}", permits=2), 429), (r.lock(f"chat:{conversation}"), 409)]
         return LockedStream(answer(conversation), locks, media_type="text/plain")
 

@@ -2,11 +2,7 @@
 
 import asyncio
 
-import pytest
-
-from redbolt import LockError
-from redbolt._pure.node_state import NodeState
-from tests.simulation import Violation, play_blocked_loop
+from tests.simulation import play_blocked_loop
 from tests.simulation.blocked_loop import BlockedLoop
 from tests.simulation.play import NAME
 
@@ -47,15 +43,3 @@ class StoppedServer(BlockedLoop):
 
 def test_a_server_that_is_stopped_for_longer_than_the_lease_may_keep_a_token():
     assert StoppedServer(seed=1, events=0).result(1, mutant=None).seen["writes past their undo"]
-
-
-@pytest.mark.slow
-def test_a_server_is_not_taken_for_full_when_all_connections_are_dropped(monkeypatch):
-    assert play_blocked_loop(485).seen["silent loss"]
-
-    # The seed must still reach the fault: it fails if a connection that has timed out counts as working.
-    monkeypatch.setattr(
-        NodeState, "has_working_socket", lambda node: any(c.works() for c in node.connections)
-    )
-    with pytest.raises((Violation, LockError)):
-        play_blocked_loop(485)

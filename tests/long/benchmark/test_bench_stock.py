@@ -134,6 +134,9 @@ def test_sales_report_a_piece_that_is_sold_twice():
 def test_workers_add_up():
     pytest.importorskip("gunicorn")
     tables = figures("workers --passes 1 --seconds 0.05")
+    for hold in 2, 20:
+        rows = tables.pop(f"4 x 4 threads, {hold} ms holds, +0.5 ms RTT")
+        assert all(rows[name]["wait_p99_ms"] > 0 for name in ("Lock", "ReentrantLock", "redis-py lock"))
     assert [*tables] == [
         "2 workers",
         "4 workers",

@@ -121,7 +121,7 @@ def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(rush, forced_engine, sh
 
 def test_streams_leave_no_lock_or_permit_behind(rush, forced_engine, valkey):
     statuses, _ = rush(shops.locked_stream_example())
-    assert {200, 429} <= set(statuses) <= {200, 429, 504, None}
+    assert {200, 429} <= set(statuses) <= {200, 429, 503, 504, None}
     assert redbolt.Semaphore(valkey.url, "streams:ann", 2).available() == 2
 
 
