@@ -112,7 +112,7 @@ def run_readme(python: Path, folder: Path) -> None:
         raise Failure("the README has no programs")
     with LocalNodes() as nodes:
         for program in programs:
-            if "redbolt.django" in program:  # its readers have Django; the programs before it run without
+            if "django" in program:  # its readers have Django; the programs before it run without
                 install_again(python, "uv", "django")
             printed = run(python, "-c", program.replace("redis://localhost:6379", nodes[0].url), cwd=folder)
             if not all(line in printed for line in re.findall(r"print\(.*\)  # (.*)", program)):
