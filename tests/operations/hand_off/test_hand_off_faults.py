@@ -146,6 +146,7 @@ def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalN
 @pytest.mark.timing
 @pytest.mark.parametrize("answers", ["first", "last"])
 @pytest.mark.parametrize("lost", [1, 2])
+@pytest.mark.usefixtures("untimed_turns")
 def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
     engine_kind: str, valkeys: LocalNodes, answers: str, lost: int
 ) -> None:
@@ -330,3 +331,29 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
         worker.result(20)
     assert not broken
     nothing_left(valkeys, 3)
+
+
+def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind, valkeys, monkeypatch):
+    def make():
+        return redbolt.RedLock(
+            [node.url for node in valkeys], NAME, 60, engine=engine_kind, node_timeout=LONG
+        )
+
+    monkeypatch.setattr("redbolt._waiting.wait_loop.HAND_OFF_WAIT_NS", 60 * 10**9)  # the waiter stays idle
+    line, stay = Waiters(make), Stay()
+    holder = Holder(make())
+    eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
+    line.join(0, inside=stay)
+    raw(valkeys[4], "SET", NAME, "a contender's", "PX", 60_000)
+    raw(valkeys[3], "DEL", NAME)
+    # Both refusals count as if they had arrived before the quorum's replies.
+    monkeypatch.setattr("redbolt._operations.hand_off._sort_nodes", lambda *_: (0b11000, 0, 0))
+
+    holder.let_go().result()
+    lease = stay.inside()
+    try:
+        eventually(lambda: not holder.lock._lock_engine.pending(lease.value))
+        assert token_on(valkeys[3]) == lease.value
+    finally:
+        stay.leave()
+        line.end()
