@@ -135,4 +135,6 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
 
 def _label(row: Mapping[str, Any]) -> str:
     name = row["name"].replace(", ", ",\n")
+    if re.match(r"\w+=", name):  # an option by itself is too long to share a line
+        return f"redbolt,\n{name}"
     return f"redbolt {name.removeprefix('after ')}" if row["kind"] == "ours" else name
