@@ -140,7 +140,7 @@ def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(one, clock):
     def has_tried_again():
         one.renew(LONG * 1000)
         clock(10)
-        return calls(one.servers[0], "SET") > tries
+        return calls(one.servers[0], "SET") > tries + 1  # the waiter has handled the refusal before it
 
     eventually(has_tried_again)
     clock(11 * LONG)
