@@ -85,14 +85,14 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         nargs="?",
         choices=("overview", "tables", "usage", "sales", "workers"),
         metavar="COMMAND",
-        help="see below",
+        help="the benchmark to run; see the list of commands below",
     )
     add(
         "--rows",
         type=pattern,
         metavar="REGEX",
-        help='run only the redbolt rows whose "table: row" matches, and the rows they are compared with; '
-        "with overview, only the sections whose name in the progress messages matches",
+        help='run only the redbolt rows whose "table: row" name matches, and their reference rows; '
+        "with overview, run only the matching sections (the progress messages show their names)",
     )
     add("--quick", action="store_true", help="run the tables in about one minute instead of seven")
     add(
@@ -130,8 +130,13 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         action="store_true",
         help="measure TLS, Sentinel, cluster and added round-trip time; about two minutes",
     )
-    add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
-    add("--nodes", nargs="+", metavar="URL", help="standalone primaries; single-server rows use the first")
+    add("--engine", choices=("native", "pure", "both"), default="both", help="engine to use; default: both")
+    add(
+        "--nodes",
+        nargs="+",
+        metavar="URL",
+        help="use these standalone primaries instead of embedded servers; single-server rows use the first",
+    )
     add("--unix", action="store_true", help="connect to the embedded servers over Unix sockets")
     add(
         "--pin",
@@ -143,7 +148,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--passes",
         type=int,
         metavar="N",
-        help=f"runs of each row; default: {FULL.passes}; quick: {QUICK.passes}",
+        help=f"how many times each row is measured; default: {FULL.passes}; quick: {QUICK.passes}",
     )
     add(
         "--seconds",
@@ -163,7 +168,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         metavar="FILE",
         help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
-    add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
+    add("--targets", action="store_true", help="also show redbolt's performance targets, and tail latencies")
     add(
         "--plot",
         metavar="FILE.svg",
@@ -215,7 +220,7 @@ def allow_open_files() -> None:
 
 
 def unfit(plot: Path) -> str:
-    """Return why the plot cannot be written there, or an empty string."""
+    """Return an error message if the plot cannot be written to this path, or else an empty string."""
     if plot.suffix != ".svg":
         return "the name must end in .svg"
     return unwritable(plot)
@@ -235,9 +240,9 @@ def worker_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Scenario]:
 
 
 def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
-    """Return the tables of typical uses that the arguments ask for."""
+    """Return the ``usage`` or ``sales`` tables that the command line selects."""
     tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
-    if args.tables == "usage":  # on request only, since it installs its peers
+    if args.tables == "usage":  # rate limiters run only on request, because they install other libraries
         tables = [*tables, rates.Rates(setup)]
     return tables
 
@@ -315,7 +320,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         setup.rows = args.rows or setup.rows
         scenarios = list(choose(args, setup, nodes, stack))
         if args.tables and not scenarios:
-            raise environments.Unavailable("no row of redbolt matches; run without --rows to see the names")
+            raise environments.Unavailable("--rows matches no redbolt row; omit it to see the row names")
 
         where = f"{len(urls)} by {'--nodes' if args.nodes else 'unix socket' if args.unix else 'TCP'}"
         peers = dict.fromkeys(version for scenario in scenarios for version in scenario.versions if version)

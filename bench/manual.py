@@ -41,10 +41,10 @@ RUNS = {
     "workers": "workers --passes 2 --seconds 2 --rows ^32|workers?:.(Lock|Stock.take)$ --plot workers.svg",
 }
 TRIALS = {**dict.fromkeys(OVERVIEWS, "--seconds 0.4"), "switch": "--passes 1 --seconds 1", "server": ""}
-"""The options for ``--trial``, where they differ from those of the other runs."""
+"""The ``--trial`` options for the benchmarks that do not use the default trial options."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 LEFT_OUT = re.compile(r"url|connect|lock_class|kept|acquire|max_hold|on_lost|with,|fingerprint|await|async @")
-"""Rows of ``usage`` that would only repeat a figure."""
+"""Matches the ``usage`` rows that the manual omits, because their results duplicate other rows."""
 PLAIN_LOCK = "with Lock(client, name)"
 NATIVE_LOCK, NATIVE_REDLOCK = "redbolt Lock, native", "redbolt RedLock, native"
 PLAIN_CONNECTION = "redbolt, plain, to the same primary"
@@ -69,7 +69,7 @@ ON_THE_SERVER = {
     "reserve and confirm": "`Stock.reserve` and `confirm`, together",
     "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
 }
-"""The rows of ``instructions`` that are sales, and their labels in the manual."""
+"""Maps the ``instructions`` rows that measure a sale to their labels in the manual."""
 ORIGIN = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
 """The paragraph that says when and where the figures were measured."""
 READMES = "README.md", "README.zh-CN.md"
@@ -86,7 +86,8 @@ def measure(name: str, trial: bool) -> None:
     arguments = [str(FOLDER / word) if word.endswith((".svg", ".part")) else word for word in words]
     with (FOLDER / f"{name}.txt").open("w") as report:
         subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report, check=True)
-    (FOLDER / f"{name}.part").rename(FOLDER / f"{name}.json")  # a run that failed does not count as done
+    # Rename last, so that --resume repeats a failed run.
+    (FOLDER / f"{name}.part").rename(FOLDER / f"{name}.json")
 
 
 def read(run: str) -> Any:
@@ -103,7 +104,7 @@ def overview() -> Any:
 
 
 def rows(run: str, title: str) -> Rows:
-    """Return the rows, by name, of the scenario whose title begins like this."""
+    """Return the result rows, by name, of the scenario whose title starts with ``title``."""
     [scenario] = (each for each in read(run)["scenarios"] if each["title"].startswith(title))
     return {row["row"]: row for row in scenario["rows"]}
 
@@ -128,7 +129,7 @@ def relative_times(head: Cells, found: Rows, unit: str, without: str = "^$") -> 
 
 
 def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
-    """Return a table with one figure of each shown row, and its speed as a multiple of its peer's."""
+    """Return a table with each shown row's ``figure`` value, and its speedup over its reference row."""
 
     def speed(row: Mapping[str, Any]) -> str:
         if "peer" not in row:
@@ -140,9 +141,9 @@ def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
 
 
 def usage_tables() -> Iterator[str]:
-    """Yield two tables: options and types compared with a plain `Lock`, and other uses with redis-py.
+    """Yield two tables: lock options and types vs. a plain `Lock`, and other usage patterns vs. redis-py.
 
-    Only the screen of ``make bench`` compares a plain `Lock` with redis-py's.
+    A plain `Lock` is compared with redis-py's lock only in the ``make bench`` overview.
     """
     found = rows("usage", "a new lock")
     shown = {name: row for name, row in found.items() if not LEFT_OUT.search(name)}
@@ -167,7 +168,7 @@ def workers() -> str:
 
 
 def saturated() -> str:
-    """Return the table of threaded workers at a saturated lock."""
+    """Return the table of throughput and wait times for threaded workers on a saturated lock."""
     holds = "2 ms holds", "20 ms holds"
     columns = [rows("saturated", f"4 x 4 threads, {hold}") for hold in holds]
     body = (
@@ -178,7 +179,7 @@ def saturated() -> str:
 
 
 def lock_types() -> str:
-    """Return the table of the types of locks beside Redisson's."""
+    """Return the table that compares each lock type with its Redisson equivalent."""
     found = rows("types", "types of locks, one")
     body = []
     for name, row in found.items():
@@ -202,7 +203,7 @@ def switching() -> str:
 
 
 def server_costs() -> str:
-    """Return the table of the instructions that a sale costs the server."""
+    """Return the table of server CPU instructions per sale."""
     counted = read("server")["rows"]
     costs = {
         label: round(counted[f"server: {name}"]["instructions"], -3) for name, label in ON_THE_SERVER.items()
@@ -213,7 +214,7 @@ def server_costs() -> str:
 
 
 def databases() -> str:
-    """Return the table of the locks on SQL databases. A lock that a database lacks gets an empty cell."""
+    """Return the table of SQL lock timings. A cell is empty if that lock did not run on that database."""
 
     def cell(column: Rows, name: str) -> str:
         if name not in column:
@@ -251,7 +252,10 @@ def tables() -> Iterator[str]:
 
 
 def is_optimised() -> bool:
-    """Whether this Python was built with profile-guided optimisation. Debian's is, without that option."""
+    """Return whether this Python was built with profile-guided optimisation (PGO).
+
+    Debian's Python uses PGO although it is not configured with ``--enable-optimizations``.
+    """
     is_debians = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
     return is_debians or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
 
@@ -276,7 +280,7 @@ def origin(old: str, only_overview: bool) -> str:
 
 
 def performance(page: str, only_overview: bool) -> str:
-    """Return docs/performance.md with new figures. Its prose stays."""
+    """Return the text of docs/performance.md with updated figures and unchanged prose."""
     if only_overview:
         page = TABLE.sub(saturated(), page, count=1)
     else:
@@ -287,7 +291,7 @@ def performance(page: str, only_overview: bool) -> str:
 
 
 def write_pages(into: Path, only_overview: bool = False) -> None:
-    """Write the manual's page and the READMEs, with new figures, below a folder."""
+    """Write docs/performance.md and the READMEs, with updated figures, under the folder ``into``."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
     new = {name: front_page.with_figures(old[name], overview()) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
@@ -298,7 +302,7 @@ def write_pages(into: Path, only_overview: bool = False) -> None:
 
 
 def write_plots(into: Path) -> None:
-    """Draw the overview, and copy all plots of the run into the manual below a folder."""
+    """Draw the overview plot, and copy all plots from this run to the docs folder under ``into``."""
     results = overview()
     picture = {**results["head"], "bars": front_page.panels(results)}
     draw(environments.python("matplotlib"), picture, FOLDER / "overview.svg")
@@ -309,9 +313,9 @@ def write_plots(into: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.manual", description=__doc__)
     add = parser.add_argument
-    add("--overview", action="store_true", help="measure and rewrite only the READMEs and the first section")
-    add("--trial", action="store_true", help="install the peers, measure briefly, write to build/manual")
-    add("--resume", action="store_true", help="keep the parts of a run that has failed or was interrupted")
+    add("--overview", action="store_true", help="update only the READMEs and performance.md's first section")
+    add("--trial", action="store_true", help="install other libraries and do a short run into build/manual")
+    add("--resume", action="store_true", help="continue a failed or interrupted run, reusing its results")
     args = parser.parse_args()
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)

@@ -20,7 +20,7 @@
 
 enum {
     MAX_NODES = 16,
-    TOKEN = 32,              /* hex digits of 128 random bits */
+    TOKEN = 32,              /* token length: 128 random bits as hex digits */
     RANDOM = 256,            /* the most bytes that one getentropy call returns */
     REPLIES = 32,
     MAX_UNANSWERED = 128,    /* a node with more replies pending is skipped until it answers */
@@ -46,7 +46,7 @@ struct baseline {
     int32_t quorum;
     int32_t acquired;        /* offset in `replies` where the acquire replies end */
     int32_t released;        /* offset in `replies` where the release replies end */
-    char replies[REPLIES];   /* the replies of a node in a cycle; `?` matches any byte */
+    char replies[REPLIES];   /* the replies expected from a node per cycle; `?` matches any byte */
     struct command acquire;
     struct node nodes[MAX_NODES];
     uint8_t random[RANDOM];
@@ -131,7 +131,7 @@ static int give(struct baseline *b, int i, const struct command *c)
     return 0;
 }
 
-/* The last pending reply of a node answers the current request; earlier ones answer earlier requests. */
+/* Replies arrive in order, so a node has answered the current request once no reply is pending. */
 static int has_voted(const struct node *n)
 {
     return n->taking_part && n->unanswered == 0;
@@ -185,7 +185,7 @@ static int one_cycle(struct baseline *b, struct pollfd *polled)
     return 0;
 }
 
-/* baseline.py compares this size with that of its own structure. */
+/* baseline.py uses this size to check that its ctypes structure matches. */
 int32_t baseline_size(void)
 {
     return sizeof(struct baseline);

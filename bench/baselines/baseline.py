@@ -50,7 +50,7 @@ CYCLES_PER_SECOND = 200_000
 
 
 class Command(ctypes.Structure):
-    """A packed command and the offset of its token; -1 if it has none."""
+    """A RESP-encoded command, and the byte offset of the lock token in it (-1 if there is no token)."""
 
     _fields_ = (("bytes", ctypes.c_char_p), ("length", ctypes.c_int32), ("token_at", ctypes.c_int32))
 
@@ -107,7 +107,7 @@ def _load() -> ctypes.CDLL:
     )
     library.baseline_run.restype = ctypes.c_int64
     if library.baseline_size() != ctypes.sizeof(_Baseline):
-        raise RuntimeError("baseline.c and baseline.py disagree about struct baseline")
+        raise RuntimeError("struct baseline has different sizes in baseline.c and baseline.py")
     return library
 
 
@@ -117,7 +117,10 @@ def pack(words: Sequence[bytes]) -> bytes:
 
 
 def packed(data: bytes, buffers: list[ctypes.Array[ctypes.c_char]]) -> Command:
-    """Wrap packed commands for C, which may change their token; ``buffers`` keeps their memory alive."""
+    """Copy encoded commands into a buffer in which the C code can overwrite the lock token.
+
+    The buffer is appended to ``buffers`` to keep it alive.
+    """
     buffer = ctypes.create_string_buffer(data, len(data))
     buffers.append(buffer)
     return Command(ctypes.cast(buffer, ctypes.c_char_p), len(data), data.rfind(TOKEN))
@@ -150,13 +153,13 @@ def connect(client: redis.Redis) -> socket.socket:
     for words in hello:
         sock.sendall(pack([word.encode() for word in words]))
         if sock.recv(512) != b"+OK\r\n":
-            raise ConnectionError(f"{words[0]} was refused")
+            raise ConnectionError(f"the server rejected the C baseline's {words[0]} command")
     return sock
 
 
 def known_form(client: redis.Redis, command: Form, *args: bytes) -> Sequence[Part]:
     """Return the first command variant that the server supports, which is the variant that redbolt uses."""
-    client.execute_command(*fill(command.variants[-1], *args))  # loads the script
+    client.execute_command(*fill(command.variants[-1], *args))  # the last variant loads the Lua script
     for form in command.variants:
         try:
             client.execute_command(*fill(form, *args))
@@ -171,7 +174,7 @@ class Baseline:
 
     name = "C baseline"
     acquired = b"+OK\r\n"
-    """The replies to an acquire; ``?`` stands for any byte."""
+    """The expected reply bytes for an acquire. ``?`` matches any byte."""
     released = b":1\r\n"
 
     def __init__(self, urls: Sequence[str], key: str) -> None:
@@ -196,7 +199,7 @@ class Baseline:
             self.released_by = self.released_by or release[0].decode()
 
     def cycle(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
-        """Return the acquire commands, which are the same for all servers, and this server's release."""
+        """Return the acquire commands (the same for all servers) and the release command for this server."""
         acquire = fill(ACQUIRE.variants[0], key, TOKEN, b"%d" % LEASE_MS)
         return [acquire], fill(known_form(client, RELEASE, key, TOKEN), key, TOKEN)
 

@@ -1,4 +1,4 @@
-/* The baselines of a hand-off: the minimum cost of handing a lock off on this machine.
+/* The C baselines for the hand-off benchmark: the minimum cost of handing a lock off on this machine.
  *
  * The waiter blocks in recv until the first node notifies it, by a message or by a list element.  Then it sends
  * SET key token NX PX to all nodes, and has the lock when a quorum has granted it.  The holder deletes its
@@ -28,7 +28,7 @@
 
 enum {
     MAX_NODES = 16,
-    TOKEN = 32,                 /* hex digits of 128 random bits */
+    TOKEN = 32,                 /* token length: 128 random bits as hex digits */
     MAX_TOLD = 256,
     ANSWER_WITHIN_MS = 2000,
     MAX_TRIES = 100,
@@ -39,7 +39,7 @@ enum {
 #define PAUSE_NS (2 * MILLISECONDS)
 #define PATIENCE_NS (30000 * MILLISECONDS)
 
-/* The cells of the board. */
+/* Indexes into the board, the shared-memory array that handoff_board.py describes. */
 enum { HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS };
 
 struct command {
@@ -50,9 +50,9 @@ struct command {
 
 struct node {
     int32_t fd;
-    int32_t unanswered;         /* pending replies */
+    int32_t unanswered;         /* number of replies not yet received */
     int32_t expected;           /* number of replies to the current request */
-    int32_t yes;                /* whether all of those replies so far were positive */
+    int32_t yes;                /* whether all replies to the current request were positive so far */
     int32_t line_length;        /* length of the partly received reply */
     char line[32];
     struct command drop;        /* deletes the key if it contains our token */
@@ -65,10 +65,10 @@ struct contender {
     int32_t quorum;
     int32_t told_by;            /* the connection that receives notifications */
     struct command take;
-    struct command track;       /* sent on that connection before each wait; may be empty */
+    struct command track;       /* sent on `told_by` before each wait; may be empty */
     struct command told;        /* the expected notification */
     struct node nodes[MAX_NODES];
-    int64_t retries;            /* attempts after a notification that found no quorum */
+    int64_t retries;            /* number of acquire attempts that failed after a notification */
     char error[160];
 };
 
@@ -126,7 +126,7 @@ static int give(struct contender *c, int i, int fd, const struct command *comman
     return 0;
 }
 
-/* Returns whether the received reply line is a yes, or -1 if the reply is unknown. */
+/* Returns 1 if the received reply reports success, 0 for a refusal, or -1 for an unexpected reply. */
 static int judge(struct contender *c, int i)
 {
     struct node *n = &c->nodes[i];
@@ -239,9 +239,9 @@ static int await_word(struct contender *c)
     return 0;
 }
 
-/* ---- the turns ---- */
+/* ---- taking turns with the other contender ---- */
 
-/* Returns whether a thread of any process sleeps; true where there is no /proc. */
+/* Returns whether the thread with this system-wide id is sleeping.  Without /proc, always returns true. */
 static int asleep(int64_t thread)
 {
     char path[40], bytes[512];
@@ -267,7 +267,7 @@ static int64_t this_thread(void)
 #endif
 }
 
-/* Waits until the other contender holds the previous turn. */
+/* Waits until the other contender has acquired the lock for the previous turn. */
 static int await_turn(struct contender *c, board b, int64_t turn)
 {
     int64_t end = now_ns() + PATIENCE_NS;
@@ -299,7 +299,7 @@ static int await_waiter(struct contender *c, board b, int64_t turn)
     return 0;
 }
 
-/* Acquires a turn while the other contender holds the lock.  Returns the ns since its release, or -1. */
+/* Waits for the other contender's release and acquires.  Returns the hand-off time in ns, or -1 on error. */
 static int64_t acquire(struct contender *c, board b, int64_t turn)
 {
     int granted = try_once(c);
@@ -336,7 +336,7 @@ static int release(struct contender *c, board b, int64_t turn)
     return released ? released : fail(c, 0, "the lock was lost before its release", 0);
 }
 
-/* handoff_baseline.py compares this size with that of its own structure. */
+/* handoff_baseline.py uses this size to check that its ctypes structure matches. */
 int32_t handoff_size(void)
 {
     return sizeof(struct contender);

@@ -1,4 +1,4 @@
-"""The baselines of a hand-off. Builds handoff.c, connects its sockets and packs its commands."""
+"""C baselines for the hand-off benchmark. Builds handoff.c, connects its sockets and encodes its commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SOURCE = Path(__file__).with_name("handoff.c")
 TOLD_BY = {"message": "pub/sub + SET", "list": "BLPOP + SET"}
 """Maps each notification method to the title of its row."""
 PATIENCE = 30
-"""Seconds within which the notification must arrive."""
+"""The timeout for receiving a release notification, in seconds."""
 WORD = b"1"
 
 
@@ -59,15 +59,15 @@ def _load() -> ctypes.CDLL:
     library.handoff_run.argtypes = (ctypes.POINTER(_Contender), ctypes.c_void_p, ctypes.c_void_p)
     library.handoff_run.restype = ctypes.c_int64
     if library.handoff_size() != ctypes.sizeof(_Contender):
-        raise RuntimeError("handoff.c and handoff_baseline.py disagree about struct contender")
+        raise RuntimeError("struct contender has different sizes in handoff.c and handoff_baseline.py")
     return library
 
 
 class Baseline:
-    """One contender in C. Each has its own channel or list on the first node.
+    """A contender implemented in C. It is notified through its own channel or list on the first server.
 
     Args:
-        told_by: one of `TOLD_BY`.
+        told_by: the notification method, a key of `TOLD_BY`.
     """
 
     def __init__(self, urls: Sequence[str], key: str, number: int, told_by: str) -> None:
@@ -101,7 +101,7 @@ class Baseline:
             sock.sendall(pack([b"SUBSCRIBE", mine]))
             answer = b"*3\r\n$9\r\nsubscribe\r\n$%d\r\n%s\r\n:1\r\n" % (len(mine), mine)
             if (got := sock.recv(len(answer), socket.MSG_WAITALL)) != answer:
-                raise ConnectionError(f"SUBSCRIBE was answered by {got!r}")
+                raise ConnectionError(f"unexpected reply to SUBSCRIBE: {got!r}")
             self._contender.told = self._packed(pack([b"message", mine, WORD]))
         else:
             self._contender.track = self._packed(pack([b"BLPOP", mine, b"0"]))
@@ -112,11 +112,11 @@ class Baseline:
 
     @property
     def retries(self) -> int:
-        """How many attempts after a notification found no quorum."""
+        """The number of acquire attempts that failed to reach a quorum after a release notification."""
         return int(self._contender.retries)
 
     def run(self, board: Board) -> array[int]:
-        """Take every second turn. Return the latency of each hand-off to this contender, except the first."""
+        """Alternate with the other contender. Return the latency of each received hand-off but the first."""
         took_ns = array("q", bytes(8 * (board.last + 1)))
         into, _ = took_ns.buffer_info()
         cells = (ctypes.c_int64 * CELLS).from_buffer(board.map)

@@ -1,7 +1,7 @@
 """``python -m bench --asyncio``: tasks instead of threads, on asyncio's own event loop and on uvloop.
 
 Each asyncio row runs in its own process and keeps one event loop for the whole run; see
-`bench.cycles.aio_worker`. A row is compared with the peers on the same loop.
+`bench.cycles.aio_worker`. redbolt is compared with other libraries on the same type of event loop.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ BOUNDS: Mapping[int, Mapping[str, float]] = {
     1: {"asyncio": 1.75, "uvloop": 1.5},
     5: {"asyncio": 1.5, "uvloop": 1.3},
 }
-"""The highest allowed ratio to the baseline, by server count and event loop."""
+"""The highest allowed cycle time as a multiple of the C baseline's, by server count and event loop."""
 FASTER = 3.0
-"""The lowest allowed speed relative to the fastest peer on the same loop."""
+"""The minimum required speedup over the fastest other library on the same type of event loop."""
 CROWDED = 1.5
 """The lowest allowed throughput of tasks, as a multiple of the throughput of threads."""
 
 WORK = 2000
-"""The total number of deductions. With fewer, a single sale would skew the half-way fairness figure."""
+"""The total number of units sold per run. With fewer, one sale would skew the fairness measured halfway."""
 PASSES, QUICK_PASSES = 5, 1
-"""Passes of the stock scenario."""
+"""The number of passes in the stock scenario, for a full run and for ``--quick``."""
 LIMIT = 120.0
 """The timeout for one run of the stock scenario, in seconds."""
 
@@ -62,12 +62,12 @@ on the same loop."""
 
 
 class _Asyncio(Scenario):
-    """Rows whose locks are used by tasks."""
+    """The base class for scenarios that use locks from asyncio tasks."""
 
     def __init__(self, setup: Setup, title: str) -> None:
         super().__init__(setup, title)
         self.native: dict[str, str] = {}
-        """Maps each native-engine row to its event loop. These rows have targets."""
+        """Maps each native-engine row to its event loop. Only these rows have performance targets."""
         self.rivals: dict[str, str] = {}
         """Maps each peer library's row to its event loop."""
         self.loops = LOOPS if find_spec("uvloop") else LOOPS[:1]
@@ -77,7 +77,7 @@ class _Asyncio(Scenario):
     def worker(
         self, name: str, library: str, loop: str, urls: Sequence[str], tasks: int = 1, **options: Any
     ) -> Worker:
-        """Start a row. If the library is a peer with its own environment, the row runs there."""
+        """Start the worker process for a row, in the library's own virtual environment if it has one."""
         interpreter = environments.python(library) if library in PEERS else sys.executable
         command = [str(interpreter), "-P", "-m", "bench.cycles.aio_worker"]
         env = {"PYTHONPATH": str(ROOT)}
@@ -85,7 +85,7 @@ class _Asyncio(Scenario):
         return Worker(name, command, urls, key, env, library=library, loop=loop, tasks=tasks, options=options)
 
     def add_locks(self, what: str, urls: Sequence[str], tasks: int = 1) -> None:
-        """Add a row of redbolt for each engine on each loop."""
+        """Add a redbolt row for each combination of engine and event loop."""
         for engine in self.setup.engines:
             for loop in self.loops:
                 name = f"{Redbolt.title(what, engine)}, {loop}"
@@ -104,7 +104,7 @@ class _Asyncio(Scenario):
             self.rivals[name] = loop
 
     def add_peers(self, urls: Sequence[str], many_nodes: bool = True) -> None:
-        """Add the async RedLock of each peer on each loop. Installs what is missing."""
+        """Add a row for each peer library's async RedLock on each event loop, installing it if needed."""
         for library, title in PEERS.items():
             try:
                 for loop in self.loops:
@@ -116,7 +116,7 @@ class _Asyncio(Scenario):
 
 
 class Cycles(_Asyncio):
-    """Uncontended cycles of one task: a Lock on one node, or a RedLock on all."""
+    """Measures uncontended acquire and release in one task: a Lock on one server, or a RedLock on several."""
 
     drawn = True
 
@@ -148,13 +148,13 @@ class Cycles(_Asyncio):
         return {"row": name, **figures(mine), **baseline, "targets": targets}
 
     def rival(self, loop: str, slices: Mapping[str, Sequence[Slice]]) -> str | None:
-        """Return the fastest peer on that loop, or None."""
+        """Return the row name of the fastest peer library on this event loop, or None if none ran."""
         names = [name for name, its in self.rivals.items() if its == loop and name in slices]
         return min(names, key=lambda name: figures(slices[name])["p50_us"], default=None)
 
 
 class ManyTasks(_Asyncio):
-    """Tasks with a key each, compared with threads with a key each, on one node."""
+    """Compares the throughput of tasks and threads on one server. Each task or thread locks its own key."""
 
     fastest = "free"
 
@@ -189,7 +189,7 @@ class ManyTasks(_Asyncio):
 
 
 class Stock(_Asyncio):
-    """Many tasks, or as many threads, sell one stock under one lock; see `bench.stock`."""
+    """Measures many tasks or threads that decrement one stock counter under one lock; see `bench.stock`."""
 
     fastest = "free"
 
@@ -241,7 +241,7 @@ def as_result(row: Mapping[str, Any]) -> Result:
 
 
 def scenarios(setup: Setup, groups: Sequence[str], quick: bool) -> Iterator[Callable[[], Scenario]]:
-    """Yield a factory for each scenario of these groups, or of all groups."""
+    """Yield a factory for each scenario in ``groups``, or for all scenarios if ``groups`` is empty."""
     groups = groups or GROUPS
     places = [setup.urls[:1], *([setup.urls] if len(setup.urls) > 1 else [])]
     if "cycles" in groups:

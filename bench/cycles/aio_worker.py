@@ -23,7 +23,10 @@ __all__ = ["crowd", "cycles", "main", "serve"]
 
 
 async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -> tuple[array[int], int, int]:
-    """Run the loop of `bench.harness.runner.cycles` in a task. Return the durations, start and end time."""
+    """Acquire and release repeatedly, like `bench.harness.runner.cycles` but with an asyncio lock.
+
+    Return the duration of each cycle, the start time and the end time.
+    """
     acquire, release, clock = lock.acquire, lock.release, perf_counter_ns
     took_ns = array("q")
     add = took_ns.append
@@ -60,7 +63,7 @@ async def crowd(locks: Sequence[Holder], seconds: float, limit: int) -> Slice:
 
 
 async def make(begin: dict[str, Any]) -> list[Holder]:
-    """Create the locks while their event loop runs."""
+    """Create one lock per task. This is a coroutine so that the locks are created in a running event loop."""
     urls = [node["url"] for node in begin["nodes"]]
     library = LIBRARIES[begin["library"]](urls, begin["options"])
     key, tasks = begin["key"], begin["tasks"]
@@ -68,7 +71,7 @@ async def make(begin: dict[str, Any]) -> list[Holder]:
 
 
 def serve(runner: asyncio.Runner, locks: Sequence[Holder], asked: TextIO, answers: TextIO) -> None:
-    """Run the requested slices."""
+    """Run one timed slice for each JSON request from the parent process, and reply with the timings."""
     for line in asked:
         want = json.loads(line)
         with quiet():

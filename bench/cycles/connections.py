@@ -24,7 +24,7 @@ LATENCY = 0.0005
 
 
 class Ways(Scenario):
-    """Compares a lock over TLS with redis-py's, and via Sentinel or a cluster with a direct connection."""
+    """Compares redbolt with redis-py over TLS, and Sentinel and cluster connections with direct ones."""
 
     fastest = "together"
     beside = {  # noqa: RUF012
@@ -51,9 +51,9 @@ class Ways(Scenario):
         self._add("redbolt by sentinel://", group.url)
         self._add("redbolt, plain, to the same primary", group.servers[0].url)
         cluster = enter(LocalCluster(replicas=0, server=SERVER))
-        self._add("redbolt by cluster://", cluster.url, "{b}")  # this slot is on the first member
+        self._add("redbolt by cluster://", cluster.url, "{b}")  # the hash tag {b} maps to the first server
         self._add("redbolt, plain, to the same member", cluster[0].url, "{b}")
-        self._stack.callback(redbolt.close)  # runs before the servers stop
+        self._stack.callback(redbolt.close)  # close the connections before the servers stop
 
     def _add(self, title: str, url: str, prefix: str = "", **options: Any) -> None:
         self.rows.append(Python(title, redbolt.Lock(url, self.setup.key(), LEASE, prefix=prefix, **options)))
@@ -103,6 +103,6 @@ class FarAway(Scenario):
         return row
 
     def close(self) -> None:
-        """Close all connections, and end the processes."""
+        """Close all connections, and stop the proxies and servers."""
         super().close()
         self._stack.close()

@@ -1,4 +1,4 @@
-"""Cycles of every type of lock, compared with a Lock and with the same type in Redisson."""
+"""Compares each lock type's acquire and release time with a plain Lock and with its Redisson equivalent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ OF_REDISSON = {
 }
 """Maps each redbolt lock type to its name in `tests/long/interop/redisson/src/Cycles.java`."""
 
-WARM_UP = 3.0  # seconds for each type; long enough for the JIT to compile the loop
+# Warm up each lock type for this many seconds, so that the JVM's JIT compiles the benchmark loop.
+WARM_UP = 3.0
 
 
 class _Redisson:
@@ -113,7 +114,7 @@ class LockTypes(_Types):
             self.rows.append(_Redisson(self._java, client, type, self.setup.key()))
 
     def close(self) -> None:
-        """Close all connections, and end the process with Redisson."""
+        """Close all connections, and stop the JVM that runs Redisson."""
         super().close()
         if self._java is not None:
             self._java.close()

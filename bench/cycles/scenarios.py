@@ -1,4 +1,4 @@
-"""The scenarios. Each has its rows, its targets, and a result that consists of plain numbers."""
+"""Benchmark scenarios. Each measures a group of cases (rows), and checks them against performance targets."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ IDLE = "not measured: it did no cycle, or there was no pass in which all did"
 
 @dataclass
 class Setup:
-    """The servers, engines and plan of a run. The multi-server targets assume five servers."""
+    """The configuration of a benchmark run. The multi-server performance targets assume five servers."""
 
     urls: list[str]
     engines: Sequence[str]
@@ -56,10 +56,10 @@ class Setup:
     forced: bool = False
     peers: Sequence[Peer] = ()
     required: bool = False
-    """Whether a missing peer ends the run; if not, its row says that it is missing."""
+    """If true, a missing peer library aborts the run. If false, the report lists it as not run."""
     nodes: LocalNodes | None = None
     rows: re.Pattern[str] = re.compile("")
-    """Selects rows in the tables of `bench.usage`."""
+    """The ``--rows`` pattern, which selects rows in the tables of `bench.usage`."""
     _numbers: Iterator[int] = field(default_factory=count)
 
     def key(self) -> str:
@@ -78,13 +78,13 @@ def at_least(bound: float, text: str, measured: float) -> Result:
 def beside_baseline(
     mine: Sequence[Slice], slices: Mapping[str, Sequence[Slice]], measure: Callable[[Slice], float] = p50
 ) -> Result:
-    """Return the ratio to the baseline, or nothing if the baseline did not run."""
+    """Return a row's ratio to the C baseline, or an empty dict if the baseline did not run."""
     baseline = slices.get(Baseline.name)
     return {"baseline": summary(ratios(mine, baseline, measure))} if baseline else {}
 
 
 def failures(slices: Sequence[Slice]) -> Result:
-    """Return the number of failed cycles and the first cause, or nothing if none failed."""
+    """Return the number of failed cycles and the first error, or an empty dict if no cycle failed."""
     count = sum(done.failed for done in slices)
     causes = [done.cause for done in slices if done.cause]
     notes = [f"the first to fail: {causes[0]}"] if causes else []
@@ -92,14 +92,14 @@ def failures(slices: Sequence[Slice]) -> Result:
 
 
 class Scenario:
-    """Rows that are compared with each other. Rows that cannot run here are listed with the reason."""
+    """A group of benchmark cases (rows) that are compared. Rows that cannot run are listed with a reason."""
 
     fastest = "apart"
     """The CPU pinning that makes the baseline fastest: separate cores ("apart") or one ("together")."""
     drawn = False
-    """Whether the plot shows its durations."""
+    """Whether ``--plot`` includes this scenario's latencies."""
     released_by = ""
-    """The command that releases a lock on the first node, if the scenario determines it."""
+    """The name of the Redis command used for releases on the first server, or empty if it is not known."""
 
     def __init__(self, setup: Setup, title: str) -> None:
         self.setup = setup
@@ -116,7 +116,7 @@ class Scenario:
         return len(self.rows) * (self.plan.passes + 1)
 
     def add(self, title: str, make: Callable[[], Row], forced: bool = False) -> None:
-        """Create a row. If a module is missing, the report says so; with ``forced`` it is an error."""
+        """Create and add a row. An ImportError is noted in the report, or raised if ``forced`` is true."""
         try:
             self.rows.append(make())
         except ImportError as error:
@@ -125,7 +125,7 @@ class Scenario:
             self.missing.append({"row": title, "missing": f"not run: {error.__cause__ or error}"})
 
     def add_redbolt(self, what: str, urls: Sequence[str], wrap: Wrap | None = None) -> None:
-        """Add a row for each engine of one lock class of redbolt."""
+        """Add one row per engine for the redbolt lock class named ``what``."""
         for engine in self.setup.engines:
 
             def one(engine: str = engine) -> Row:
@@ -137,7 +137,10 @@ class Scenario:
             self.add(Redbolt.title(what, engine), make, self.setup.forced)
 
     def add_peers(self, urls: Sequence[str], many_nodes: bool) -> None:
-        """Add the peers of Lock, or with ``many_nodes`` those of RedLock. Installs what is missing."""
+        """Add a row for each single-server peer library, or with ``many_nodes`` for each Redlock library.
+
+        Missing libraries are installed first.
+        """
         for peer in self.setup.peers:
             if peer.many_nodes != many_nodes:
                 continue
@@ -147,9 +150,9 @@ class Scenario:
                 self.leave_out(peer.name, str(error))
 
     def leave_out(self, peer: str, why: str) -> None:
-        """Note that a peer is missing; if peers are required, end the run."""
+        """Report a peer library as skipped, or raise `Unavailable` if all peer libraries are required."""
         if self.setup.required:
-            self.close()  # the caller cannot close an incomplete object
+            self.close()  # this runs during __init__, so the caller has no object to close
             raise Unavailable(f"{peer}: {why}")
         print(f"bench: left out: {peer}: {why}", file=sys.stderr, flush=True)
         self.missing.append({"row": peer, "missing": f"not run: {why}"})
@@ -187,7 +190,7 @@ class Scenario:
         return row | failures(done[name])
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        """Return the result of one row, with its targets."""
+        """Compute one row's statistics, and check them against its performance targets."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -197,10 +200,11 @@ class Scenario:
 
 
 class _Cycles(Scenario):
-    """Uncontended cycles of one lock, compared with the baseline and with peers."""
+    """Compares uncontended acquire and release times with the C baseline and with other libraries."""
 
     drawn = True
-    # By row: the highest allowed ratio to other rows, and the lowest allowed speed relative to peers.
+    # Maps each row name to its targets: the maximum time ratio to each baseline, and the minimum speedup over
+    # each peer library.
     bounds: Mapping[str, tuple[Mapping[str, float], Mapping[str, float]]]
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
@@ -220,7 +224,7 @@ class _Cycles(Scenario):
 
 
 class OneNode(_Cycles):
-    """A Lock on one node."""
+    """Measures an uncontended Lock on one server."""
 
     fastest = "together"
     bounds = {  # noqa: RUF012
@@ -245,7 +249,7 @@ class OneNode(_Cycles):
 
 
 class ManyNodes(_Cycles):
-    """A RedLock on all nodes."""
+    """Measures an uncontended RedLock across all servers."""
 
     of_five = {  # noqa: RUF012
         "redbolt RedLock, native": (
@@ -268,7 +272,7 @@ class ManyNodes(_Cycles):
 
 
 class OneStopped(Scenario):
-    """Alternates between all nodes healthy and one node stopped, each time a different one."""
+    """Compares RedLock with all servers running and with one server paused, a different one in each pass."""
 
     def __init__(self, setup: Setup, nodes: LocalNodes) -> None:
         super().__init__(setup, f"one of {len(setup.urls)} nodes stopped")
@@ -353,7 +357,7 @@ class ThreadsOnKeys(Scenario):
 
 
 class Imports(Scenario):
-    """Importing redbolt and importing redis, alternately, each in a fresh interpreter."""
+    """Compares the import times of redbolt and redis, alternating between them in fresh interpreters."""
 
     fastest = ""
     code = "import time; start = time.perf_counter_ns(); import {}; print(time.perf_counter_ns() - start)"

@@ -47,7 +47,7 @@ class Bare:
 
 
 class EachTime:
-    """A new lock object for each cycle, as applications write it."""
+    """An adapter that creates a new lock object for each acquire, as applications typically do."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
         self._make = make
@@ -74,7 +74,7 @@ class OnDatabase(Scenario):
             self.leave_out(kind.__name__, str(why))
             return
         stack.callback(redbolt.close)
-        with redbolt.sql.Lock(server.url, "bare") as lock:  # creates the table and the row
+        with redbolt.sql.Lock(server.url, "bare") as lock:  # the first acquire creates the table and row
             statements = lock._session_backend.statements
         connection = stack.enter_context(closing(server.connect(autocommit=True)))
         if kind is PostgreSQL:

@@ -15,7 +15,7 @@ __all__ = ["OnZooKeeper"]
 
 
 class OnZooKeeper(Scenario):
-    """The same cycle on one server, on a quorum, on one ZooKeeper server and on an ensemble of three."""
+    """Compares Lock and RedLock with locks on a single ZooKeeper server and on a three-server ensemble."""
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "where the lock is")

@@ -40,7 +40,7 @@ QUICK = Plan(passes=3, seconds=1.5, limit=50)
 BASELINE = TOLD_BY["message"]
 
 BOUNDS = {("processes", 1): 2.5, ("processes", 5): 1.15}
-"""The highest allowed ratio to the baseline, for the native engine."""
+"""The native engine's maximum latency ratio to the C baseline, by contender type and server count."""
 NOTE = """\
 Of each hand-off: from just before release() is called until acquire() has returned to the other contender.
 x baseline: times "pub/sub + SET" between the same two, on the same nodes.
@@ -59,28 +59,28 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--between",
         choices=(*BETWEEN, "both"),
         default="both",
-        help="where the contenders run; default: both",
+        help="run the two contenders as processes or as threads; default: both",
     )
-    add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
+    add("--engine", choices=("native", "pure", "both"), default="both", help="engine to use; default: both")
     add(
         "--passes",
         type=int,
         metavar="N",
-        help=f"runs of each row; default: {FULL.passes}; quick: {QUICK.passes}",
+        help=f"how many times each row is measured; default: {FULL.passes}; quick: {QUICK.passes}",
     )
     add(
         "--samples",
         type=int,
         metavar="N",
-        help=f"hand-offs per slice; default: {FULL.limit}; quick: {QUICK.limit}",
+        help=f"hand-offs per measurement slice; default: {FULL.limit}; quick: {QUICK.limit}",
     )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"maximum slice length; default: {FULL.seconds}; quick: {QUICK.seconds}",
+        help=f"maximum seconds per measurement slice; default: {FULL.seconds}; quick: {QUICK.seconds}",
     )
-    add("--quick", action="store_true", help="fewer and shorter slices")
+    add("--quick", action="store_true", help="run fewer and shorter measurements")
     add(
         "--peers",
         action="store_true",
@@ -99,10 +99,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         metavar="FILE",
         help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
-    add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
+    add("--targets", action="store_true", help="also show redbolt's performance targets, and tail latencies")
     args = parser.parse_args(argv)
     if any(value is not None and not 0 < value < 1e6 for value in (args.passes, args.samples, args.seconds)):
-        parser.error("--passes, --samples and --seconds must be above 0")
+        parser.error("--passes, --samples and --seconds must be above 0 and below 1,000,000")
     return args
 
 
@@ -136,15 +136,15 @@ class Handoff(Scenario):
                 if between == "processes" and peer.many_nodes == (count > 1):
                     self.peer(peer)
         except BaseException:
-            self.close()  # the caller cannot close an incomplete object
+            self.close()  # __init__ failed, so the caller has no object to close
             raise
 
     def pair(self, title: str, program: Program, forced: bool = False) -> None:
-        """Add a row."""
+        """Add a row in which two contenders run ``program``."""
         self.add(title, lambda: Pair(title, program, self.between, self.setup.urls, self.setup.key()), forced)
 
     def peer(self, peer: Contending) -> None:
-        """Add a peer that runs in its own environment. Installs what is missing."""
+        """Add a row for a peer library, installing the library in its own environment if needed."""
         try:
             started = peer.program("handoff_worker")
             self.pair(peer.name, Program(peer.library, {}, peer.polls, peer.packages, started))
@@ -179,7 +179,8 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         if can_pin():
             stack.enter_context(closing(Cores(urls))).pin(pin)
         every = Setup(urls, engines, plan(args), args.engine != "both", required=not args.quick)
-        setups = [replace(every, urls=urls[:count]) for count in counts]  # no two rows share a key
+        # The copies share one key counter, so every row gets a different key.
+        setups = [replace(every, urls=urls[:count]) for count in counts]
         peers = CONTENDING if args.peers else ()
         scenarios = [
             stack.enter_context(closing(Handoff(setup, between, peers)))

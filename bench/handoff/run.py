@@ -21,7 +21,7 @@ __all__ = ["BETWEEN", "Pair", "Program"]
 
 ROOT = Path(__file__).parents[2]
 GRACE = 90.0
-"""Seconds by which a slice may exceed its time; a contender waits up to 30 s for the other one."""
+"""The extra seconds allowed for a worker's reply. A contender may wait up to 30 s for the other one."""
 
 BETWEEN: dict[str, list[list[int]]] = {"processes": [[0], [1]], "threads": [[0, 1]]}
 """For each mode, the contender numbers that each process runs."""
@@ -34,7 +34,7 @@ def _own() -> tuple[list[str], dict[str, str]]:
 
 @dataclass(frozen=True)
 class Program:
-    """The library of the contenders, its options, and how its program is started.
+    """Describes a worker program: its lock library, the library's options, and the command that starts it.
 
     ``polls`` is the polling interval of the library in seconds, or its mean; 0 if the library does not poll.
     The lock is held for a random part of that interval. With a constant short time, every release would fall
@@ -53,7 +53,7 @@ class Pair:
 
     Raises:
         ImportError: the library is missing, or does not support the options.
-        Unavailable: its program does not start.
+        Unavailable: a worker process failed to start.
     """
 
     def __init__(self, name: str, program: Program, between: str, urls: Sequence[str], key: str) -> None:
@@ -104,7 +104,7 @@ class Pair:
         return Slice(took_ns, len(took_ns) / (time.monotonic() - start))
 
     def _answers(self, end: float) -> Iterator[Any]:
-        """Yield the answers in order of arrival: if one process fails, the other waits in vain."""
+        """Yield worker replies as they arrive, so that a blocked worker cannot hide the other's failure."""
         silent = {process.output: process for process in self._processes}
         while silent:
             ready, _, _ = select.select([*silent], [], [], max(end - time.monotonic(), 0))
@@ -112,5 +112,5 @@ class Pair:
                 yield silent.pop(output).hear(max(end - time.monotonic(), 0))
 
     def close(self) -> None:
-        """End the processes."""
+        """Stop the worker processes."""
         self._stack.close()

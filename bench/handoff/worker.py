@@ -1,4 +1,6 @@
-"""One process with one or both contenders of ``python -m bench handoff``: ``python -m bench.handoff.worker``.
+"""The worker process for ``python -m bench handoff``. It runs one or both contenders.
+
+It is started as ``python -m bench.handoff.worker``.
 
 The protocol consists of lines of JSON:
 
@@ -44,7 +46,7 @@ Contender = Callable[[], Tally]
 
 
 def contend(lock: Holder, library: Library, board: Board, number: int) -> Tally:
-    """Take every second turn of the lock; see `bench.baselines.handoff_board`."""
+    """Alternate with the other contender, and time each hand-off; see `bench.baselines.handoff_board`."""
     tally = Tally()
     clock = time.monotonic_ns
     turn = number
@@ -103,7 +105,7 @@ def main() -> None:
                 return turns()
             except BaseException:
                 traceback.print_exc()
-                os._exit(1)  # otherwise the other contender waits forever
+                os._exit(1)  # exit the whole process, or the other contender would wait forever
 
         while True:
             lines.next()

@@ -24,7 +24,7 @@ class Holder(Protocol):
 
 
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return the factory of event loops of that name, ``asyncio`` or ``uvloop``."""
+    """Return the event loop factory for ``name``, which is ``asyncio`` or ``uvloop``."""
     if name == "uvloop":
         import uvloop
 
@@ -33,7 +33,7 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 async def warm_up(lock: Holder, library: Library[Holder]) -> None:
-    """Open the connections with one cycle of an uncontended lock."""
+    """Acquire and release an uncontended lock once, to open the connections."""
     granted = False
     async with asyncio.timeout(WARM_UP):
         while not granted:
@@ -56,14 +56,14 @@ def _no_lock(urls: Urls, options: Options) -> Library[Holder]:
 
 
 def _redbolt(urls: Urls, options: Options) -> Library[Holder]:
-    """One lock object per task; they share the connections of the event loop."""
+    """Adapt redbolt. Each task gets its own lock object, and all share the event loop's connections."""
     import redbolt.asyncio
 
     return of_redbolt(redbolt.asyncio, urls, options)
 
 
 def _redis_asyncio(urls: Urls, options: Options) -> Library[Holder]:
-    """One lock object per task, on one client."""
+    """Adapt redis.asyncio. Each task gets its own lock object, and all share one client."""
     import redis.asyncio
     from redis.exceptions import LockError
 
@@ -85,7 +85,7 @@ class _RedlockNgLock:
 
 
 def _redlock_ng(urls: Urls, options: Options) -> Library[Holder]:
-    """One manager for all tasks."""
+    """Adapt redlock-ng. All tasks share one lock manager."""
     from redlock import AsyncRedlock
 
     manager = AsyncRedlock([*urls])
@@ -107,7 +107,7 @@ class _AioredlockLock:
 
 
 def _aioredlock(urls: Urls, options: Options) -> Library[Holder]:
-    """One manager for all tasks. It gives up after three attempts."""
+    """Adapt aioredlock. All tasks share one lock manager, which gives up after three acquire attempts."""
     from aioredlock import Aioredlock, LockError  # type: ignore[import-not-found]
 
     manager = Aioredlock([*urls])
@@ -115,7 +115,7 @@ def _aioredlock(urls: Urls, options: Options) -> Library[Holder]:
 
 
 def _pottery(urls: Urls, options: Options) -> Library[Holder]:
-    """One lock object per task, on the same clients."""
+    """Adapt pottery. Each task gets its own lock object, and all share the same clients."""
     import pottery  # type: ignore[import-not-found]
     import redis.asyncio
 

@@ -26,11 +26,11 @@ __all__ = [
 ]
 
 LEASE = 10
-WARM_UP = 60  # seconds
+WARM_UP = 60  # the warm-up timeout in seconds
 
 
 class Unfit(Exception):
-    """The installed library does not support what a row needs."""
+    """The installed library version lacks a feature that the benchmark needs."""
 
 
 class Holder(Protocol):
@@ -66,7 +66,7 @@ def granted(lock: Holder, library: Library) -> bool:
 
 
 def warm_up(lock: Holder, library: Library) -> None:
-    """Open the connections with one cycle of an uncontended lock."""
+    """Acquire and release an uncontended lock once, to open the connections."""
     until = time.monotonic() + WARM_UP
     while not granted(lock, library):
         if time.monotonic() > until:
@@ -96,14 +96,14 @@ def _no_lock(urls: Urls, options: Options) -> Library:
 
 
 def _redbolt(urls: Urls, options: Options) -> Library:
-    """One lock object per contender; they share the engine."""
+    """Adapt redbolt. Each contender gets its own lock object, and all share one engine."""
     import redbolt
 
     return of_redbolt(redbolt, urls, options)
 
 
 def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
-    """Return the locks of ``redbolt``, or of ``redbolt.asyncio``, which has the same names.
+    """Return an adapter for the module ``faces``, which is ``redbolt`` or ``redbolt.asyncio``.
 
     The option ``engine`` selects an engine. With ``local_queue`` False the contenders do not share a queue.
     With ``renewed`` the lease is renewed. With ``transactions`` there is one lock object for each key.
@@ -113,7 +113,7 @@ def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
     import redbolt
 
     engine = options.get("engine")
-    redbolt.engine(engine)  # ImportError if the requested engine is missing
+    redbolt.engine(engine)  # raises ImportError if the requested engine is missing
     make: Any = faces.Lock if len(urls) == 1 else faces.RedLock
     known = inspect.signature(make).parameters
     more = {}
@@ -139,7 +139,7 @@ def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
 
 
 def _redis_py(urls: Urls, options: Options) -> Library:
-    """One lock object per contender, on one client."""
+    """Adapt redis-py. Each contender gets its own lock object, and all share one client."""
     import redis
     from redis.exceptions import LockError
 
@@ -148,7 +148,7 @@ def _redis_py(urls: Urls, options: Options) -> Library:
 
 
 def _python_redis_lock(urls: Urls, options: Options) -> Library:
-    """One lock object per contender, on one client."""
+    """Adapt python-redis-lock. Each contender gets its own lock object, and all share one client."""
     import redis
     import redis_lock  # type: ignore[import-not-found]
 
@@ -170,7 +170,7 @@ class _RedlockPyLock:
 
 
 def _redlock_py(urls: Urls, options: Options) -> Library:
-    """One manager for all contenders. It gives up after three attempts."""
+    """Adapt redlock-py. All contenders share one lock manager, which gives up after three attempts."""
     from redlock import MultipleRedlockException, Redlock
 
     manager = Redlock([*urls])
@@ -192,7 +192,7 @@ class _RedlockNgLock:
 
 
 def _redlock_ng(urls: Urls, options: Options) -> Library:
-    """One manager for all contenders. Its module has the same name as that of redlock-py."""
+    """Adapt redlock-ng, which is imported as ``redlock`` like redlock-py. Contenders share one manager."""
     from redlock import Redlock
 
     manager = Redlock([*urls])
@@ -200,7 +200,7 @@ def _redlock_ng(urls: Urls, options: Options) -> Library:
 
 
 def _pottery(urls: Urls, options: Options) -> Library:
-    """One lock object per contender, on the same clients."""
+    """Adapt pottery. Each contender gets its own lock object, and all share the same clients."""
     import pottery  # type: ignore[import-not-found]
     import redis
 
@@ -226,7 +226,7 @@ LIBRARIES: dict[str, Callable[[Urls, Options], Library]] = {
 }
 
 
-# ---- the process ----
+# ---- input from the parent process ----
 
 
 class Lines:

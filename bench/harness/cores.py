@@ -24,7 +24,7 @@ def can_pin() -> bool:
 
 
 class Cores:
-    """Pins this process and the servers on this machine to cores, until it is closed."""
+    """Pins this process and the local servers to CPU cores. `close` removes the pinning."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not can_pin():
@@ -49,7 +49,7 @@ class Cores:
         _place(os.getpid(), [first])
 
     def close(self) -> None:
-        """Allow all cores for all processes."""
+        """Remove the CPU pinning from this process and the servers."""
         for pid in (*self._servers, os.getpid()):
             _place(pid, self._all)
 

@@ -1,4 +1,4 @@
-"""Draws a plot: ``python draw.py FILE <data.json``, in an environment with pins/matplotlib.txt."""
+"""Draws a plot: ``python draw.py FILE <data.json``. It needs the packages in pins/matplotlib.txt."""
 
 from __future__ import annotations
 
@@ -26,10 +26,12 @@ STYLE = {
     "xtick.color": FAINT,
     "svg.hashsalt": "redbolt",
 }
-ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # inches
-PLOT, RIGHT = 3.7, 1.55  # inches; a wider plot would be shrunk, with its labels, to fit a page
-MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT  # the columns' right edges, in plot widths
-BAR_ROW, BAR_HEAD, BAR_LABEL, BAR_PLOT, MARGIN = 0.33, 0.6, 1.65, 2.35, 0.2  # inches
+ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # vertical sizes in inches
+# These widths are in inches. A wider plot would be scaled down to fit the page, shrinking its labels.
+PLOT, RIGHT = 3.7, 1.55
+# The right edges of the median and ratio columns, as multiples of the plot width.
+MEDIAN_AT, RATIO_AT = 1 + 0.8 / PLOT, 1 + 1.4 / PLOT
+BAR_ROW, BAR_HEAD, BAR_LABEL, BAR_PLOT, MARGIN = 0.33, 0.6, 1.65, 2.35, 0.2  # bar chart sizes in inches
 TINTS = {"ours": OURS[0], "peer": PEERS[0], "limit": "#6e7781"}
 BINS = 220
 BASELINE_ROW = "C baseline"
@@ -47,7 +49,7 @@ def colours(rows: Iterable[str]) -> dict[str, str]:
 
 
 def shape(log_us: Any, edges: Any) -> Any:
-    """Return the smoothed density between the edges, with its peak at 1."""
+    """Return a smoothed histogram of ``log_us`` over the bin ``edges``, scaled so that its peak is 1."""
     counts, _ = np.histogram(log_us, edges)
     offsets = np.arange(-6, 7)
     kernel = np.exp(-0.5 * (offsets / 1.8) ** 2)
@@ -56,7 +58,7 @@ def shape(log_us: Any, edges: Any) -> Any:
 
 
 def panel(axes: Any, data: dict[str, Any]) -> None:
-    """Draw one row per name, the fastest on top, with its density over a logarithmic time axis."""
+    """Draw each row's latency distribution on a logarithmic time axis, with the fastest row on top."""
     rows = sorted(data["rows"], key=lambda row: row["p50_us"])
     marks = [np.percentile(row["took_ns"], [0.1, 99, 99.9]) / 1e3 for row in rows]
     low = min(mark[0] for mark in marks) / 1.1
@@ -193,11 +195,11 @@ def bars(axes: Any, data: dict[str, Any]) -> None:
 
 
 def overview_figure(data: dict[str, Any]) -> Any:
-    """Draw the main sections of ``make bench``, two in each line."""
+    """Draw the main sections of ``make bench`` as bar charts in two columns."""
     lines = [data["bars"][start : start + 2] for start in range(0, len(data["bars"]), 2)]
     heights = [BAR_HEAD + BAR_ROW * max(len(one["rows"]) for one in line) for line in lines]
     wide, total = 2 * (BAR_LABEL + BAR_PLOT + MARGIN) + MARGIN, sum(heights) + 1.15
-    drawn = Figure(figsize=(wide, total), facecolor="white")  # opaque, to stay legible on a dark page
+    drawn = Figure(figsize=(wide, total), facecolor="white")  # a white background stays legible on dark pages
 
     def say(text: str, left: float, top: float, **how: Any) -> None:
         drawn.text(left / wide, 1 - top / total, text, va="top", **how)

@@ -1,4 +1,4 @@
-"""Separate environments for peers and tools: created on demand below build/peers, from pinned versions."""
+"""Installs pinned versions of other libraries and tools on demand, in separate folders under build/peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["Unavailable", "node_modules", "python", "site_packages"]
 PINS = Path(__file__).parents[1] / "pins"
 BUILD_DIR = PINS.parent.parent / "build" / "peers"
 PATIENCE = 600
-"""Seconds that one step of an installation may take."""
+"""The timeout for each installation command, in seconds."""
 
 
 class Unavailable(Exception):
@@ -67,7 +67,7 @@ def node_modules(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> P
 
 @contextmanager
 def _fresh(folder: Path, files: Sequence[Path], *made_with: str) -> Iterator[bool]:
-    """Yield whether the folder must be created; it is complete when the block ends without an exception.
+    """Yield whether the environment must be rebuilt, and mark it as up to date if the block succeeds.
 
     A second process that needs the same environment waits until the first one has created it.
     """
@@ -88,7 +88,7 @@ def _clear(folder: Path) -> None:
 
 
 def _run(what: str, command: Sequence[str], folder: Path | None = None) -> None:
-    """Run a step of an installation."""
+    """Run an installation command, and raise `Unavailable` if it fails or times out."""
     try:
         done = subprocess.run(
             command,

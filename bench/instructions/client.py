@@ -32,7 +32,7 @@ CALLS = 30
 
 @contextmanager
 def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, list[Batch]]]]:
-    """Count in the background. Yields a function that waits for the end, and returns each row's batches."""
+    """Count instructions in a subprocess. Yield a function that waits for it and returns batches by row."""
     if not rows:
         yield dict
         return
@@ -75,11 +75,11 @@ def _run(row: Row, shop: Shop, calls: int) -> None:
 
 
 def main(library: str, urls: str, *names: str) -> None:
-    """Run the rows, with one dump for each batch."""
+    """Run the named rows, and make callgrind dump its counters after each batch of calls."""
     switch = ctypes.PyDLL(library)
     shop = Shop(*urls.split(","))
     pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often treat a connection as idle
-    gc.freeze()  # a full collection would cost as much as hundreds of calls
+    gc.freeze()  # a full garbage collection would cost as much as hundreds of measured calls
     switch.start()
 
     for name in names:

@@ -32,7 +32,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         prog="python -m bench instructions", description=__doc__, epilog="Rows: " + "; ".join(ROWS)
     )
     parser.add_argument(
-        "--rows", type=matching, metavar="REGEX", help="only the rows that match, and their peers"
+        "--rows", type=matching, metavar="REGEX", help="measure only matching rows and their reference rows"
     )
     parser.add_argument(
         "--json",
@@ -53,7 +53,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "--check",
         action="store_true",
-        help="fail if a share exceeds this interpreter's accepted value by over 10%%, or over 25%% in a"
+        help="fail if a row's instruction ratio (share) exceeds the accepted value for this interpreter by"
+        " over 10%%, or by over 25%% in a"
         " contended row",
     )
     add(
@@ -100,7 +101,7 @@ def one_row(text: str) -> Row:
 
 
 def installed(row: Row) -> bool:
-    """Install the package that a row needs, or say why the row is left out."""
+    """Install the package that a row needs. If that fails, print the reason and return False."""
     try:
         row.add_package()
     except environments.Unavailable as error:
@@ -126,7 +127,7 @@ def instructions_of(rows: list[Row]) -> dict[str, int]:
 
 
 def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
-    """Measure failing contended rows again, since they depend on scheduling, and keep the lowest share."""
+    """Remeasure failing contended rows, whose counts depend on scheduling, and keep the best result."""
     for _ in range(RECOUNTS):
         rows = [count.row for count in counts.values() if count.row.contended and count.fails(accepted)]
         if not rows:
@@ -189,7 +190,7 @@ def run(args: argparse.Namespace) -> int:
     else:
         rows = [row for row in rows if installed(row)]
     if not rows:
-        raise environments.Unavailable("no rows left to measure; only redbolt's rows have shares")
+        raise environments.Unavailable("no rows left to measure; select a redbolt row with --rows")
 
     accepted = shares.read()
     counts = shares.of(instructions_of(with_peers(rows)))

@@ -1,4 +1,4 @@
-"""The rows of the instruction-count benchmark: what each calls, and the peer that it is compared with."""
+"""The cases (rows) of the instruction-count benchmark, each with its call and its reference row."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Shop:
         return redbolt.RedLock(self.clients, next(self.names), node_timeout=TIMEOUT)
 
     def nest(self, **options: Any) -> None:
-        """Run a block of a new reentrant lock that contains one nested block."""
+        """Acquire a new reentrant lock, re-enter it once, and release it."""
         lock = self.new(redbolt.ReentrantLock, **options)
         with lock:
             enter_and_leave(lock)
@@ -154,7 +154,7 @@ class Row:
             for a row that is not redbolt's, which has no share and is not checked.
         calls: how many calls one `run` makes.
         rivals_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
-        package: the environment in bench/pins that the row needs.
+        package: the name of the requirements file in bench/pins, if the row needs another library.
     """
 
     side: str
@@ -195,7 +195,8 @@ _LOCK = "redis-py lock"
 _SALE = "redis-py sale"
 _SCRIPT = "redis-py script"
 
-# The peer of a contended row is uncontended, so that only one of the two counts varies.
+# A contended row is compared with an uncontended reference row, so that only one of the two instruction
+# counts varies between runs.
 _ROWS = [
     Row(CLIENT, _LOCK, _with(Shop.redis_py_lock)),
     Row(CLIENT, "Lock", _with(Shop.new), _LOCK),

@@ -14,16 +14,16 @@ from redbolt.local import LocalNodes, find_server
 
 BATCHES = 5
 CALLS = 200
-"""Calls per batch, including the warm-up batch. The server runs Lua's GC after every 50 scripts."""
+"""The calls in each batch, warm-up or measured. The server runs Lua's GC after every 50 scripts."""
 OPTIONS = (
-    "--dump-before=echoCommand",  # an ECHO ends a batch
+    "--dump-before=echoCommand",  # the client sends ECHO after each batch to trigger a dump
     "--toggle-collect=serverCron",  # exclude the server's periodic background work
     "--collect-atstart=yes",  # count everything else
 )
 
 
 class Laps:
-    """Cuts the server's work into batches."""
+    """Runs batches of calls, and makes callgrind dump the server's instruction counts after each batch."""
 
     def __init__(self, shop: Shop, dumps: Path) -> None:
         self._shop = shop
@@ -43,12 +43,12 @@ class Laps:
 
         dump = callgrind.dump(self._dumps, self._number)
         if not dump.exists():
-            raise Unavailable("callgrind does not find the function echoCommand in this build of the server")
+            raise Unavailable("callgrind cannot find the function echoCommand in this build of the server")
         return Batch(self._sold - sold_before if row.contended else CALLS, dump)
 
 
 def count(rows: list[Row], folder: Path) -> dict[str, list[Batch]]:
-    """Return the batches of each row."""
+    """Run each row against a server under callgrind, and return the measured batches by row name."""
     if not rows:
         return {}
 
@@ -66,6 +66,6 @@ def count(rows: list[Row], folder: Path) -> dict[str, list[Batch]]:
         for row in rows:
             shop.restock()
             with contending(row, node.url):
-                laps.run(row)  # warms up
+                laps.run(row)  # the first batch is a warm-up, and is discarded
                 batches[row.name] = [laps.run(row) for _ in range(BATCHES)]
     return batches

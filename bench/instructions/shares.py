@@ -1,4 +1,7 @@
-"""Computes each row's share (its instruction count divided by its peer's), and stores the accepted shares."""
+"""Computes each row's share: its instruction count divided by the count of its reference row (peer).
+
+The accepted shares, against which regressions are checked, are stored in accepted.json.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,14 @@ CONTENDED_NOISE = 0.10
 
 @dataclass(frozen=True)
 class Count:
-    """A row's instructions per call, and their ratio to its peer's in the same run, if it has a peer."""
+    """A row's instructions per call, and their ratio (``share``) to its reference row, if it has one."""
 
     row: Row
     instructions: int
     share: float | None
 
     def fails(self, accepted: Mapping[str, float]) -> bool:
-        """Whether the share is too far above the accepted one, or none has been accepted."""
+        """Return whether ``share`` exceeds its accepted value plus the margin, or has no accepted value."""
         if self.share is None:
             return False
         if self.row.name not in accepted:
@@ -39,7 +42,7 @@ class Count:
         return self.share > accepted[self.row.name] * (1 + margin)
 
     def gains(self, accepted: Mapping[str, float]) -> bool:
-        """Whether the share is clearly below the accepted one."""
+        """Return whether ``share`` is below its accepted value by more than the measurement noise."""
         if self.share is None or self.row.name not in accepted:
             return False
 
@@ -48,7 +51,7 @@ class Count:
 
 
 def of(instructions: Mapping[str, int]) -> dict[str, Count]:
-    """Return the counts of one run. ``instructions`` must include the peer of every row."""
+    """Return a `Count` for each row. ``instructions`` must also include each row's reference row."""
     counts = {}
     for name, count in instructions.items():
         row = ROWS[name]

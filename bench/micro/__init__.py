@@ -1,1 +1,1 @@
-"""Measures the parts of a cycle separately: ``make bench-micro``."""
+"""Micro-benchmarks for the individual steps of acquire and release: ``make bench-micro``."""

@@ -1,4 +1,4 @@
-"""The cost of the Python code of a lock: acquire and release with an engine that answers immediately."""
+"""Measures a lock's Python overhead by acquiring and releasing with a stub engine that does no I/O."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class _Instant:
 
 @pytest.fixture(params=(True, False), ids=("of a thread", "of the object"))
 def lock(request: pytest.FixtureRequest) -> redbolt.Lock:
-    """Return a lock with the stub engine. Its lease belongs to the thread or to the object."""
+    """Return a lock that uses the stub engine, with and without ``thread_local``."""
     lock = redbolt.Lock(NODE, "bench:micro", timeout=10, thread_local=request.param, engine="pure")
     object.__setattr__(lock, "_lock_engine", _Instant())
     return lock

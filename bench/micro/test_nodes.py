@@ -1,4 +1,4 @@
-"""Single calls with real nodes: an acquire that is refused, and the first acquire, which has to connect."""
+"""Measures two calls against real servers: a refused acquire, and a first acquire that has to connect."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROUNDS = 200
 
 @pytest.fixture
 def _held(urls: list[str]) -> Iterator[None]:
-    """Another client holds the key on every node."""
+    """Set the key on every server, as if another client held the lock."""
     clients = [redis.Redis.from_url(url) for url in urls]
     for client in clients:
         client.set(KEY, "somebody else's")
@@ -42,7 +42,7 @@ def test_refused(benchmark: Any, urls: list[str], kind: str) -> None:
 
 @pytest.mark.benchmark(group="an acquire that has to connect")
 def test_cold_connect(benchmark: Any, urls: list[str], kind: str) -> None:
-    # A key for each round: with --benchmark-disable there is no teardown, so no lock is released.
+    # Use a new key for each benchmark round: --benchmark-disable skips the teardown that releases the lock.
     keys = (f"{KEY}:{kind}:{len(urls)}:{number}" for number in count())
 
     def closed() -> tuple[tuple[redbolt.Lock], dict[str, Any]]:

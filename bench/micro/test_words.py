@@ -1,4 +1,4 @@
-"""Packing commands, reading replies and counting votes.
+"""Micro-benchmarks for encoding commands, parsing replies and counting quorum votes.
 
 The native engine packs and parses inside a request, so these steps cannot be measured separately. Reply
 parsing is therefore also measured with whole requests to a scripted server, on both engines.
@@ -58,7 +58,7 @@ def test_pack(benchmark: Any, command: Command, form: int, words: Sequence[bytes
 
 @pytest.mark.benchmark(group="pack a command, word by word")
 def test_pack_word_by_word(benchmark: Any) -> None:
-    """The cost without the prepared templates of the packers, for comparison."""
+    """Measure command encoding without precomputed templates, for comparison with `test_pack`."""
     packed = benchmark(pack_command, [b"SET", KEY, TOKEN, b"NX", b"PX", LEASE_MS])
     assert packed == PREPARED[ACQUIRE.index].packers[0]((KEY, TOKEN, LEASE_MS))
 

@@ -1,4 +1,4 @@
-"""Runs the overview on embedded servers, or on those of the user."""
+"""Runs the benchmark overview on embedded servers, or on the servers given with ``--nodes``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from redbolt.local import LocalNodes
 
 __all__ = ["run"]
 
-DELAY = 0.0005  # seconds
+DELAY = 0.0005  # the added round-trip time in seconds
 FOOT = "Shorter is better, except for sales. +RTT: added round-trip time. More: `python -m bench --help`."
 
 Steps = dict[str, Callable[[], Section]]
@@ -38,7 +38,10 @@ Steps = dict[str, Callable[[], Section]]
 def run(
     urls: Sequence[str], scale: float, only: re.Pattern[str] | None, json_to: str | None, argv: Sequence[str]
 ) -> int:
-    """Measure and print the overview. Without ``urls`` it starts servers. ``scale`` stretches each slice."""
+    """Measure and print the overview.
+
+    If ``urls`` is empty, embedded servers are started. ``scale`` multiplies the measurement time.
+    """
     with ExitStack() as stack:
         measuring = Run(f"redbolt-bench:{os.urandom(6).hex()}:", _peer(), scale)
         if urls:
@@ -97,7 +100,8 @@ def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) ->
     near, far = "on loopback", f"+{DELAY * 1000} ms RTT"
 
     def pinned(measure: Callable[..., Section], *arguments: object) -> Section:
-        with ExitStack() as pinning:  # waking an idle core can cost more than a round trip
+        # Pin everything to one core, because waking an idle core can cost more than a round trip.
+        with ExitStack() as pinning:
             if can_pin():
                 pinning.enter_context(closing(Cores(urls))).pin("together")
             return measure(*arguments)
@@ -139,7 +143,7 @@ def _contended(measuring: Run, urls: Sequence[str], where: str) -> Steps:
 
 @contextmanager
 def _cleaned(urls: Sequence[str], prefix: str) -> Iterator[None]:
-    """Afterwards, delete each key that has the prefix anywhere in its name."""
+    """When the block exits, delete every key whose name contains ``prefix``."""
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""The table and the plot of the README, from the results of ``python -m bench overview --json``."""
+"""Builds the README's speed table and plot from the results of ``python -m bench overview --json``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WIDEST_RATIO = 8
 
 
 class Panel(NamedTuple):
-    """A part of the plot. It shows the rows of ``section`` that ``rows`` matches."""
+    """One bar chart in the plot. It shows the rows of ``section`` whose names match the regex ``rows``."""
 
     section: str
     title: str
@@ -110,7 +110,7 @@ def _sales(results: Results, title: str, peer: str, ours: str) -> tuple[str, str
 
 
 def panels(results: Results) -> list[dict[str, Any]]:
-    """Return the panels of the plot, as ``bench/harness/draw.py`` takes them."""
+    """Return the plot's panels in the input format of ``bench/harness/draw.py``."""
     return [{"title": panel.title, "note": panel.note, "rows": _bars(results, panel)} for panel in PANELS]
 
 
@@ -135,6 +135,6 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
 
 def _label(row: Mapping[str, Any]) -> str:
     name = row["name"].replace(", ", ",\n")
-    if re.match(r"\w+=", name):  # an option by itself is too long to share a line
+    if re.match(r"\w+=", name):  # a name such as "confirm_reentry=False" needs a line of its own
         return f"redbolt,\n{name}"
     return f"redbolt {name.removeprefix('after ')}" if row["kind"] == "ours" else name

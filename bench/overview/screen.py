@@ -1,4 +1,4 @@
-"""The results of the overview, and how they are drawn."""
+"""Result types for the benchmark overview, and their rendering in the terminal."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from rich.text import Text
 __all__ = ["Row", "Section", "draw", "verdict"]
 
 WIDTH = 100
-EVEN = 1.05  # a smaller ratio is within the noise
-STANDARD_ERRORS = 3  # a difference of fewer standard errors is also noise
-UNEVEN = 1.5  # a larger ratio is never called equal, however noisy the run was
+EVEN = 1.05  # two results whose ratio is below this count as equal
+STANDARD_ERRORS = 3  # a difference within this many standard errors counts as noise
+UNEVEN = 1.5  # results that differ by this factor or more are never reported as equal, even in a noisy run
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
@@ -36,17 +36,20 @@ class Row:
 
 @dataclass
 class Section:
-    """Rows that were measured in one interleaved run. The first peer is the one that users have today."""
+    """Rows that were measured in one interleaved run. The first "peer" row is the most common alternative."""
 
     title: str
     rows: list[Row] = field(default_factory=list)
     more_is_better: bool = False
     compares_options: bool = False
-    """Whether all rows are redbolt's, so that the first row serves as the peer."""
+    """Whether the section compares redbolt options only. If so, the first row is the reference."""
 
 
 def verdict(section: Section, row: Row) -> str:
-    """Compare a redbolt row with the best peer if that peer wins, and otherwise with the first peer."""
+    """Return a short text that compares a redbolt row with the other libraries.
+
+    If any library beats redbolt, the text names the best one. Otherwise it compares with the first library.
+    """
     others = [each for each in section.rows if each.kind == "peer"]
     peers = [each for each in (section.rows[:1] if section.compares_options else others) if each.value]
     if row.kind != "ours" or not row.value or not peers or row in peers:
@@ -67,7 +70,7 @@ def verdict(section: Section, row: Row) -> str:
 
 
 def _is_noise(row: Row, peer: Row) -> bool:
-    """Whether two rows differ only slightly, or their ratio varies too much between the passes to tell."""
+    """Return whether the difference between two rows is too small or too variable to be significant."""
     assert row.value and peer.value  # noqa: PT018
     larger, smaller = (row, peer) if row.value > peer.value else (peer, row)
     if 1 / EVEN < row.value / peer.value < EVEN:

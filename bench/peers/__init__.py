@@ -1,4 +1,4 @@
-"""The rows that are compared with the baseline: redbolt and its peers, in this or in separate processes."""
+"""Benchmark rows for redbolt and for other lock libraries (peers), run in-process or in subprocesses."""
 
 from bench.peers.apart import PEERS, Peer, Process, Worker
 from bench.peers.contending import CONTENDING, Contending

@@ -1,4 +1,4 @@
-"""Rows for peers that run in separate environments and processes."""
+"""Benchmark rows for other libraries (peers) that run in their own environments and processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 START_WITHIN = 30.0
 GRACE = 30.0
-"""Seconds by which a slice may exceed its time."""
+"""How many seconds to wait for a worker's reply beyond the planned measurement time."""
 
 
 class Process:
@@ -83,11 +83,11 @@ class Process:
             try:
                 os.sched_setaffinity(int(thread), cores)
             except ProcessLookupError:
-                continue  # the thread ended; new ones inherit the cores
+                continue  # the thread has exited; new threads inherit the CPU affinity
         self._cores = cores
 
     def say(self, words: Mapping[str, Any]) -> None:
-        """Send a request."""
+        """Send a request to the worker as one line of JSON."""
         assert self._process.stdin
         line = json.dumps(words).encode() + b"\n"
         try:
@@ -96,7 +96,7 @@ class Process:
             raise self._broken("has exited") from None
 
     def hear(self, patience: float) -> Any:
-        """Return the answer, which must arrive within ``patience`` seconds.
+        """Read and decode the worker's next reply, with a timeout of ``patience`` seconds.
 
         Raises:
             RuntimeError: there is no valid answer; the text contains the error output of the process.
@@ -105,7 +105,7 @@ class Process:
         try:
             return json.loads(answer)
         except ValueError:
-            raise self._broken(f"answered {answer[:80]!r}") from None
+            raise self._broken(f"sent invalid JSON: {answer[:80]!r}") from None
 
     @property
     def output(self) -> int:
@@ -127,7 +127,7 @@ class Process:
         return bytes(answer)
 
     def _broken(self, what: str) -> RuntimeError:
-        """Return an error with the failure of the worker and its last error output."""
+        """Return an exception that describes the worker's failure and includes the end of its stderr."""
         self._said.seek(0)
         said = self._said.read().decode(errors="replace").split("\n")
         return RuntimeError("\n".join([f"the worker of {self.name} {what}", *filter(str.strip, said[-12:])]))
@@ -171,7 +171,7 @@ class Worker(Process):
 
 
 def _address(url: str) -> dict[str, Any]:
-    """Return the parts of a URL, for clients without redis-py."""
+    """Split a URL into connection parameters, for workers that do not have redis-py to parse it."""
     parts = parse_url(url)
     names = ("host", "port", "path", "db", "username", "password")
     return {name: parts[name] for name in names if name in parts}
@@ -179,16 +179,16 @@ def _address(url: str) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Peer:
-    """A peer that runs in another environment."""
+    """A library that redbolt is compared with. It runs in its own environment."""
 
     name: str
     many_nodes: bool
     """True if the library is compared with RedLock, False if with Lock."""
     command: Callable[[], tuple[Sequence[str], Mapping[str, str]]]
-    """Installs what is missing, and returns the command and the environment variables of the worker."""
+    """Installs the library if needed, and returns the worker's command line and environment variables."""
 
     def row(self, urls: Sequence[str], key: str) -> Worker:
-        """Start the row; raises `Unavailable` if it cannot run here."""
+        """Start this library's worker process. Raise `Unavailable` if it cannot run on this machine."""
         command, env = self.command()
         return Worker(self.name, command, urls, key, env)
 

@@ -1,4 +1,4 @@
-"""Peers whose contenders compete for one lock, each in a separate environment."""
+"""The other libraries (peers) in the contended-lock benchmarks. Each runs in its own environment."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = HERE.parent.parent
 
 @dataclass(frozen=True)
 class Contending:
-    """A peer for `bench.stock` and `bench.handoff`.
+    """A library that `bench.stock` and `bench.handoff` compare redbolt with.
 
     Attributes:
         name: the title of its row, with an explanation if the name is not clear.
@@ -34,12 +34,12 @@ class Contending:
     stock: bool = True
 
     def program(self, what: str) -> tuple[list[str], dict[str, str]]:
-        """Return the command and the environment variables of its program, for example ``stock_worker``.
+        """Return the command line and environment variables for a worker, such as ``stock_worker``.
 
-        Installs what is missing.
+        The library is installed first if needed.
 
         Raises:
-            Unavailable: it cannot run here.
+            Unavailable: the library cannot run on this machine.
         """
         if self.library == "node-redlock":
             modules = environments.node_modules("node-redlock")

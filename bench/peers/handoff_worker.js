@@ -4,7 +4,7 @@
 const fs = require("node:fs");
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warmUp } = require("./node_redlock.js");
 
-// The cells of the board, as bench/baselines/handoff_board.py numbers them.
+// Indexes into the shared-memory array. They must match bench/baselines/handoff_board.py.
 const [HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS] = Array(9).keys();
 const WAITS_NS = 3_000_000;
 const PATIENCE_MS = 30_000;

@@ -33,7 +33,7 @@ class Python:
 
 
 class Redbolt(Python):
-    """A lock of redbolt on the given engine. All locks but RedLock use only the first node."""
+    """A row that measures a redbolt lock on the given engine. Only RedLock types use several servers."""
 
     makers: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
         "Lock": lambda urls, key, engine: redbolt.Lock(urls[0], key, LEASE, engine=engine),
@@ -60,7 +60,7 @@ def _semaphore(urls: Sequence[str], key: str, engine: str) -> Holder:
 
 
 class _Latch:
-    """A cycle sets a latch to one and counts it down."""
+    """Adapts `CountDownLatch` to the lock interface: acquire sets the count to 1, and release counts down."""
 
     def __init__(self, urls: Sequence[str], key: str, engine: str) -> None:
         self._latch = redbolt.CountDownLatch(urls[0], key, engine=engine)
@@ -72,7 +72,7 @@ class _Latch:
         self._latch.count_down()
 
 
-MULTI = 3  # locks in a multi-lock
+MULTI = 3  # the number of locks in the measured MultiLock
 OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
     "ReadWriteLock, read": lambda urls, key, engine: (
         redbolt.ReadWriteLock(urls[0], key, LEASE, engine=engine).read
@@ -131,7 +131,7 @@ class _RedlockPyHolder:
 
 
 class Threads:
-    """Several rows at the same time, each in its own thread; the threads exist as long as this row."""
+    """Runs several rows concurrently, each in its own thread. The threads are reused until `close`."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self.name = rows[0].name

@@ -1,5 +1,5 @@
 "use strict";
-// Contenders with node redlock, all in one process; see NodeCrowd in bench/stock/crowd.py.
+// Runs node redlock contenders for the stock benchmark in one process; see NodeCrowd in bench/stock/crowd.py.
 
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, warmUp } = require("./node_redlock.js");
 
@@ -44,6 +44,6 @@ run(async () => {
   const times = JSON.parse(await input.next());
   const start = BigInt(times.start_ns);
   const market = { until: BigInt(times.end_ns), closed: false };
-  while (clock() < start) await sleep(Number(start - clock()) / 1e6); // a timer may be early
+  while (clock() < start) await sleep(Number(start - clock()) / 1e6); // timers can fire early
   tell(await Promise.all(numbers.map(() => contend(holder(redlock, job.key), shelf, job, market))));
 });

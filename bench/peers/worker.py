@@ -1,4 +1,4 @@
-"""Runs cycles of one peer in the peer's own environment: ``python worker.py NAME``.
+"""Benchmarks another library (a peer) in its own virtual environment: ``python worker.py NAME``.
 
 `bench.peers.apart` starts it. The protocol consists of lines of JSON. The first request contains the nodes,
 and the answer the versions in use. Each later request asks for a slice, and the answer contains the durations
@@ -62,7 +62,7 @@ class RedlockNg:
 
 
 class Glide:
-    """Valkey GLIDE has no lock. This one uses SET NX and DELIFEQ, or a script if the node lacks DELIFEQ."""
+    """A lock for Valkey GLIDE, which has none. It uses SET NX, and DELIFEQ or a fallback release script."""
 
     script = "return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('del', KEYS[1]) or 0"
 
@@ -154,7 +154,7 @@ PEERS: dict[str, tuple[Make, Sequence[str]]] = {
 
 
 def serve(lock: Holder, asked: TextIO, answers: TextIO) -> None:
-    """Run the requested slices."""
+    """Run one timed slice for each JSON request from the parent process, and reply with the timings."""
     for line in asked:
         want = json.loads(line)
         with quiet():

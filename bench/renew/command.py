@@ -35,12 +35,12 @@ NODES = 5
 QUICK = Size(2_000, 6, 12)
 FULL_PLAN, QUICK_PLAN = Plan(passes=30, seconds=0.25), Plan(passes=12, seconds=0.17)
 LEAST = 1.5
-"""The shortest time for which the leases are held, in lease lengths."""
+"""The minimum hold time, as a multiple of the lease duration."""
 
 LEASE = 30
 """The default lease length of a lock, in seconds."""
 BOUND = 1.1
-"""The highest allowed ratio to the cycle with a fixed lease."""
+"""The highest allowed acquire and release time with a renewed lease, relative to a fixed lease."""
 
 NOTE = """\
 CPU: of the process that holds the leases, all its threads, in per cent of one core; "nodes CPU %": of all
@@ -56,7 +56,13 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("what", nargs="?", choices=("leases", "cycle", "both"), default="both", help="default: both")
+    add(
+        "what",
+        nargs="?",
+        choices=("leases", "cycle", "both"),
+        default="both",
+        help="benchmark to run; default: both",
+    )
     add(
         "--leases",
         type=int,
@@ -73,22 +79,26 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--seconds",
         type=float,
         metavar="S",
-        help=f"hold time; default: {NORM.seconds:g}; quick: {QUICK.seconds:g}",
+        help=f"seconds to hold the leases; default: {NORM.seconds:g}; quick: {QUICK.seconds:g}",
     )
-    add("--engine", choices=("native", "pure", "both"), default="both", help="default: both")
+    add("--engine", choices=("native", "pure", "both"), default="both", help="engine to use; default: both")
     add(
         "--passes",
         type=int,
         metavar="N",
-        help=f"lock cycle passes; default: {FULL_PLAN.passes}; quick: {QUICK_PLAN.passes}",
+        help=f"passes of the cycle benchmark; default: {FULL_PLAN.passes}; quick: {QUICK_PLAN.passes}",
     )
     add(
         "--slice",
         type=float,
         metavar="S",
-        help=f"slice length; default: {FULL_PLAN.seconds}; quick: {QUICK_PLAN.seconds}",
+        help=f"seconds per measurement slice; default: {FULL_PLAN.seconds}; quick: {QUICK_PLAN.seconds}",
     )
-    add("--quick", action="store_true", help="fewer and shorter leases at the same renewal rate; one minute")
+    add(
+        "--quick",
+        action="store_true",
+        help="run in one minute, with fewer and shorter leases at the same renewal rate",
+    )
     add(
         "--peers",
         action="store_true",
@@ -107,11 +117,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         metavar="FILE",
         help="write all results as JSON; with -, JSON goes to stdout and the table to stderr",
     )
-    add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
+    add("--targets", action="store_true", help="also show redbolt's performance targets, and tail latencies")
     args = parser.parse_args(argv)
     told = (args.leases, args.lease, args.seconds, args.passes, args.slice)
     if any(value is not None and not 0 < value < 1e6 for value in told):
-        parser.error("--leases, --lease, --seconds, --passes and --slice must be above 0")
+        parser.error("--leases, --lease, --seconds, --passes and --slice must be above 0 and below 1,000,000")
     asked = size(args)
     if asked.seconds < LEAST * asked.lease_s:
         parser.error(f"--seconds must be at least {LEAST:g} times --lease: {LEAST * asked.lease_s:g}")
@@ -129,7 +139,7 @@ def plan(args: argparse.Namespace) -> Plan:
 
 
 class Cycle:
-    """A row with one lock object, whose lease is renewed (the default of a lock) or fixed.
+    """A row that acquires and releases one lock, with a renewed lease (the default) or a fixed lease.
 
     Raises:
         ImportError: the engine is missing.
@@ -174,7 +184,7 @@ class RenewedOrFixed(Scenario):
                 self.cycle(Cycle.title(what, engine, renews), engine, renews)
 
     def cycle(self, title: str, engine: str, renewed: bool) -> None:
-        """Add a row."""
+        """Add a row for this engine, with a renewed or a fixed lease."""
         setup = self.setup
         self.add(title, lambda: Cycle(setup.urls, setup.key(), engine, renewed), setup.forced)
 
@@ -227,7 +237,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
 
 
 def is_wrong(row: Result) -> bool:
-    """Return whether a row failed, or lost leases although its targets are binding."""
+    """Return whether a row failed, or is a native-engine row that lost leases."""
     return bool(row.get("broke") or row.get("wrong")) or (
         row.get("lost", 0) > 0 and row.get("informs") is False
     )

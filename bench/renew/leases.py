@@ -1,4 +1,4 @@
-"""Many leases, held and renewed by one process per row: the first part of ``python -m bench renew``."""
+"""Measures the cost of renewing many leases in one process: the first part of ``python -m bench renew``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "tar
 
 ROOT = Path(__file__).parents[2]
 GRACE = 60.0
-"""How many seconds a process may overrun. This is also the time allowed for acquiring 1,000 locks."""
+"""The extra seconds allowed for a worker's reply, and also the seconds allowed per 1,000 acquires."""
 
 
 @dataclass(frozen=True)
@@ -39,9 +39,9 @@ class Size:
 
 
 PEER = Size(200, 3, 6)
-"""The size for a peer that has a thread per lock."""
+"""The smaller workload for libraries that use one renewal thread per lock."""
 NORM = Size(10_000, 30, 45)
-"""The default size, for which the CPU bound is defined."""
+"""The default workload. The CPU limit `MOST_CPU` is defined for this workload."""
 MOST_CPU = 10
 """The highest allowed CPU use, in per cent of one core."""
 
@@ -53,7 +53,7 @@ def _own() -> tuple[list[str], dict[str, str]]:
 
 @dataclass(frozen=True)
 class Program:
-    """The library that holds the leases, its options, and how its program is started."""
+    """Describes a worker program: its lock library, the library's options, and the command that starts it."""
 
     library: str
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -62,11 +62,11 @@ class Program:
 
 
 class Crowd:
-    """A row: a process that holds many leases.
+    """A benchmark row that controls a worker process holding many leases.
 
     Raises:
         ImportError: the library is missing, or does not support the options.
-        Unavailable: its program does not start.
+        Unavailable: the worker process failed to start.
     """
 
     def __init__(self, name: str, program: Program, nodes: Sequence[LocalNode], size: Size) -> None:
@@ -106,7 +106,7 @@ class Crowd:
         return row
 
     def close(self) -> None:
-        """End the process."""
+        """Stop the worker process."""
         self._process.close()
 
 
@@ -147,7 +147,7 @@ def figures(name: str, nodes: int, leases: int, done: Mapping[str, Any]) -> Resu
 
 
 def targets(row: Result, size: Size) -> list[Result]:
-    """Return the targets of a row of redbolt. The CPU bound is for the renewal rate of `NORM`."""
+    """Check a redbolt row against its targets. The CPU limit applies only at the default renewal rate."""
     verdicts = []
     if size.leases * NORM.lease_s == NORM.leases * size.lease_s:
         verdicts.append(_at_most(MOST_CPU, "CPU %", row["cpu_percent"]))
@@ -185,7 +185,7 @@ class Leases(Scenario):
                 if peer.library in CROWDS:
                     self.peer(peer)
         except BaseException:
-            self.close()  # the caller cannot close an incomplete object
+            self.close()  # __init__ failed, so the caller has no object to close
             raise
 
     def crowd(self, title: str, program: Program, size: Size) -> None:
@@ -198,7 +198,7 @@ class Leases(Scenario):
             self.missing.append({"row": title, "missing": f"not run: {error}"})
 
     def peer(self, peer: Contending) -> None:
-        """Add a peer that runs in its own environment. Installs what is missing."""
+        """Add a row for a peer library, installing the library in its own environment if needed."""
         title = f"{peer.name}, leases of {PEER.lease_s:g} s for {PEER.seconds:g} s"
         try:
             program = Program(peer.library, {}, peer.packages, peer.program("renew_worker"))
@@ -233,7 +233,7 @@ class Leases(Scenario):
         return {"title": self.title, "rows": rows + self.missing}
 
     def measure(self, crowd: Crowd) -> Result:
-        """Return the result of a row. Redbolt's rows have targets; only the native engine must reach them."""
+        """Measure one row. redbolt's performance targets are binding only for the native engine."""
         row = crowd.run(self.setup.key())
         if crowd.program.library == "redbolt":
             row["targets"] = targets(row, crowd.size)
@@ -241,6 +241,6 @@ class Leases(Scenario):
         return row
 
     def close(self) -> None:
-        """End all processes."""
+        """Stop all worker processes."""
         for crowd in self.crowds:
             crowd.close()

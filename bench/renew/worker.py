@@ -9,7 +9,7 @@ The protocol consists of lines of JSON:
    one after the other, and writes ``acquired_s``, the time that this took.
 3. It reads ``seconds``, waits that long while the leases are renewed, and writes the result; see `measured`.
 
-It reads in its only thread, so that every other thread belongs to the library. It exits when it notices the
+The worker starts no threads itself, so every thread but the main one belongs to the library. It exits at the
 end of its standard input, also while it acquires or waits.
 """
 
@@ -28,11 +28,11 @@ from bench.harness.contenders import Unfit
 __all__ = ["CROWDS", "Crowd", "measured"]
 
 PATIENCE = 30
-"""Seconds within which an uncontended lock must be acquired."""
+"""The timeout for acquiring an uncontended lock, in seconds."""
 
 
 class Crowd(Protocol):
-    """Many locks of one library."""
+    """The adapter interface for holding many renewed locks with one library."""
 
     def acquire(self, key: str) -> bool:
         """Try to acquire one more lock, whose lease is then renewed."""
@@ -61,7 +61,7 @@ class Parent:
         return json.loads(line)
 
     def wait(self, seconds: float) -> None:
-        """Sleep, but exit at the end of the input."""
+        """Sleep for ``seconds``, but exit the process if stdin is closed."""
         end = time.monotonic() + seconds
         while select.select([0], [], [], max(end - time.monotonic(), 0))[0]:
             self._read()
@@ -80,13 +80,13 @@ Options = Mapping[str, Any]
 
 
 class _Redbolt:
-    """One lock object per lease, as each needs a holder. They share the engine that the option names."""
+    """Holds redbolt leases, with one lock object per lease. All use the engine in ``options["engine"]``."""
 
     def __init__(self, urls: Urls, options: Options, lease_s: float) -> None:
         import redbolt
 
         engine = options.get("engine")
-        redbolt.engine(engine)  # ImportError if the requested engine is missing
+        redbolt.engine(engine)  # raises ImportError if the requested engine is missing
         make: Any = redbolt.Lock if len(urls) == 1 else redbolt.RedLock
         nodes = [redbolt.Node.from_url(url) for url in urls]
         where = nodes[0] if len(nodes) == 1 else nodes
@@ -121,7 +121,7 @@ class _Redbolt:
 
 
 class _PythonRedisLock:
-    """One lock object per lease, on one client; each has a thread that renews it."""
+    """Holds python-redis-lock leases on one client. Each lease has its own lock object and renewal thread."""
 
     def __init__(self, urls: Urls, options: Options, lease_s: float) -> None:
         import redis
@@ -183,7 +183,7 @@ def sockets() -> int | None:
 def _leads_to(link: str) -> str:
     try:
         return os.readlink(link)
-    except FileNotFoundError:  # closed in the meantime
+    except FileNotFoundError:  # the descriptor was closed after the directory was listed
         return ""
 
 
@@ -221,7 +221,7 @@ def measured(crowd: Crowd, seconds: float, wait: Callable[[float], None]) -> dic
     }
 
 
-# ---- the process ----
+# ---- the worker's main program ----
 
 
 def hold(crowd: Crowd, key: str, leases: int, wait: Callable[[float], None]) -> float:
@@ -255,7 +255,7 @@ def main() -> None:
     told = parent.hear()
     tell({"acquired_s": hold(crowd, told["key"], told["leases"], parent.wait)})
     tell(measured(crowd, parent.hear()["seconds"], parent.wait))
-    parent.hear()  # keeps the locks until the end of the input, which ends the process
+    parent.hear()  # keep holding the locks until the parent closes stdin, which exits this process
 
 
 if __name__ == "__main__":

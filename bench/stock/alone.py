@@ -21,14 +21,14 @@ __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 
 ENGINES = ("native", "pure")
 PLAN = Plan(passes=6, seconds=0.05)
-"""This plan runs once for each pass of the contended rows."""
+"""The measurement plan. Its pass count is multiplied by the value of ``--passes``."""
 TITLE = "one contender alone, 1 node"
 LEGEND = """\
 Medians. The ratio is taken within a pass: median over the passes (middle half)."""
 
 
 def measure(url: str, engine: str, passes: int) -> Result:
-    """Return the row of one engine."""
+    """Measure an uncontended transaction and its two alternatives on one engine, and return the result."""
     row: Result = {"row": f"redbolt Lock, {engine}", "targets": [], "wrong": False}
     key = f"bench:alone:{engine}"
     stock = f"{key}:stock"

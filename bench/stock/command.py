@@ -1,4 +1,4 @@
-"""``python -m bench stock``: many contenders sell one stock under one lock, as fast as they can.
+"""``python -m bench stock``: many contenders decrement one stock counter under a lock, as fast as they can.
 
 The work is fixed: all contenders sell from the same stock until it is empty. A library that polls looks fast
 while the same contender wins every time, so the report shows how evenly the contenders were served, next to
@@ -79,7 +79,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--contenders", type=int, default=100, metavar="N", help="total threads or tasks; default: 100")
     add("--processes", type=int, default=1, metavar="P", help="worker processes; default: 1")
-    add("--work", type=int, metavar="M", help=f"total deductions; default: {WORK}; quick: {QUICK_WORK}")
+    add("--work", type=int, metavar="M", help=f"total units to sell; default: {WORK}; quick: {QUICK_WORK}")
     add("--nodes", type=int, choices=(1, 5), default=1, help="1 server (Lock) or 5 (RedLock); default: 1")
     add("--passes", type=int, metavar="K", help=f"runs of each row; default: {PASSES}; quick: {QUICK_PASSES}")
     add("--limit", type=float, default=120.0, metavar="S", help="timeout for each run; default: 120")
@@ -92,23 +92,26 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "an unavailable library is an error, or is skipped with --quick",
     )
     add("--quick", action="store_true", help="fewer deductions, in one pass")
-    add("--targets", action="store_true", help="also show the project's own targets")
+    add("--targets", action="store_true", help="also show redbolt's performance targets")
     args = parser.parse_args(argv)
     args.work = (QUICK_WORK if args.quick else WORK) if args.work is None else args.work
     args.passes = (QUICK_PASSES if args.quick else PASSES) if args.passes is None else args.passes
     if min(args.contenders, args.processes, args.work, args.passes) < 1 or not 0 < args.limit < 1e6:
-        parser.error("--contenders, --processes, --work, --passes and --limit must be above 0")
+        parser.error(
+            "--contenders, --processes, --work, --passes and --limit must be above 0, "
+            "and --limit must be below 1,000,000"
+        )
     if args.processes > args.contenders:
         parser.error("there are more --processes than --contenders")
     if args.stop and args.nodes != 5:
-        parser.error("--stop is for --nodes 5")
+        parser.error("--stop is for --nodes 5 only: add --nodes 5, or omit --stop")
     if args.stop and args.peers:
         parser.error("--stop cannot be combined with --peers: those libraries hang on a stopped server")
     return args
 
 
 def entries(nodes: int, stop: bool) -> Iterator[Entry]:
-    """Yield the rows for this number of nodes; with ``stop`` only those that continue when a node stops."""
+    """Yield the rows for this server count. With ``stop``, skip libraries that hang on a stopped server."""
     lock = "redbolt Lock" if nodes == 1 else "redbolt RedLock"
     yield Entry(f"{lock}, one thread alone", "redbolt", alone=True)
     yield Entry(f"{lock}, native, fixed lease", "redbolt", {"engine": "native"})
@@ -125,7 +128,7 @@ def entries(nodes: int, stop: bool) -> Iterator[Entry]:
 
 
 def peers(nodes: int, required: bool) -> Iterator[Entry]:
-    """Yield the rows of peers that have separate environments. Installs what is missing.
+    """Yield a row for each peer library that has its own environment, installing the library if needed.
 
     Raises:
         Unavailable: a peer cannot run here, and ``required`` is set.
@@ -170,7 +173,8 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
     if args.peers:
         rows += peers(args.nodes, required=not args.quick)
     with LocalNodes(args.nodes) as nodes:
-        # Sort the servers so that the one that redbolt's contenders ask first comes last.
+        # Put the server that redbolt tries first under contention at the end of the list. --stop pauses the
+        # last server, and the stock is on the first.
         ordered = sorted(nodes, key=lambda node: Node.from_url(node.url).address, reverse=True)
         urls = [node.url for node in ordered]
         stop = ordered[-1] if args.stop else None

@@ -27,8 +27,8 @@ class Tally:
         wait_ns: how long each sale has waited for the lock, including failed attempts.
         gave_up: acquires that ended without the lock.
         unreleased: releases that failed, and transactions that were not confirmed.
-        asked_ns: when it began to wait for the lock.
-        entered_ns: when it got the lock; 0 while it waits.
+        asked_ns: when the contender began to wait for the lock.
+        entered_ns: when the contender got the lock; 0 while it waits.
     """
 
     sold_ns: list[int] = field(default_factory=list)
@@ -74,7 +74,7 @@ class Crowd:
     most: int
 
     def prepare(self) -> dict[str, str]:
-        """Open the connections and make the locks. If the library is missing, the reply says why."""
+        """Open the connections and create the locks. If the library is unusable, return the reason."""
         if packages := self.options.get("packages"):
             _prefer(packages)
         try:
@@ -88,13 +88,16 @@ class Crowd:
         return {}
 
     def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
-        """Sell between these times. Return the tallies, notes, and the tries and grants of the waiters."""
+        """Sell from ``start_ns`` until ``end_ns`` at the latest.
+
+        Return each contender's `Tally`, the report notes, and the wait queue's attempt and grant counts.
+        """
         tallies = [Tally(asked_ns=start_ns) for _ in self._locks]
         self._idle, self._end_ns = [*zip(self._locks, tallies, strict=True)], end_ns
         self._callers.call = self._contend_async if "loop" in self.options else self._contend
         sleep(max(0, start_ns - monotonic_ns()) / 1e9)
         self._callers.run(0, 1)
-        queue = getattr(self._locks[0], "_wait_queue", None)  # shared by the locks of one name
+        queue = getattr(self._locks[0], "_wait_queue", None)  # same-name locks share one wait queue
         counts = {name: getattr(queue, name, 0) for name in ("tries", "grants")}
         return {"tallies": tallies, "notes": self._library.notes, **counts}
 
@@ -174,7 +177,7 @@ class Crowd:
         return now_ns < self._end_ns and len(tally.sold_ns) < self.most
 
     def _note(self, tally: Tally, error: Exception) -> None:
-        """Count a failed acquire or release. An empty stock ends all contenders, as does any other error."""
+        """Count a failed acquire or release. Stop all contenders on `SoldOut` or an unexpected error."""
         if tally.entered_ns and isinstance(error, self._library.unreleased):
             tally.unreleased += 1
         elif not tally.entered_ns and isinstance(error, self._library.unavailable):
@@ -186,7 +189,7 @@ class Crowd:
 
 
 class NodeCrowd(Crowd):
-    """Contenders in Node.js. The option ``program`` has its command and environment variables."""
+    """Runs the contenders in Node.js. ``options["program"]`` holds the command line and environment."""
 
     def prepare(self) -> dict[str, str]:
         command, env = self.options["program"]

@@ -25,10 +25,10 @@ OVER_PASSES: Mapping[str, Callable[[list[Any]], float]] = {
     "process_share": min,
 }
 NODE_LIMIT_MS = 50
-"""The default time in ms that a RedLock waits for a node."""
+"""RedLock's default per-server timeout, in milliseconds."""
 PEER = "python-redis-lock"
 ALONE: Mapping[Shape, float] = {(100, 1, 1): 0.85, (100, 1, 5): 0.95, (100, 4, 5): 0.75}
-"""The lowest allowed ratio to the rate of one contender alone."""
+"""The minimum throughput under contention, as a fraction of a single contender's throughput."""
 
 
 def _unevenness(values: Sequence[int]) -> float:
@@ -41,7 +41,7 @@ def _sales(replies: Runs) -> list[int]:
 
 
 def figures(replies: Runs, start_ns: int, work: int, left: int, even: bool) -> Result:
-    """Return the figures of one run, from the replies of its processes and the stock that is ``left``."""
+    """Compute one run's statistics from the worker replies and the remaining stock, ``left``."""
     tallies = [tally for reply in replies for tally in reply["tallies"]]
     sales, counts = _sales(replies), [len(tally.sold_ns) for tally in tallies]
     waits = sorted(ns for tally in tallies for ns in tally.wait_ns)
@@ -95,9 +95,9 @@ def _speeds(runs: Runs, others: Runs, key: str = "deductions") -> list[float]:
 
 
 def judge(runs: Runs, alone: Runs, locked: bool) -> Result:
-    """Return the result of the runs of a row; ``alone`` are the runs of the uncontended row."""
+    """Aggregate a row's runs into one result. ``alone`` holds the single-contender runs to compare with."""
     keys = [key for key in OVER_PASSES if all(key in run for run in runs)]
-    # Contenders without a lock stop early by design, so their shares have no meaning.
+    # Contenders without a lock stop early by design, so their fairness statistics would be meaningless.
     row: Result = {
         key: OVER_PASSES[key]([run[key] for run in runs])
         for key in (keys if locked else ("deductions", "oversold"))
@@ -124,7 +124,10 @@ def judge(runs: Runs, alone: Runs, locked: bool) -> Result:
 def targets(
     options: Mapping[str, Any], shape: Shape, runs: Runs, others: Mapping[str, Runs]
 ) -> Iterator[Result]:
-    """Yield the targets of a redbolt row. ``others`` maps each library, and "alone", to its runs."""
+    """Check a redbolt row against its performance targets, and yield the result of each check.
+
+    ``others`` maps each library name to its runs, and "alone" to the single-contender runs.
+    """
 
     def middle(key: str) -> float:
         return float(median(run[key] for run in runs))
@@ -136,7 +139,7 @@ def targets(
         return
     if options.get("transactions"):  # the throughput targets for transactions are in `bench.usage.sales`
         even = "uneven_times" in runs[0]
-        if shape == (100, 4, 1) and not even:  # with even shares all processes sell the same
+        if shape == (100, 4, 1) and not even:  # with --even, all processes sell equally by design
             yield _at_least(0.6, "processes min/max", middle("process_share"))
         if shape == (100, 1, 1) and even:
             yield _at_most(1.1, "time max/median", middle("uneven_times"))

@@ -30,7 +30,7 @@ __all__ = ["Entry", "Place", "measure"]
 HEAD_START_NS = 50_000_000
 """The delay between the start message and the run, so that all processes start at the same moment."""
 LOOK = 0.002
-"""Seconds between two checks whether half of the stock is sold."""
+"""The polling interval, in seconds, for detecting that half of the stock is sold."""
 SLICE = 0.1
 """How many seconds the C baseline runs before and after each run."""
 BASELINE = "C baseline, lock cycles"
@@ -38,11 +38,11 @@ BASELINE = "C baseline, lock cycles"
 
 @dataclass(eq=False)
 class Entry:
-    """One row.
+    """The definition of one row in the stock benchmark.
 
     Attributes:
         title: its name in the table.
-        library, options: its lock; see `Crowd`. The library "none" has no lock, and has to oversell.
+        library, options: the lock to use; see `Crowd`. "none" uses no lock, and is expected to oversell.
         alone: whether one contender does all the work.
         unfit: why the row cannot run; empty if it can.
         beside: a group name. Each row is compared with the ``alone`` row of its group.

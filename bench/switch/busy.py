@@ -1,4 +1,4 @@
-"""Measures wait times for a contended lock. Requests reach workers at random, and each holds it for 5 ms."""
+"""Measures wait times for a contended lock. Requests arrive at random, and each holds the lock for 5 ms."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ __all__ = [
 
 WORKERS = 16
 RATE = 90  # requests per second, over all workers
-HOLD = 0.005  # seconds
+HOLD = 0.005  # how long each request holds the lock, in seconds
 LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
 REDIS_PY, TUNED, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
 HALF = "redis-py, half switched"
@@ -56,7 +56,7 @@ class Waits(NamedTuple):
 
 @dataclass
 class Worker:
-    """One process. ``packages`` is the folder that has python-redis-lock, if it is measured."""
+    """A worker process. ``packages`` is python-redis-lock's install folder, or empty to skip that library."""
 
     url: str
     name: str
@@ -114,7 +114,7 @@ def measure(
     packages: str,
     step: Callable[[], None],
 ) -> dict[str, Waits]:
-    """Run the rows in turn, with the same arrivals for each row of a pass."""
+    """Measure each row's wait times. Within a pass, all rows get the same request arrival times."""
     waits: dict[str, list[list[float]]] = {row: [] for row in rows}
     with ExitStack() as stack:
         ask = pools.start(stack, [Worker(url, name, number, packages) for number in range(WORKERS)])

@@ -19,7 +19,7 @@ from bench.harness.runner import Plan
 from bench.switch import busy, release, shapes
 from redbolt.local import LocalNodes
 
-DELAY = 0.0005  # seconds
+DELAY = 0.0005  # the added round-trip time in seconds
 BUSY_ROWS = busy.REDIS_PY, busy.INSTALLED, busy.COMPAT, busy.HALF
 
 
@@ -28,7 +28,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--only", choices=("clients", "busy", "release"), help="run only this table")
     parser.add_argument("--passes", type=int, default=2, metavar="N", help="number of passes; default: 2")
     parser.add_argument(
-        "--seconds", type=float, default=6.0, metavar="S", help="slice length of a contended row; default: 6"
+        "--seconds",
+        type=float,
+        default=6.0,
+        metavar="S",
+        help="seconds per contended-lock measurement; default: 6",
     )
     parser.add_argument("--json", type=json_file, metavar="FILE", help="write results as JSON; - for stdout")
     args = parser.parse_args(argv)

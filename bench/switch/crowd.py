@@ -1,4 +1,4 @@
-"""Uncontended locks after `install()` vs. redis-py's, for a number of threads or greenlets on one client.
+"""Compares uncontended redis-py locks with and without `install()`, in threads or greenlets on one client.
 
 python -m bench.switch.crowd --callers 1 --pool 15
 python -m gevent.monkey --module bench.switch.crowd --callers 64
@@ -19,7 +19,7 @@ from bench.switch.requests import LEASE, Requests, installed
 from redbolt.local import LocalNodes
 
 LOCKS = 640
-"""The total number of locks per slice, over all callers."""
+"""The total number of acquires in one measurement, divided among all callers."""
 
 
 def main() -> None:
@@ -46,7 +46,7 @@ def main() -> None:
             with installed():
                 return theirs / seconds()
 
-        speed()  # opens the connections
+        speed()  # a warm-up run opens the connections
         low, median, high = quantiles(speed() for _ in range(options.passes))
         print(f"{median:.2f} x redis-py (quartiles {low:.2f} to {high:.2f}), engine {redbolt.engine().name}")
         redbolt.close()

@@ -20,16 +20,16 @@ from bench.workers import pools
 
 __all__ = ["PAUSE", "measure"]
 
-PAUSE = 3  # seconds between two locks of a worker
+PAUSE = 3  # the interval between a worker's acquires, in seconds
 LOCK = "Lock"
 ROWS = (REDIS_PY, INSTALLED, LOCK)
 WORKERS_PER_ROW = 20
-WARM_UP = 20  # cycles
+WARM_UP = 20  # the number of acquire/release cycles in the warm-up pass
 
 
 @dataclass
 class Worker:
-    """One process. It serves only one row, so that nothing else uses its connections.
+    """A worker process. It measures only one kind of lock, so that nothing else uses its connections.
 
     It locks ``offset`` seconds after the start of each pass.
     """

@@ -1,4 +1,4 @@
-"""Rows in which each request makes a new lock with a new name, and holds it for an empty block."""
+"""Benchmark rows in which each request creates a lock with a new name, acquires it and releases it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["LEASE", "WORK", "Requests", "TaskRequests", "installed"]
 
 LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
 WORK = 0.001
-"""Seconds between requests through the delaying proxy, which would otherwise queue one behind the other."""
+"""The idle time between requests, in seconds. Without it, requests would queue up in the latency proxy."""
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def installed() -> Iterator[None]:
 
 
 class Requests:
-    """A row of `bench.harness.runner`.
+    """A `bench.harness.runner` row that times an empty ``with`` block on a new lock for each request.
 
     Args:
         name: the row's name.

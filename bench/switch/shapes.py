@@ -22,7 +22,7 @@ REDIS_PY = "redis-py"
 WAYS = "install()", "compat lock", "redbolt.Lock"
 FALLS_BACK = "own execute_command"
 STEPS = 4 * 4 + 3
-"""Slices in each pass."""
+"""The progress steps per pass: four rows for each of four client types, and three for `FALLS_BACK`."""
 
 
 class Subclass(redis.Redis):

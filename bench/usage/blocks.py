@@ -1,4 +1,4 @@
-"""``python -m bench usage``: locks as applications write them, with a new object and name each time."""
+"""``python -m bench usage``: measures typical application code, with a new lock object and name per call."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ Make = Callable[[str], Any]
 
 
 def block(prefix: str, make: Make) -> Call:
-    """Return a call that makes a lock with a new name, enters it and leaves it."""
+    """Return a function that runs an empty ``with`` block on a new lock with a unique name."""
 
     def call(number: int) -> None:
         with make(f"{prefix}:{number}"):
@@ -65,7 +65,7 @@ def block(prefix: str, make: Make) -> Call:
 
 
 def calls(prefix: str, make: Make, **how: Any) -> Call:
-    """Return a call that makes a lock with a new name, acquires it, and releases it if that has succeeded."""
+    """Return a function that tries to acquire a new lock with a unique name, and releases it on success."""
 
     def call(number: int) -> None:
         lock = make(f"{prefix}:{number}")
@@ -76,7 +76,7 @@ def calls(prefix: str, make: Make, **how: Any) -> Call:
 
 
 def cycle(lock: Any) -> Call:
-    """Return a call that acquires and releases the same lock object each time."""
+    """Return a function that acquires and releases the same lock object on each call."""
 
     def call(number: int) -> None:
         lock.acquire()
@@ -86,7 +86,7 @@ def cycle(lock: Any) -> Call:
 
 
 def ours(name: str, make: Callable[[str], Row], target: float = 0.0, peer: str = REDIS_PY) -> Form:
-    """Return a form that uses the default engine."""
+    """Return the definition of a redbolt row that uses the default engine."""
     return Form(name, make, peer, target, redbolt.engine().name)
 
 
@@ -306,7 +306,7 @@ class Blocks(Table):
     def run(self, step: Callable[[], None]) -> Result:
         try:
             return super().run(step)
-        finally:  # stock, fencing counter and permit count keys have no TTL
+        finally:  # delete the keys, because stock, fencing counter and permit count keys have no TTL
             client = self.client()
             keys = client.scan_iter(f"*{self.prefix}:*", count=1000)
             while batch := [*islice(keys, 1000)]:
@@ -326,7 +326,7 @@ def bytes_each(make: Call, objects: int = 2000) -> float:
 
 
 class Making(Table):
-    """The time and the memory of a lock object that is never acquired."""
+    """Measures the time and memory needed to create a lock object, without acquiring it."""
 
     note = NOTE
     scale = 1.0, 0.1

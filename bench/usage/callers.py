@@ -1,4 +1,4 @@
-"""Rows that repeat a call: in this thread, in many threads, or in tasks. Each call gets a new number."""
+"""Benchmark rows that call a function repeatedly from threads or tasks, passing a unique number each time."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ __all__ = ["NUMBERS", "Call", "Caller", "TaskCallers", "ThreadCallers"]
 
 Call = Callable[[int], Any]
 NUMBERS = count(10_000_000)
-"""Shared by all rows, so that no lock name is used twice."""
+"""The counter that numbers the calls. All rows share it, so that no lock name is used twice."""
 TURNS = 3
 """A slice continues until callers have started this many calls on average, to make starvation visible."""
 
 
 class _Period:
-    """The clock of one slice, shared by its callers."""
+    """One timed measurement period (a slice). All callers share its deadline."""
 
     def __init__(self, seconds: float, limit: int, callers: int) -> None:
         self._limit = limit
@@ -111,7 +111,7 @@ class ThreadCallers(Caller):
             for gate in gates:
                 gate.put(period)
         for future in futures:
-            future.exception()  # all callers end before an error is raised
+            future.exception()  # wait for all threads to finish before raising any error
         return period, [future.result() for future in futures]
 
     def close(self) -> None:
@@ -128,7 +128,7 @@ class TaskCallers(Caller):
     def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
         async def work() -> list[list[int]]:
             tasks = [asyncio.create_task(period.repeat_async(self.call)) for _ in range(self.callers)]
-            await asyncio.wait(tasks)  # all callers end before an error is raised
+            await asyncio.wait(tasks)  # wait for all tasks to finish before raising any error
             return await asyncio.gather(*tasks)
 
         period = begin()

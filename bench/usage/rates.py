@@ -1,4 +1,4 @@
-"""A table of ``python -m bench usage`` that compares allowed `RateLimiter` calls with other libraries."""
+"""Compares `RateLimiter` latency for allowed calls with other libraries, for ``python -m bench usage``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ peer is the one with the lowest p50."""
 
 
 class Rates(Table):
-    """One caller repeats a call that is granted at once."""
+    """Measures rate limiter latency for a single caller that stays below the limit."""
 
     note = NOTE
     scale = 5.0, 0.25  # run for several seconds, so that earlier calls expire from the rate window

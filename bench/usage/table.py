@@ -1,4 +1,4 @@
-"""The base of the tables in which each row names the rows that it is compared with."""
+"""The base class for benchmark tables in which each row has its own reference row."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ class Form:
 
 
 class Table(Scenario):
-    """Runs the forms that ``--rows`` and ``--engine`` select, with their peers and the C baseline."""
+    """Runs the rows that ``--rows`` and ``--engine`` select, plus their reference rows and the C baseline."""
 
     fastest = "together"
     note: str
-    """Printed below the report."""
+    """An explanation of the table, printed below the report."""
     concurrent = False
-    """Whether rows have many callers, and so are compared by their rates."""
+    """Whether each row has concurrent callers. If so, rows are compared by throughput instead of latency."""
     speed_key = "speed_redis_py"
     scale = 1.0, 0.25
     """The factors by which this table scales the run's pass count and slice length."""
@@ -69,7 +69,7 @@ class Table(Scenario):
                 self.add(name, partial(form.make, name))
 
     def forms(self) -> Iterator[Form]:
-        """Yield all forms, in the order of the report."""
+        """Yield the definitions of all rows, in report order."""
         raise NotImplementedError
 
     def client(self, connections: int = 1, url: str = "") -> redis.Redis:
