@@ -11,7 +11,7 @@ from fastapi import Depends, FastAPI, Header, HTTPException, Response
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 
-LIMIT = "20/min"  # for each user
+LIMIT = "20/min"  # the limit applies to each user separately
 
 logger = logging.getLogger("api")
 

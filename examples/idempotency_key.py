@@ -22,7 +22,9 @@ class Payment(BaseModel):
 
 @redbolt.idempotent(lambda: app.state.redis, "pay:{account}:{key}", fingerprint=True, blocking_timeout=10)
 async def charge(account: int, key: str, payment: Payment) -> dict[str, int]:
-    await asyncio.sleep(0.1)  # call the payment provider here, with the key in case this process dies
+    # Call the payment provider here. Pass it the idempotency key too, so that a retry cannot charge twice if
+    # this process dies before the result is stored.
+    await asyncio.sleep(0.1)
     charges.append(payment.cents)
     return {"charge": len(charges)}
 

@@ -22,7 +22,7 @@ from redbolt.local import LocalNodes
 
 
 class LockedStream(StreamingResponse):
-    """Streams a generator under locks. Each lock is paired with the status to send if it is busy."""
+    """Holds locks while streaming. ``locks`` pairs each lock with the HTTP status to send if it is busy."""
 
     def __init__(self, generator, locks, **options):
         super().__init__(generator, **options)

@@ -7,7 +7,7 @@ import redis
 import redbolt
 from redbolt.local import LocalNodes
 
-LEASE = 0.6  # seconds; the default is 30, renewed every 10
+LEASE = 0.6  # the lease in seconds; by default a lease lasts 30 s and is renewed every 10 s
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ def main() -> None:
         seen: list[str] = []
         on_time = threading.Barrier(len(HOSTS))
         now = datetime.now(UTC)
-        daily = f"{now.minute} {now.hour} * * *"  # due right now; yours might be "0 2 * * *"
+        daily = f"{now.minute} {now.hour} * * *"  # this schedule is due now; a real one might be "0 2 * * *"
 
         @redbolt.once(url, "report", cron=daily, otherwise="nothing to do")
         def report(host: str) -> str:

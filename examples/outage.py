@@ -1,4 +1,4 @@
-"""Four threads count under a RedLock on five servers. One server is killed half-way, and no count is lost."""
+"""Four threads increment a counter under a five-server RedLock. One server dies, and no update is lost."""
 
 import threading
 

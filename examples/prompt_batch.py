@@ -16,7 +16,8 @@ REQUESTS = 20
 TOKENS = 3000
 PERIOD = 0.5
 
-MARGIN = 0.25  # seconds by which one request may take longer to reach the provider than another
+# Add this many seconds to the period, because some requests take longer than others to reach the provider.
+MARGIN = 0.25
 ANSWER_TOKENS = 50  # the maximum length of an answer
 
 
@@ -36,7 +37,7 @@ class Provider:
     """Simulates the provider's API. It refuses each request that would exceed a quota in any window."""
 
     def __init__(self) -> None:
-        self.served: list[tuple[float, int]] = []  # the time and the tokens of each request
+        self.served: list[tuple[float, int]] = []  # the timestamp and token count of each served request
         self.refusals = 0
         self._mutex = threading.Lock()
 
@@ -74,7 +75,7 @@ async def run_batch(url: str, provider: Provider, prompts: Sequence[str]) -> lis
 
 
 async def main(url: str) -> None:
-    short = [f"translate word {number}" for number in range(40)]  # these reach the request limit
+    short = [f"translate word {number}" for number in range(40)]  # short prompts hit the request limit
     # The long prompts reach the token limit.
     long = [f"summarise text {number}: " + "word " * 450 for number in range(10)]
     prompts = short + long

@@ -28,7 +28,7 @@ def main() -> None:
                 if found is not None:  # second check: another request computed it in the meantime
                     return found
                 computed.append(day)
-                time.sleep(0.2)  # add up the payments
+                time.sleep(0.2)  # simulate the slow computation
                 books.set(f"settlement:{day}", "12,340 EUR")
                 return "12,340 EUR"
 

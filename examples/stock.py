@@ -11,7 +11,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 
-BUYERS, EARLY = 100, 30  # the restock arrives among the early buyers
+BUYERS, EARLY = 100, 30  # the restock happens after the first EARLY buyers have started
 CART = {"tables": 1, "chairs": 4}
 TABLES, CHAIRS, RESTOCK = 60, 160, 42  # enough chairs for 40 carts, or 50 after the restock
 
@@ -21,17 +21,17 @@ class SoldOut(Exception):
 
 
 def deduct(tx: redbolt.Transaction) -> None:
-    """Take a cart out of the stock. This may run more than once, so it touches nothing but ``tx``."""
+    """Deduct the cart's items from the stock. This may run more than once, so it changes only ``tx``."""
     for article, wanted in CART.items():
         left = int(tx[article] or 0)
         if left < wanted:
-            raise SoldOut(article)  # nothing is written, so the table stays in stock
+            raise SoldOut(article)  # this aborts the transaction, so no item in the cart is deducted
         tx[article] = left - wanted
 
 
 def buy_without_lock(shop: redis.Redis) -> bool:
     left = {article: int(shop.get(article) or 0) - wanted for article, wanted in CART.items()}
-    time.sleep(0.01)  # look up the price
+    time.sleep(0.01)  # simulate a price lookup
     return min(left.values()) >= 0 and bool(shop.mset(left))
 
 
