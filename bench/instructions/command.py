@@ -54,8 +54,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--check",
         action="store_true",
         help="fail if a row's instruction ratio (share) exceeds the accepted value for this interpreter by"
-        " over 10%%, or by over 25%% in a"
-        " contended row",
+        " over 10%%, or by over 25%% in a contended row",
     )
     add(
         "--lower",
