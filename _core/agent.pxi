@@ -4,34 +4,40 @@
 # restarted on demand.
 
 cdef pthread_mutex_t agent_mutex    # protects the engine list and the retired connections
-cdef pthread_mutex_t renewal_mutex  # see data.pxd
-cdef pthread_mutex_t start_mutex    # protects start, stop and wake-up; no other mutex is locked while it is held
+cdef pthread_mutex_t renewal_mutex  # protects the renewed leases; data.pxd gives the lock order
+# Protects starting, stopping and waking the watchdog. No other mutex is locked while this mutex is held.
+cdef pthread_mutex_t start_mutex
 cdef Engine_* agent_engines = NULL
-cdef RetiredConnection* agent_retired = NULL  # the connections that `take_retired` took over
+cdef RetiredConnection* agent_retired = NULL  # the retired connections that the watchdog is draining
 cdef pthread_t agent_thread
 cdef int agent_runs = 0
 cdef int agent_stops = 0
 cdef int agent_id = 0               # OS thread id of the watchdog
 cdef int agent_asked = 0            # `agent_due` was called since the watchdog's last exit check
-cdef int agent_woken = 0            # the watchdog was woken and must run again before exiting (start_mutex)
-cdef int agent_hurries = 0          # the watchdog exits as soon as it is idle
+# Set if the watchdog was woken, and so must run again before exiting. Protected by start_mutex.
+cdef int agent_woken = 0
+cdef int agent_hurries = 0          # if set, the watchdog exits as soon as it is idle
 cdef int agent_stays = 0            # the watchdog was asked to exit but still has work
-cdef int64_t agent_rests_ns = 0     # exit time if no work arrives
-cdef int64_t agent_ends_ns          # exit deadline, once agent_stops is set
+cdef int64_t agent_rests_ns = 0     # when the watchdog exits if no new work arrives
+cdef int64_t agent_ends_ns          # when the watchdog must exit at the latest, once `agent_stops` is set
 cdef int[2] agent_pipe
 cdef int64_t agent_wakes_ns = MAX_NS # time of the next scheduled wake-up
-cdef int agent_timer = -1           # timer for that wake-up; keeps counting during a system suspend
+# Descriptor of the wake-up timer, which keeps counting during a system suspend.
+cdef int agent_timer = -1
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 60_000_000_000       # idle timeout of surplus connection sets
 cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # idle timeout of renewal connections
-cdef int64_t REST_NS = 1_000_000_000        # idle time before exiting, once surplus connections are closed
+# How long the idle watchdog waits before it exits, once surplus connections are closed.
+cdef int64_t REST_NS = 1_000_000_000
 cdef int64_t FORK_NS = 100_000_000          # maximum time that a fork waits for the watchdog to exit
 # Replace a connection once it has been silent for this long and its timeout has also passed.
 cdef int64_t SILENT_NS = 1_000_000_000
 cdef int64_t CARES_NS = 5_000_000_000       # stop reconnecting to an engine's nodes after this much idle time
-cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
-cdef int64_t NAP_NS = 1_000_000_000         # maximum sleep, because poll() alone does not count time spent suspended
+# How long a closed engine may still connect to send its pending undo commands.
+cdef int64_t AFTERMATH_NS = 1_000_000_000
+# The watchdog's maximum sleep time. poll() alone does not count the time that the system spends suspended.
+cdef int64_t NAP_NS = 1_000_000_000
 cdef int64_t FAREWELL_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
 
 
@@ -114,13 +120,13 @@ cdef void close_timer() noexcept nogil:
 
 
 cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
-    """Whether the watchdog has been idle long enough to exit.
+    """Return whether the watchdog has been idle long enough to exit.
 
     Called when its only remaining work is to close unused connections.
     """
     cdef int64_t now = rb_now_ns()
     global agent_rests_ns
-    if asked or agent_rests_ns > now + REST_NS:  # the clock was moved
+    if asked or agent_rests_ns > now + REST_NS:  # the second test detects a clock that was set back
         agent_rests_ns = now + REST_NS
     if rb_load(&agent_hurries):
         return True
@@ -178,7 +184,8 @@ cdef void* agent_body(void* nothing) noexcept nogil:
     agent_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
-        rb_store64(&agent_wakes_ns, MAX_NS)  # set first: a later `agent_due` then wakes the watchdog
+        # Reset the wake-up time first, so that any `agent_due` call from now on wakes the watchdog.
+        rb_store64(&agent_wakes_ns, MAX_NS)
         check_pipe()
         asked = rb_load(&agent_asked)
         rb_store(&agent_asked, 0)
@@ -231,7 +238,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
 
 
 cdef bint has_more_to_send() noexcept nogil:
-    """Whether a delete remains to be sent to a node that may reply. The caller holds agent_mutex."""
+    """Return whether a delete remains to be sent to a node that may reply. The caller holds agent_mutex."""
     cdef Engine_* e = agent_engines
     cdef RetiredConnection* one
     cdef ConnectionSet* cs
@@ -258,7 +265,10 @@ cdef bint has_more_to_send() noexcept nogil:
 
 
 cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
-    """Whether the connection has unsent output or, on an unresponsive node, unanswered writes to undo."""
+    """Return whether the connection has commands left to send.
+
+    For an unresponsive node, return whether it has unanswered writes that must be undone.
+    """
     cdef bint found
     pthread_mutex_lock(&conn.mutex)
     found = late_tags(conn) != 0 if node.unresponsive else conn.out.length != 0
@@ -289,7 +299,7 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
     if e.idle == NULL and (others or e.used_at == e.closings):
         have_an_idle_set(e, now)
     elif not others and e.used_at != e.closings:
-        close_idle_sets(e)  # opened after the engine was closed, and no longer needed
+        close_idle_sets(e)  # these sets were opened after the engine was closed, and are no longer needed
     cs = e.idle
     while cs != NULL:
         service_set(e, cs, first, fds, now, due)
@@ -304,7 +314,8 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
 
 
 cdef bint has_pending_undos(Engine_* e) noexcept nogil:
-    """Whether a node that had pending undos when the engine was closed still has some."""
+    """Return whether any node that had unsent undo commands when the engine was closed still has unsent ones.
+    """
     cdef int i
     for i in range(e.nodes):
         if e.undos_at_close >> i & 1 and e.node[i].pending_undos:
@@ -313,10 +324,10 @@ cdef bint has_pending_undos(Engine_* e) noexcept nogil:
 
 
 cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
-    """Create an idle connection set if a node needs a health check or has pending undos.
+    """Create an idle connection set if a node needs a health check or has pending undo commands.
 
-    Do so only if all existing sets belong to key trackers, event loops or renewals. The caller holds the engine's
-    mutex.
+    Do so only if all existing sets belong to key trackers, event loops or renewals. The caller holds the
+    engine's mutex.
     """
     cdef ConnectionSet* cs = e.all
     cdef int i
@@ -335,7 +346,7 @@ cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
 
 
 cdef inline bint is_cared_for(Engine_* e, int64_t now) noexcept nogil:
-    """Whether the engine still needs to know when an unresponsive node replies again."""
+    """Return whether the engine still needs to know when an unresponsive node replies again."""
     return e.loops or rb_load(&e.lease_count) or now - e.used_ns < CARES_NS
 
 
@@ -411,8 +422,9 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
 cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
     """If the oldest reply is overdue, mark the node as unresponsive and replace the connection.
 
-    An event loop's connection gets extra time, because its later requests may still be answered. The exception is a
-    primary that may have failed over: closing the connection triggers the lookup of its new address.
+    An event loop's connection gets extra time, because its later requests may still be answered. The
+    exception is a primary that may have failed over: closing the connection triggers the lookup of its new
+    address.
 
     ``cs`` is an event loop's connection set, or NULL in the watchdog. The caller holds the connection's
     mutex.
@@ -436,8 +448,8 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         limit_ns += min(limit_ns, 2 * SILENT_NS)
     replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
     if now >= replace_ns:
-        # Force a health check of the node's other connections: they may have been dropped too, and must not
-        # receive this connection's undos in that case.
+        # Force a health check of the node's other connections. They may have been dropped too, and this
+        # connection's undo commands must not be sent on a dead connection.
         rb_add(&node.faults, 1)
         conn_fail(e, cs, conn, cause, False)
     else:
@@ -447,8 +459,8 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
 cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept nogil:
     """Ping a node that became unresponsive on another connection, such as a key tracker's.
 
-    This connection has no pending reply, so only a PING can show that the node has recovered. The caller holds the
-    connection's mutex.
+    This connection has no pending reply, so only a PING can show that the node has recovered. The caller
+    holds the connection's mutex.
     """
     cdef PendingReply reply_slot
     if e.node[conn.node].no_ping:
@@ -462,7 +474,7 @@ cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept 
 
 
 cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns, int64_t due_ns) noexcept nogil:
-    """Send the node's pending undos on a ready connection, recording ``sent_ns`` as their send time."""
+    """Send the node's pending undo commands on a ready connection, with ``sent_ns`` as their send time."""
     cdef int i, left = 0
     pthread_mutex_lock(&node.mutex)
     node_expire_undos(node, rb_now_ns())
@@ -524,7 +536,7 @@ cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
 
 
 cdef void take_retired() noexcept nogil:
-    """Take over the connections retired since the last call."""
+    """Move the newly retired connections to the watchdog's own list."""
     cdef RetiredConnection* one
     global retired_new, agent_retired
     pthread_mutex_lock(&retired_mutex)
@@ -539,7 +551,7 @@ cdef void take_retired() noexcept nogil:
 cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
     """Drain the retired connections: flush the output, half-close, and read until EOF.
 
-    Their undos can then be sent on other connections.
+    Their undo commands can then be sent on other connections.
     """
     cdef RetiredConnection** link = &agent_retired
     cdef RetiredConnection* one
@@ -566,7 +578,10 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
 
 
 cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
-    """Queue a retired connection's undos for other connections. The second time, skip unanswered deletes."""
+    """Queue a retired connection's undo commands, so that other connections send them.
+
+    The second call for a connection skips the commands that only repeat an unanswered delete.
+    """
     cdef int i
     pthread_mutex_lock(&one.node.mutex)
     for i in range(one.pending_undos):
@@ -577,7 +592,7 @@ cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
 
 
 cdef void free_retired(RetiredConnection* one) noexcept nogil:
-    """Close the connection; other connections may then send its undos."""
+    """Close and free a retired connection, and leave its undo commands to other connections."""
     cdef int i
     repeat_elsewhere(one)
     for i in range(one.pending_undos):
@@ -641,7 +656,7 @@ cdef void in_child() noexcept nogil:
 
 
 def stop_agent():
-    """Stop and join the watchdog at interpreter exit, after it sends the pending undos.
+    """Stop and join the watchdog at interpreter exit, after it sends the pending undo commands.
 
     It is never restarted.
     """

@@ -1,16 +1,20 @@
-# Shared replication confirmations. WAIT and WAITAOF block their connection and cover all earlier writes on it. An event
-# loop therefore follows each batch of writes with just one such command per combination of replica count and timeout.
-# Callers hold the mutex of any connection that they pass to these functions.
+# Shared replication confirmations. WAIT and WAITAOF block their connection and cover all earlier writes on
+# it. An event loop therefore follows each batch of writes with just one such command per combination of
+# replica count and timeout. Callers hold the mutex of any connection that they pass to these functions.
 
 cdef inline bint can_share_confirmation(const Request* r, const Connection* conn) noexcept nogil:
-    """Whether the request ends with a WAIT and the connection buffers its output until the next flush."""
+    """Return whether the request ends with a WAIT and the connection buffers its output until the next flush.
+    """
     if not r.least or r.loop_request == NULL or not conn.gathers:
         return False
     return conn.tls == NULL or rb_tls_is_open(conn.tls)
 
 
 cdef Bytes confirmation_of(const Request* r) noexcept nogil:
-    """Return the last pipelined command, a WAIT or WAITAOF. Its only asterisk is its first byte."""
+    """Return the last pipelined command, which is a WAIT or WAITAOF.
+
+    That command contains "*" only as its first byte, so a backward search finds its start.
+    """
     cdef size_t start = r.pipelined.length - 1
     cdef Bytes command
     while start and r.pipelined.bytes[start] != c'*':
@@ -50,7 +54,8 @@ cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
     for i in range(count):
         other = confirmation_of(&deferred[i].loop_request.request)
         deferred[i].shares = other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
-        deferred[i].due_ns = deferred[i].loop_request.due_ns  # a slow loop iteration may have moved the deadline
+        # A slow loop iteration may have moved the deadline.
+        deferred[i].due_ns = deferred[i].loop_request.due_ns
         if deferred[i].shares and not conn_push(conn, &deferred[i]):
             conn.slots = slots
             return False
@@ -80,7 +85,8 @@ cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* te
 
 
 cdef void drop_confirmations(Connection* conn) noexcept nogil:
-    """Discard a closing connection's deferred WAITs, since a WAIT only covers writes on its own connection."""
+    """Discard a closing connection's deferred WAITs, since a WAIT only covers writes on its own connection.
+    """
     cdef PendingReply* deferred = <PendingReply*>conn.unconfirmed.bytes
     cdef size_t i
     for i in range(conn.unconfirmed.length // sizeof(PendingReply)):

@@ -19,7 +19,10 @@ cdef size_t MAX_EVENT_BYTES = 4 * contract.MAX_REPLY
 cdef void notify(
     ConnectionSet* cs, int what, int node, uint64_t key_id, int64_t value, const char* message=NULL
 ) noexcept nogil:
-    """Store an event. A MESSAGE is followed by its ``value`` bytes. The caller owns the connection set."""
+    """Append an event to the set's buffer. For a MESSAGE, also append ``value`` bytes of ``message``.
+
+    The caller owns the connection set.
+    """
     cdef Event event = Event(what=what, node=node, key_id=key_id, value=value)
     cdef size_t length = <size_t>value if what == MESSAGE else 0
     if cs.events.length < MAX_EVENT_BYTES and text_reserve(&cs.events, sizeof(event) + length):
@@ -57,8 +60,12 @@ cdef tuple take_event(ConnectionSet* cs):
 
 
 cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
-    """Return the TRACKING_LOST value: nonzero if the node does not support or permit this kind of connection."""
+    """Return the value for a TRACKING_LOST event.
+
+    The value is nonzero if the node does not support or permit this kind of connection.
+    """
     cdef bint has_hung_up = rb_load64(&node.track_again_ns) != 0
     if kind == ORDINARY or not (node.no_push or (node.no_tracking and kind == TRACKING_WATCH)):
         return 0
-    return HUNG_UP if has_hung_up or rb_load64(&node.track_again_ns) else 1  # another thread may set or clear it
+    # Read `track_again_ns` a second time, because another thread may set or clear it meanwhile.
+    return HUNG_UP if has_hung_up or rb_load64(&node.track_again_ns) else 1

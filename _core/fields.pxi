@@ -6,19 +6,19 @@
 from cython cimport auto_pickle
 
 
-@auto_pickle(False)  # see `Lease.__getstate__`
+@auto_pickle(False)  # `Lease.__getstate__` pickles these fields
 cdef class LeaseFields:
     cdef public object key, value, token_exposed, fence, fence_agreed
-    # The holder.
+    # Fields that describe the lease's holder.
     cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
-    # Lookup within the process.
+    # Fields used to look up the lease within this process.
     cdef public object _engine, _table, _queue_key, _holder_key
     # State of an acquire in progress.
     cdef public object _label, _votes, _previous, _previous_holds, _is_busy
-    # Validity.
+    # Fields that determine how long the lease is valid.
     cdef public object acquired_ns, first_written, max_validity_ns, renewal, renewal_terms
     cdef public object _length_ms, _started_ns, _valid_until_ns, _guards, _abandoned
-    # Release and loss.
+    # Fields that track the release or loss of the lease.
     cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
 
     def _set_defaults(self):
@@ -26,7 +26,7 @@ cdef class LeaseFields:
 
     @final
     cdef int set_defaults(self) except -1:
-        """Give a new object the defaults that are not None."""
+        """Initialize the fields whose default is not None."""
         self.key = b""
         self.value = b""
         self.token_exposed = False

@@ -1,14 +1,15 @@
-# Key trackers: loop connections that only track keys. They speak RESP3, so that nodes can send notifications, and
-# carry no writes.
+# Key trackers: loop connections that only track keys. They speak RESP3, so that nodes can send notifications,
+# and carry no writes.
 
-cdef int64_t UNREAD_NS = 1_000_000_000  # timers overdue by more than this mean that the connections went unread
+# If the timers are overdue by more than this, assume that nobody was reading the connections.
+cdef int64_t UNREAD_NS = 1_000_000_000
 
 
 cdef void resume_tracker(Engine_* e, ConnectionSet* cs, int64_t timers_ns, bint reads) noexcept nogil:
     """Catch up after a period in which the connections went unread.
 
-    The delay does not count against any node: a pending connect gets extra time, or is abandoned if the delay was long.
-    ``timers_ns`` is when the timers were due.
+    The delay does not count against any node: a pending connect gets extra time, or is abandoned if the delay
+    was long. ``timers_ns`` is when the timers were due.
     """
     cdef int64_t late_ns, now = rb_now_ns()
     cdef Connection* conn
@@ -37,7 +38,7 @@ cdef char* SUBSCRIBE = b"*2\r\n$9\r\nSUBSCRIBE\r\n"
 cdef bint put_ttl(
     Connection* conn, const Bytes* key, uint64_t key_id, const Bytes* channel, EncodedTimeout node_timeout_ns
 ) noexcept nogil:
-    """Query a key's TTL, first subscribing to ``channel`` unless that is the latest subscription.
+    """Query a key's TTL. Subscribe to ``channel`` first, unless it was the last channel subscribed to.
 
     The caller holds the connection's mutex.
     """
@@ -117,7 +118,7 @@ cdef void track_key(
 
 
 cdef Bytes read_name(bytes name) except *:
-    """Borrow the bytes of a key or a channel."""
+    """Check the length of a key or channel name, and return a view of its bytes."""
     if len(name) > longest:
         raise ValueError(f"a key or channel has at most {longest} bytes")
     return Bytes(bytes=PyBytes_AS_STRING(name), length=len(name))

@@ -1,5 +1,5 @@
-# Recent deletes that removed their token after the caller stopped waiting; see `Engine.has_deleted`. All engines share
-# the list, because a cluster may retry a delete through another server's engine.
+# Recent deletes that removed their token after the caller stopped waiting; see `Engine.has_deleted`. All
+# engines share the list, because a cluster may retry a delete through another server's engine.
 
 cdef enum:
     MAX_LATE_DELETES = 1024
@@ -32,7 +32,8 @@ cdef bint has_late_delete(uint64_t key_hash, uint64_t tag, int64_t since_ns) noe
 cdef LateReplies* late_replies_of(Connection* conn) noexcept nogil:
     """Take over the state needed to read the replies of a connection that is being retired.
 
-    Return NULL if the reader is in the middle of a reply, or if out of memory. The caller holds the connection's mutex.
+    Return NULL if the reader is in the middle of a reply, or if out of memory. The caller holds the
+    connection's mutex.
     """
     if conn.state != READY or conn.fed or conn.skips or rb_reader_error(conn.reader)[0]:
         return NULL

@@ -5,7 +5,7 @@ from redbolt._redis import packing as _packing
 
 cdef enum:
     COUNT_SIZE = 4      # size of the argument count, in bytes
-    WORD_FRAME = 5      # "$" and two CRLFs
+    WORD_FRAME = 5      # framing bytes of a bulk string: "$" and two CRLFs
 
 
 cdef inline size_t digit_count(size_t number) noexcept:
@@ -17,7 +17,7 @@ cdef inline size_t digit_count(size_t number) noexcept:
 
 
 cdef char* write_word(char* at, bytes word) noexcept:
-    """Write a bulk string, and return its end."""
+    """Write a RESP bulk string, and return a pointer past its end."""
     cdef size_t length = PyBytes_GET_SIZE(word), rest = length, digits = digit_count(length), i
     at[0] = c'$'
     for i in range(digits):

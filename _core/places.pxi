@@ -1,5 +1,5 @@
-# Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module and line
-# number.
+# Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module
+# and line number.
 
 from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final
@@ -64,7 +64,10 @@ cdef SourceLine place_of(frame):
 
 
 cdef bytes place_label(source, bint is_thread):
-    """Like `redbolt._holders.labels.place_label`, for a thread or a task."""
+    """Return the label that names the calling thread or task and its call site.
+
+    This is the Cython implementation of `redbolt._holders.labels.place_label`.
+    """
     frame = current_frame()
     cdef SourceLine place = place_of(frame)
     while place.is_skipped:

@@ -1,5 +1,5 @@
-# C implementation of redbolt._redis.quorum and redbolt._redis.server_errors. A test compares it exhaustively with the
-# Python version.
+# C implementation of redbolt._redis.quorum and redbolt._redis.server_errors. A test compares it exhaustively
+# with the Python version.
 
 from redbolt._redis import quorum as quorum_rules
 from redbolt._redis import server_errors
@@ -16,7 +16,7 @@ cdef enum:
     GRANTED = 1
     REFUSED = 2
 
-cdef enum:              # redbolt._redis.server_errors.Meaning
+cdef enum:              # mirrors redbolt._redis.server_errors.Meaning
     UNKNOWN = 0
     VARIANT = 1
     VARIANT_NOW = 2
@@ -47,7 +47,7 @@ cpdef inline int64_t renewal_due_ns(int64_t ends_ns, int64_t lease_ms) noexcept 
 cpdef inline int64_t renewed_life_ms(
     int64_t now_ns, int64_t lease_ms, int64_t drift_ns, int64_t until_ns
 ) noexcept nogil:
-    if until_ns - now_ns >= lease_ms * 1_000_000:  # the sum below could overflow
+    if until_ns - now_ns >= lease_ms * 1_000_000:  # return early, because the sum below could overflow
         return lease_ms
     return min(lease_ms, (until_ns - now_ns + drift_ns) // 1_000_000)
 
@@ -82,7 +82,7 @@ cdef int load_table() except -1:
         rows[row_count].begins = begins
         rows[row_count].meaning = meaning
         rows[row_count].length = len(text)
-        rows[row_count].bytes = text  # the table owns the bytes
+        rows[row_count].bytes = text  # `server_errors.TABLE` keeps these bytes alive
         row_count += 1
     return 0
 
@@ -150,20 +150,20 @@ cdef inline bint starts_with(const char* text, size_t length, const char* head) 
 
 
 def meaning_of(bytes error not None):
-    """The same as `redbolt._redis.server_errors.meaning_of`, for the test that compares both."""
+    """Expose the C version of `redbolt._redis.server_errors.meaning_of` to the comparison test."""
     return meaning_in(error, len(error))
 
 
 def rejects(bytes error not None):
-    """The same as `redbolt._redis.server_errors.rejects`, for the test that compares both."""
+    """Expose the C version of `redbolt._redis.server_errors.rejects` to the comparison test."""
     return bool(is_rejection(error, len(error)))
 
 
 def wants_repeat(bytes error not None):
-    """The same as `redbolt._redis.server_errors.wants_repeat`, for the test that compares both."""
+    """Expose the C version of `redbolt._redis.server_errors.wants_repeat` to the comparison test."""
     return bool(is_worth_repeating(meaning_in(error, len(error)), error, len(error)))
 
 
 def lacks_hello(bytes error not None):
-    """The same as `redbolt._redis.server_errors.lacks_hello`, for the test that compares both."""
+    """Expose the C version of `redbolt._redis.server_errors.lacks_hello` to the comparison test."""
     return bool(is_without_hello(meaning_in(error, len(error)), error, len(error)))

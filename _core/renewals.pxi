@@ -129,12 +129,15 @@ cdef void service_renewal_connections(Engine_* e, int64_t* due) noexcept nogil:
         flush_renewals(conn)
         count_voted(e)
         if e.node[i].pending_undos > pending_undos:
-            due[0] = min(due[0], now)  # the new undos are sent on idle connections
+            # Run again immediately, to send the new undo commands on idle connections.
+            due[0] = min(due[0], now)
 
 
 cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
-    """Service a renewal connection like an idle one. A connection that becomes ready takes over pending undos. The
-    engine's mutex is held until their tokens are noted, so that no request overlooks them.
+    """Service a renewal connection in the same way as an idle connection.
+
+    A connection that becomes ready sends the node's pending undo commands. The engine's mutex is held until
+    their tokens are recorded, so that no request overlooks them.
     """
     cdef EncodedTimeout node_timeout_ns = e.node[conn.node].connect_ns
     cdef bint shaky = conn.state < READY, was_probed = conn.is_probed
@@ -228,8 +231,9 @@ cdef bint is_due(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
 
 
 cdef bint is_full(Engine_* e, RenewedLease* k) noexcept nogil:
-    """Whether the renewal has to wait because a connection has too many unanswered bytes. A node that does not
-    reply at all soon becomes unresponsive, and then delays no renewal.
+    """Return whether the renewal must wait because a connection's backlog is full.
+
+    A node that does not reply at all is soon marked as unresponsive, and then no longer delays renewals.
     """
     cdef Connection* conn
     cdef size_t bytes

@@ -1,5 +1,5 @@
-# Socket sharing: when a node is full (at its connection limit), callers take turns using the open sockets. See rule 20
-# of `redbolt._engine.contract`.
+# Socket sharing: when a node is full (at its connection limit), callers take turns using the open sockets.
+# See rule 20 of `redbolt._engine.contract`.
 
 from libc.string cimport strstr
 
@@ -20,7 +20,8 @@ cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noex
 
 
 cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
-    """Whether the node refused a connection so recently that a key tracker should not try to connect."""
+    """Return whether the node refused a connection so recently that a key tracker should not try to connect.
+    """
     return node.full_ns and node.sockets and now < node.retry_ns
 
 
@@ -41,7 +42,9 @@ cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogi
 
 
 cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexcept nogil:
-    """Write ``head`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return it."""
+    """Write ``head`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return
+    it.
+    """
     cdef char[2 * CAUSE] whole
     pthread_mutex_lock(&node.mutex)
     snprintf(whole, sizeof(whole), b"%s%s", head, node.refusal)
@@ -68,8 +71,8 @@ cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept 
 cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) noexcept nogil:
     """Mark the node as full if this connection got no valid reply while another connection works.
 
-    Return whether the node was marked. The connection's commands may still have been executed. The caller holds the
-    node's mutex.
+    Return whether the node was marked. The connection's commands may still have been executed. The caller
+    holds the node's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     if conn.was_accepted or conn.degraded or conn.unneeded or conn.kind or not rb_load(&node.working_sockets):
@@ -93,7 +96,10 @@ cdef void note_first_reply(Engine_* e, Connection* conn, const char* text) noexc
 
 
 cdef inline bint turns_away(const rb_reply* reply) noexcept nogil:
-    """See `redbolt._redis.server_errors.turns_away`."""
+    """Return whether a first reply may mean that the server rejected the connection.
+
+    See `redbolt._redis.server_errors.turns_away`.
+    """
     if not is_error(reply):
         return False
     return error_meaning(reply) == UNKNOWN or (reply.length >= 6 and memcmp(reply.text, b"NOAUTH", 6) == 0)
@@ -132,7 +138,8 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t full_ns = rb_load64(&node.full_ns)
     cdef int ahead = waiters_ahead(node, conn, now)
-    if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):  # not while a refusal is being processed
+    # Do not take a spare socket while `conn_refused` is still handling this connection.
+    if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
@@ -141,7 +148,8 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
         stop_waiting(node, conn)
         conn.tests_limit = full_ns != 0
         if conn.tests_limit and rb_load(&node.working_sockets):
-            conn.tests_until_ns = now + conn.node_timeout_ns // 2  # leave half to wait for a shared socket
+            # Use only half of the timeout, leaving the other half to wait for a shared socket.
+            conn.tests_until_ns = now + conn.node_timeout_ns // 2
         return False
 
     note_waiting(node, conn, now)
@@ -189,7 +197,7 @@ cdef void stop_waiting(NodeState* node, Connection* conn) noexcept nogil:
 
 
 cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int ahead) noexcept nogil:
-    """Take a spare socket, if there are more spares than waiters ``ahead``."""
+    """Take a spare socket, unless the ``ahead`` earlier waiters need all the spares."""
     cdef NodeState* node = e.node[conn.node]
     cdef Connection* spare = pop_spare(node, ahead)
     while spare != NULL and not is_usable(node, spare):
@@ -215,7 +223,7 @@ cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int a
 
 
 cdef bint is_usable(NodeState* node, const Connection* spare) noexcept nogil:
-    """Whether a spare socket is still open, and leads to the right server."""
+    """Return whether a spare socket is still open, and leads to the right server."""
     cdef pollfd one = pollfd(fd=spare.fd, events=POLLIN, revents=0)
     return not is_doubtful(node, spare) and rb_is_ours(spare.fd) and poll(&one, 1, 0) == 0
 
@@ -244,8 +252,8 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
 cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     """Move the connection's socket to the spare pool, unless it is in use.
 
-    A socket that the node never accepted is closed instead. Return whether the connection is now closed. The caller
-    holds the connection's mutex.
+    A socket that the node never accepted is closed instead. Return whether the connection is now closed. The
+    caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
     if conn.state != READY or not conn.has_replied or conn.slots or conn.out.length or conn.fed or conn.drains:
@@ -256,7 +264,8 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     cdef Connection* spare = <Connection*>calloc(1, sizeof(Connection))
     if spare == NULL:
         return False
-    cdef int fd = rb_duplicate(conn.fd) if conn.listened else conn.fd  # the loop closes its own descriptor later
+    # Duplicate a descriptor that an event loop watches, because the loop closes the original later.
+    cdef int fd = rb_duplicate(conn.fd) if conn.listened else conn.fd
     if fd < 0:
         free(spare)
         return False
@@ -278,7 +287,9 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
 
 
 cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noexcept nogil:
-    """Move a set's idle sockets to the spare pool, for each node in ``nodes`` that is at its connection limit."""
+    """Move a set's idle sockets to the spare pool, for each node in ``nodes`` that is at its connection
+    limit.
+    """
     cdef int i
     for i in range(e.nodes):
         if e.node[i].full_ns and nodes >> i & 1:
@@ -308,7 +319,7 @@ cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
 
 
 cdef inline void claim(ConnectionSet* cs) noexcept nogil:
-    """Lock an event loop's connection set against `serve_waiters`."""
+    """Lock an event loop's connection set, so that `serve_waiters` cannot take its sockets."""
     while not rb_swap64(&cs.claimed, 0, 1):
         usleep(1)
 

@@ -1,12 +1,15 @@
-# Chooses which variant of a command to send; see rule 19 of `redbolt._engine.contract`. Callers hold the connection's
-# mutex.
+# Chooses which variant of a command to send; see rule 19 of `redbolt._engine.contract`. Callers hold the
+# connection's mutex.
 
 cdef bytes _trial_token = contract.TRIAL_TOKEN
 cdef const char* TRIAL_TOKEN = _trial_token
 
 
 cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
-    """Choose the variant for a request that waits for the reply, and queue a trial if one is due."""
+    """Choose the command variant for a request that waits for its reply.
+
+    If needed, also queue a trial command that tests whether the node supports the preferred variant.
+    """
     cdef NodeState* node = r.engine.node[conn.node]
     cdef int best = node.variant[r.command]
     cdef int last = prepared[r.command].variants - 1
@@ -41,7 +44,7 @@ cdef bint replace_stand_in(Request* r, Connection* conn, int meaning) noexcept n
 
 
 cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept nogil:
-    """Test whether the node supports a plain variant, by queuing it with a dummy token."""
+    """Test whether the node supports a non-script command variant, by queuing it with a dummy token."""
     cdef Bytes[MAX_ARGS] arg
     cdef Text text = Text(NULL, 0, 0)
     cdef PendingReply reply_slot
@@ -63,7 +66,10 @@ cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept 
 
 
 cdef void learn_from_trial(NodeState* node, Connection* conn, const PendingReply* trial) noexcept nogil:
-    """Record whether the node supports the tested variant. The command after the trial reports any other error."""
+    """Record whether the node supports the tested variant.
+
+    The command after the trial reports any other error.
+    """
     cdef int deleted = 0
     conn.has_trial = 0
     if is_error(&conn.reply):

@@ -7,7 +7,7 @@ cdef int main_generation = 0
 
 
 cdef inline bint on_main_thread() except -1:
-    """Whether this is the thread that runs signal handlers, and so has to check for signals."""
+    """Return whether this is the thread that runs signal handlers, and so has to check for signals."""
     global main_thread, main_generation
     if main_generation != rb_generation:  # in a forked child, the main thread is the one that forked
         main_thread = threading.main_thread().ident
@@ -29,7 +29,10 @@ cdef class WakeEvent:
         self.generation = rb_generation
 
     def wait(self, int64_t until_ns):
-        """Sleep until woken or until ``until_ns``. Return True if a wake-up was consumed, or False on timeout."""
+        """Sleep until woken or until ``until_ns``.
+
+        Return True if a wake-up was consumed, or False on timeout.
+        """
         cdef rb_event* wake_event = &self.event
         cdef int64_t most_ns
         cdef bint woken
@@ -51,8 +54,9 @@ cdef class WakeEvent:
         cdef rb_event* wake_event = &self.event
         self.renew()
         if rb_event_set(wake_event):
-            # Without the GIL, a hand-off takes 6 us with two threads, and 15 us with a hundred. With the GIL held it
-            # takes 20 us and 13 us: the woken thread then has to sleep again until it gets the GIL.
+            # Release the GIL first; otherwise the woken thread has to sleep again until it gets the GIL. With
+            # two threads, a hand-off then takes 6 us instead of 20 us. With a hundred, it takes 15 us instead
+            # of 13 us.
             with nogil:
                 rb_event_wake(wake_event, 1)
 
@@ -65,7 +69,8 @@ cdef class WakeEvent:
 
 cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t most_ns) noexcept nogil:
     """Sleep once. Return True if a wake-up was consumed, or False on a timeout or spurious wake-up."""
-    cdef uint32_t word = rb_event_word(wake_event)  # read before the clock: a later wake ends the sleep
+    # Read the event's state before the clock, so that any later wake-up ends the sleep.
+    cdef uint32_t word = rb_event_word(wake_event)
     cdef int64_t left
     if rb_event_consume(wake_event):
         return True

@@ -3,7 +3,7 @@ name: long
 on:
   schedule:
     - cron: "17 2 * * *"
-  workflow_call: # before a release
+  workflow_call: # the wheels workflow calls this workflow before a release
   workflow_dispatch:
 
 permissions:
