@@ -78,7 +78,7 @@ cdef int load_table() except -1:
     global row_count
     for begins, text, meaning in server_errors.TABLE:
         if row_count == MAX_ROWS:
-            raise ValueError("the table of errors is too long")
+            raise ValueError("server_errors.TABLE has too many rows; increase MAX_ROWS")
         rows[row_count].begins = begins
         rows[row_count].meaning = meaning
         rows[row_count].length = len(text)
