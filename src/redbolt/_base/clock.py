@@ -32,7 +32,7 @@ _wake_hooks: list[Callable[[], object]] = []
 
 
 def now_ns() -> int:
-    """The current time, in nanoseconds since a fixed moment before the start of the program."""
+    """Return the current time, in nanoseconds since a fixed moment before the start of the program."""
     return _gettime_ns(_CLOCK_ID) + _offset_ns
 
 
@@ -46,13 +46,16 @@ def set_offset_ns(offset_ns: int) -> None:
         for hook in _hooks:
             hook(offset_ns)
         _moved.notify_all()
-    for wake in _wake_hooks:  # after all offset hooks: these callbacks may use an engine
+    # Wake the sleepers only after all offset hooks have run, because these callbacks may use an engine.
+    for wake in _wake_hooks:
         wake()
 
 
 def on_offset(hook: Callable[[int], None], first: bool = False) -> None:
-    """Call ``hook(offset_ns)`` now and whenever the offset changes. For engines that read the clock
-    themselves or have timers. A hook that moves another clock comes ``first``, before any thread is woken.
+    """Call ``hook(offset_ns)`` now and whenever the offset changes.
+
+    This is for engines that read the clock themselves or have timers. Pass ``first=True`` for a hook that
+    adjusts another clock, so that it runs before any thread is woken.
     """
     with _moved:
         _hooks.insert(0 if first else len(_hooks), hook)
@@ -60,10 +63,11 @@ def on_offset(hook: Callable[[int], None], first: bool = False) -> None:
 
 
 def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> None:
-    """Sleep until the clock reads ``deadline_ns`` or later, or until ``unless()`` is true after
-    `wake_sleepers`.
+    """Sleep until ``deadline_ns``. Return early if ``unless()`` is true; `wake_sleepers` triggers
+    a recheck.
     """
-    if is_side_thread():  # the condition belongs to the program's greenlets
+    # Under gevent or eventlet, `_moved` works only for the program's greenlets, so our OS threads poll.
+    if is_side_thread():
         _sleep(deadline_ns, unless, Signal().wait, _POLL_S)
         return
     with (moved := _moved):
@@ -86,8 +90,8 @@ def wake_sleepers() -> None:
 
 
 def on_wake_sleepers(hook: Callable[[], object]) -> None:
-    """Call ``hook()`` at each `wake_sleepers` and when the clock was moved. For code that does not sleep in
-    `sleep_until`.
+    """Call ``hook()`` on each `wake_sleepers` call and clock offset change. This lets code that sleeps
+    outside `sleep_until` be woken too.
     """
     _wake_hooks.append(hook)
 

@@ -17,7 +17,7 @@ _OF_KEYS: Final = "prefix", "schema"  # the only options inherited from a `Conne
 
 
 class Connected:
-    """Servers, and the default options of the locks on them."""
+    """The base class of the `connect` factory. It stores the servers and the default lock options."""
 
     __slots__ = ("_nodes", "_options")
 
@@ -72,7 +72,7 @@ def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> N
         default = options[name]
         if wanted != default and given.get(name, default) == default:
             warn_once(
-                f"the {name}= of connect() has no effect on an object that gets the factory as its server:"
+                f"the {name}= of connect() has no effect when the factory is passed as the server argument:"
                 f" pass the same value to the object, or use a factory without {name}="
             )
     warn_of_lacking(client, kind)

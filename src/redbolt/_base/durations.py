@@ -1,4 +1,4 @@
-"""Durations as people write them: ``"24h"``, ``"1h 30m"``, ``"PT15M"``."""
+"""Parses human-readable durations, such as ``"24h"``, ``"1h 30m"`` and ``"PT15M"``."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _ISO = re.compile(
     rf"P(?:({_NUMBER})W)?(?:({_NUMBER})D)?(?:T(?:({_NUMBER})H)?(?:({_NUMBER})M)?(?:({_NUMBER})S)?)?",
     re.IGNORECASE,
 )
-_LONGEST = 100  # characters; no duration needs more
+_LONGEST = 100  # the maximum length of a duration string
 _BEGINNING = re.compile(r"\s*(?:[-+.]|PT?)?\d", re.IGNORECASE)
 
 
 def begins_like_a_duration(text: str) -> bool:
-    """Whether a text seems to be meant as a duration, even if it is not a valid one."""
+    """Return whether a text seems to be meant as a duration, even if it is not a valid one."""
     return _BEGINNING.match(text) is not None
 
 

@@ -6,9 +6,10 @@ __all__ = ["missing_extra"]
 
 
 def missing_extra(what: str, module: str, *packages: str) -> ModuleNotFoundError:
-    """The error to raise if ``what`` cannot import ``module``, which ``packages`` provide.
+    """Return the error to raise if ``what`` cannot import ``module``, which ``packages`` provide.
 
-    It names those packages, not the extra: ``pip install redbolt[extra]`` would ask an index for redbolt.
+    The message names those packages instead of the extra, because ``pip install redbolt[extra]`` would look
+    for redbolt on a package index.
     """
     return ModuleNotFoundError(
         f"{what} needs the module {module}: run `pip install {' '.join(packages or [module])}`", name=module

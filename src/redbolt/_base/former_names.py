@@ -1,4 +1,4 @@
-"""Pickles of objects whose attributes were renamed, so that old and new processes can exchange them."""
+"""Keeps pickles compatible between old and new versions after attributes have been renamed."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Halts the library's threads that are in a greenlet when the interpreter exits.
 
 Before 3.14, CPython ends a daemon thread that wakes during finalization with ``pthread_exit``, which unwinds
-its C stack. In a greenlet, that runs the C++ destructors of the switch that has started it. Other greenlets
-may have overwritten those frames since, and then the process crashes. A thread gets into a greenlet whenever
-it waits for a socket that gevent or eventlet has patched.
+its C stack. Inside a greenlet, unwinding runs the C++ destructors of the call that started the greenlet.
+Other greenlets may have overwritten those frames since, and then the process crashes. A thread enters a
+greenlet whenever it waits for a socket that gevent or eventlet has patched.
 
 So after the last ``atexit`` handler, which may still use locks, each such thread is woken, and then blocks
 for ever. A thread that is not in a greenlet may end like any daemon thread, and is not waited for.
@@ -46,7 +46,7 @@ def run_haltable(target: Callable[[], object]) -> None:
 
     thread = _Thread(greenlet.getcurrent())
     _threads.add(thread)
-    greenlet.settrace(thread.on_switch)  # for this thread only
+    greenlet.settrace(thread.on_switch)  # the trace function applies only to this thread
     try:
         target()
     finally:
@@ -55,7 +55,7 @@ def run_haltable(target: Callable[[], object]) -> None:
 
 
 class _Thread:
-    """A real thread of the library.
+    """Tracks one of redbolt's OS threads, so that it can be halted at exit.
 
     Attributes:
         wake: makes the thread's hub switch greenlets. None until the thread has a hub.
@@ -66,7 +66,7 @@ class _Thread:
         self.wake: Callable[[], object] | None = None
 
     def is_in_greenlet(self) -> bool:
-        """Whether the thread is outside its main greenlet. Only a suspended greenlet has a frame."""
+        """Return whether the thread is outside its main greenlet. Only a suspended greenlet has a frame."""
         return self._main.gr_frame is not None
 
     def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
@@ -74,7 +74,7 @@ class _Thread:
         if _is_exiting:
             self._halt()
         if self.wake is None:
-            with suppress(OSError):  # no descriptor is left: the next switch tries again
+            with suppress(OSError):  # out of file descriptors; retry on the next greenlet switch
                 self.wake = _waker(greenlets[1])
 
     def _halt(self) -> None:
@@ -126,7 +126,9 @@ class _LastHandler:
         pass
 
     def __del__(self) -> None:
-        is_exit = get_frame().f_back is None  # otherwise a running program has cleared the handlers
+        # At interpreter exit there is no calling frame. If there is one, the program has only cleared the
+        # handlers.
+        is_exit = get_frame().f_back is None
         if is_exit and not process.fork_is_pending():
             _halt_all()
 

@@ -20,9 +20,9 @@ _COMMANDS = {
 
 
 def how_to_compile() -> str:
-    """A text that says how to get the native engine if it was not compiled."""
+    """Return instructions for compiling the native engine, or the reason why this platform cannot use it."""
     if os.name != "posix" or sys.implementation.name != "cpython":
-        return "it is for CPython on Linux, macOS and the like"
+        return "it requires CPython on a POSIX system, such as Linux or macOS"
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return "it needs the GIL, and this is a free-threaded Python"
     needed = "it was not compiled; install a C compiler and Python's headers, then run"
@@ -33,7 +33,8 @@ def how_to_compile() -> str:
     except (metadata.PackageNotFoundError, OSError, ValueError):
         return f"{needed} `python setup.py build_ext --inplace` in the source tree"
     installer = installer or "pip"
-    if installer not in _COMMANDS or origin.get("url", ".whl").endswith(".whl"):  # no source is known
+    # An exact command can be suggested only if both the installer and the source location are known.
+    if installer not in _COMMANDS or origin.get("url", ".whl").endswith(".whl"):
         return (
             f"it was not compiled; install redbolt again with {installer}, from source and with a C compiler"
         )
@@ -41,7 +42,7 @@ def how_to_compile() -> str:
 
 
 def _requirement(origin: dict[str, Any]) -> str:
-    """The requirement that was given to the installer, from its record (PEP 610)."""
+    """Rebuild the requirement that was passed to the installer from ``direct_url.json`` (PEP 610)."""
     url = origin["url"]
     if "vcs_info" in origin:
         vcs = origin["vcs_info"]

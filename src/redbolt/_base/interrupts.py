@@ -11,12 +11,13 @@ __all__ = ["is_interrupt"]
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Whether a signal handler has raised the error that was just caught, as for Ctrl-C or a timeout."""
+    """Return whether an exception was raised by a signal handler, for example on Ctrl-C or a timeout."""
     if threading.current_thread() is not threading.main_thread():
         return False
     if isinstance(error, KeyboardInterrupt):
         return True
-    # A handler takes two arguments. Most errors have no such frame, and asking for all handlers is slow.
+    # Listing all signal handlers is slow. So first look for frames that accept two arguments, as a handler
+    # must; most tracebacks have none.
     codes = [frame.f_code for frame, _ in walk_tb(error.__traceback__)][1:]
     codes = [code for code in codes if code.co_argcount >= 2 or code.co_flags & CO_VARARGS]
     return bool(codes) and any(

@@ -8,7 +8,7 @@ from typing import Any, Final
 __all__ = ["redirect", "redirects"]
 
 redirects: Final[list[Callable[[Any], None]]] = []
-"""Each function points a lock object at a throwaway server. The innermost is last. Empty outside of tests."""
+"""The active redirects, innermost last. Each points a lock at a temporary server. Empty outside of tests."""
 
 
 def redirect(lock: object) -> None:

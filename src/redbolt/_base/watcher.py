@@ -20,10 +20,10 @@ __all__ = ["watcher_for"]
 
 
 class _Watcher:
-    """`add_reader` and `add_writer` for a proactor loop, which has neither. Only for the loop's thread.
+    """Provides `add_reader` and `add_writer` for a proactor loop. Call them only from the loop's thread.
 
-    While there are sockets to watch, a thread waits until one is ready, and has the loop call back. The
-    thread keeps neither this object nor the loop alive.
+    While there are sockets to watch, a helper thread waits until one is ready, and schedules its callback on
+    the loop. The thread keeps neither this object nor the loop alive.
     """
 
     _poll: SelectPoll
@@ -31,7 +31,7 @@ class _Watcher:
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
-        self._callbacks: dict[tuple[int, int], Callable[[], object]] = {}  # by socket and event
+        self._callbacks: dict[tuple[int, int], Callable[[], object]] = {}  # keyed by (descriptor, event)
         self._stop: Callable[[], object] | None = None
 
     def add_reader(self, fd: int, callback: Callable[[], object]) -> None:
@@ -113,6 +113,7 @@ def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
 
 def watcher_for(loop: AbstractEventLoop) -> _Watcher | None:
     """Return a socket watcher for an event loop, or None if the loop can watch sockets itself."""
-    from asyncio.proactor_events import BaseProactorEventLoop  # programs with threads do not import asyncio
+    # Import lazily, because only asyncio programs need this module.
+    from asyncio.proactor_events import BaseProactorEventLoop
 
     return _Watcher(loop) if isinstance(loop, BaseProactorEventLoop) else None

@@ -44,7 +44,7 @@ def _comparable(value: object) -> object:
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Dialer:
-    """Creates connections by ``connection_class(**arguments)``. Immutable; equal if all parts are equal.
+    """An immutable factory that calls ``connection_class(**arguments)``. Dialers compare by value.
 
     Args:
         connection_class: a class whose objects have the methods and the socket of a redis-py connection.

@@ -13,7 +13,9 @@ class _NoConnection:
     """A connection that fails only on first use, since a module may create locks before the test begins."""
 
     def __init__(self, **settings: object) -> None:
-        if settings:  # only a pool of `redbolt.admin` passes settings, just before it uses the connection
+        # Fail now if there are settings: only the pools of `redbolt.admin` pass any, and they use the
+        # connection at once.
+        if settings:
             self.connect()
 
     def connect(self) -> None:
@@ -27,7 +29,7 @@ class _NoConnection:
 
 
 def is_fake(client: Any) -> bool:
-    """Whether a client or its connection class comes from fakeredis."""
+    """Return whether a client or its connection class comes from fakeredis."""
     connections = getattr(client.connection_pool, "connection_class", None)
     kinds = (*type(client).__mro__, *getattr(connections, "__mro__", ()))
     return any(kind.__module__.partition(".")[0] == "fakeredis" for kind in kinds)

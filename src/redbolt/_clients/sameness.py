@@ -16,7 +16,7 @@ credentials and settings are ignored.
 """
 
 aliases: dict[Servers, frozenset[Servers]] = {}
-"""See `aliases_of`."""
+"""Maps a cluster's identity to the other identities (seed lists) known for the same cluster."""
 
 
 class _Node(Protocol):

@@ -31,7 +31,7 @@ _PAUSE: Final = 0.5  # seconds to wait after trying all sentinels, before trying
 
 
 class _Watch:
-    """Listens to one of the sentinels of a primary, in a thread."""
+    """A background thread that subscribes to failover events on one of a primary's sentinels."""
 
     def __init__(self, primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
         self._primary = primary
@@ -106,7 +106,7 @@ def watch(primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
     """Call ``on_switch()`` whenever the primary may have changed. Does nothing if it is already watched."""
     if primary not in _watches:
         made = _Watch(primary, on_switch)
-        if _watches.setdefault(primary, made) is made:  # several threads may come here at once
+        if _watches.setdefault(primary, made) is made:  # if threads race, only the winner starts a listener
             try:
                 made.start()
             except RuntimeError:  # no thread can be started: the next search for the primary tries again

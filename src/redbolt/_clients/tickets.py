@@ -38,7 +38,9 @@ def _with_mixin(base: type) -> type:
 
 
 def ignoring_tickets(client: redis.Redis) -> redis.Redis:
-    """Adapt a client that has not connected yet, and return it."""
+    """Make a client's connections ignore unread TLS session tickets, and return the client. Call this before
+    the client connects.
+    """
     pool: Any = client.connection_pool
     pool.connection_class = _with_mixin(pool.connection_class)
     return client

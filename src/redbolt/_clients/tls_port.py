@@ -13,7 +13,9 @@ from redis.exceptions import ConnectionError
 
 __all__ = ["watched"]
 
-_SOON = 0.15  # seconds for the first handshake; after that, the port is checked for a server without TLS
+# The timeout of the first TLS handshake, in seconds. If it expires, the port is probed for a plaintext
+# server.
+_SOON = 0.15
 _speaks_tls: set[tuple[str, int]] = set()
 
 
@@ -26,7 +28,7 @@ def watched(connection: Any) -> Any:
 
 
 def _connect(connection: Any, address: tuple[str, int]) -> None:
-    del connection.connect  # restores the method of the class
+    del connection.connect  # remove the instance override that `watched` installed
     # Shorten both timeouts: the redis-py version determines which one applies to the handshake.
     limits = connection.socket_timeout, connection.socket_connect_timeout
     connection.socket_timeout, connection.socket_connect_timeout = (

@@ -1,1 +1,1 @@
-"""Who holds a lock: the states of threads and tasks, their blocks, and reports of lost leases."""
+"""Tracks lock ownership: per-thread and per-task state, open ``with`` blocks, and lost-lease reports."""

@@ -1,4 +1,4 @@
-"""What a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
+"""The common interface of Redis leases and of claims, their equivalent on ZooKeeper and SQL databases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ __all__ = ["AnyLease", "LeaseT", "StoredLease"]
 
 
 class StoredLease:
-    """The base class of both lease types. It tracks where the lease is stored and how many blocks own it.
+    """The base class of `Lease` and `Claim`. It tracks where the lease is stored, and how many ``with``
+    blocks own it.
 
     Each method changes the lease and then the collection, with no call in between: a signal handler may
     raise after a call, and by then both must have changed.
@@ -37,18 +38,20 @@ class StoredLease:
         leases[key] = self
 
     def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None:
-        """Count a block that owns this lease, and add it to the open blocks of its lock."""
+        """Increment this lease's count of ``with`` blocks, and add the block to its lock's open blocks."""
         self.blocks += 1
         open_blocks.append(block)
 
     def _close_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None:
-        """Undo `_open_block`. A lease that was adopted meanwhile no longer counts the block."""
+        """Reverse `_open_block`. The count may already be 0 if another owner has adopted the lease."""
         if self.blocks:
             self.blocks -= 1
         open_blocks.remove(block)
 
     def _count_blocks(self, change: int) -> None:
-        """Change only the block count; see `redbolt._holders.blocks.hide_lease`."""
+        """Adjust the ``with`` block count without opening a block;
+        see `redbolt._holders.blocks.hide_lease`.
+        """
         self.blocks += change
 
 
@@ -57,12 +60,12 @@ class AnyLease(Protocol):
 
     Attributes:
         key: the lock's name on the servers.
-        acquired_ns: when it was acquired.
+        acquired_ns: when the lease was acquired.
         owner: the number of the thread or task that holds it.
-        count: how often it was acquired and not released.
-        blocks: how many of these holds belong to open ``with`` blocks.
+        count: the reentrancy count: the number of acquires not yet released.
+        blocks: how many of these acquires belong to open ``with`` blocks.
         release_unknown: whether a release has begun whose result is unknown.
-        _caller, _holder_key: where it is stored; see `redbolt._holders.callers.store_lease`.
+        _caller, _holder_key: where the lease is stored; see `redbolt._holders.callers.store_lease`.
     """
 
     key: bytes
@@ -91,7 +94,7 @@ class AnyLease(Protocol):
 
     @property
     def found_lost(self) -> str | bool:
-        """True, or the reason, if the lease was found lost other than by the local clock."""
+        """Truthy (True or the reason) if a loss was detected. Expiry by the local clock does not count."""
 
     @property
     def lost_reason(self) -> str:
@@ -99,7 +102,7 @@ class AnyLease(Protocol):
 
     @property
     def holds(self) -> Sized | bool | None:
-        """True, or not empty, if the lease may be held more than once."""
+        """Truthy if the lease is reentrant and may have nested acquires."""
 
 
 # Without a type argument, `Block` and `Owned` use a Redis lease. TypeVar defaults need Python 3.13.

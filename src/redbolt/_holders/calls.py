@@ -13,7 +13,7 @@ Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
 
 
 def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
-    """Make the calls of an algorithm in this thread, and return its result."""
+    """Call each function that the generator yields, send the result back, and return its final value."""
     try:
         call = next(calls)
         while True:
@@ -29,7 +29,7 @@ def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
 
 
 async def await_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
-    """Await the calls of an algorithm, and return its result."""
+    """Like `make_calls`, but await the result of each function that the generator yields."""
     try:
         call = next(calls)
         while True:

@@ -1,4 +1,4 @@
-"""Warns when a caller that holds one lock has waited 30 seconds, without a limit, for another.
+"""Warns when a caller that holds one lock has waited 30 seconds for another lock, with no timeout set.
 
 Two callers that take two locks in opposite order wait forever, because both leases are renewed. No process
 can see the whole cycle, so the warning only says that this may be the cause.
@@ -33,13 +33,13 @@ _log = logging.getLogger("redbolt")
 
 
 class _Snapshot:
-    """The leases of this process, by holder. A waiter acquires nothing else, so all waits that began before
-    a snapshot can share it.
+    """A snapshot of this process's leases, grouped by holder. A waiting caller acquires no other locks, so
+    the snapshot is valid for every wait that began before it was taken.
     """
 
     def __init__(self) -> None:
         self.number = process.number()
-        self.reported: set[bytes] = set()  # many waiters for one lock cause one warning
+        self.reported: set[bytes] = set()  # keys already logged, so that each lock causes one warning
         self._leases: defaultdict[object, list[weakref.ref[AnyLease]]] = defaultdict(list)
         for source in lease_sources:
             for lease in source():
@@ -59,7 +59,7 @@ class _Snapshot:
 
 
 class DeadlockCheck:
-    """The check for one unlimited wait for the lock ``key``, which began at ``started_ns``."""
+    """Checks for a possible deadlock during a wait for the lock ``key`` that has no timeout."""
 
     __slots__ = ("_caller", "_due_ns", "_key", "_number")
 

@@ -25,8 +25,8 @@ because the garbage collector skips the callback of a weak reference that is its
 
 
 def expect_release(lease: object, key: bytes, label: bytes, is_lost: Callable[[], object] = bool) -> None:
-    """Warn if a lease is freed before `forget`. ``label`` ends with the acquire's file and line, or is
-    empty.
+    """Arrange a warning in case the lease is garbage-collected before `forget` is called. ``label`` ends with
+    the file and line of the acquire, or is empty.
     """
     details = id(lease), key, label or _place_of_caller(), is_lost
     expected[id(lease)] = weakref.ref(lease, MethodType(on_freed, details))
@@ -38,7 +38,7 @@ def forget(lease: object) -> None:
 
 
 def warn(lease: object, why: str) -> None:
-    """Log the warning for a lease now, if it is expected to be released."""
+    """Log the unreleased-lock warning now, if the lease was registered with `expect_release`."""
     known = expected.get(id(lease))
     if known is not None and isinstance(known.__callback__, MethodType):
         details: Any = known.__callback__.__self__

@@ -1,8 +1,8 @@
 """Recognises the tasks that a holder has started while it holds a lock. They may extend its lease, as a
 heartbeat does.
 
-A new task inherits the context of the task that starts it. So each acquire leaves its number in the context,
-and a task knows which leases its ancestors had when it began.
+A new task inherits the context of the task that starts it. Each acquire stores a sequence number in the
+context, so a task can tell which leases its ancestors held when it was created.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ acquire_numbers: Final[SideTable[int]] = SideTable()
 
 
 def number_acquire(caller: Caller) -> int:
-    """Note that the running task begins an acquire. Returns its number, for `acquire_numbers`."""
+    """Assign a sequence number to the running task's acquire, store it in the context, and return it."""
     number = next(_numbers)
     ancestors = _latest.get()
     if ancestors:

@@ -19,9 +19,10 @@ _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurren
 
 # Cython implementation: `place_label` in _core/places.pxi.
 def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
-    """Return the label for a caller of this name, with the innermost line of code that is not redbolt's. The
-    search begins ``depth`` frames above this function. With ``warns``, also warn about an open Django
-    transaction.
+    """Build a token label from the thread or task name and the innermost call site in user code.
+
+    The search begins ``depth`` frames above this function. If ``warns`` is true, also warn about an open
+    Django transaction.
     """
     frame = get_frame(depth)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
@@ -31,7 +32,7 @@ def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
 
 @lru_cache(1024)
 def is_library(module: str) -> bool:
-    """Whether a module is library code, which is skipped when looking for the user's call site."""
+    """Return whether a module is library code, which is skipped when looking for the user's call site."""
     return module.partition(".")[0] in _SKIPPED
 
 
@@ -39,9 +40,10 @@ def is_library(module: str) -> bool:
 def label_for(caller: str, file: str, line: int | None) -> bytes:
     """Return the token label for a caller name and source location.
 
-    The cache also limits the check for an open transaction to once for each place.
+    Because the result is cached, the check for an open Django transaction runs only once per call site.
     """
-    if caller not in ("leader", "redbolt.Stock"):  # no user code runs under these locks here
+    # Skip the warning for redbolt's internal callers, which run no user code while they hold the lock.
+    if caller not in ("leader", "redbolt.Stock"):
         warn_if_in_transaction()
     return _label(caller, file, line)
 
@@ -63,8 +65,8 @@ class Holder:
     """Who holds a lock, as far as the servers know.
 
     Attributes:
-        token: the value that marks the holder on the servers; empty if the key has another type, for
-            instance since somebody uses the name for another type of lock.
+        token: the value that identifies the holder on the servers. Empty if the key has an unexpected Redis
+            type, for example because another type of lock uses the same name.
         host, pid: its host and process; None if another library or another kind of lock created the token.
         caller: the name of the thread or task that acquired the lock.
         place: the file and line where that caller acquired it.

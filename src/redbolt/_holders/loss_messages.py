@@ -1,4 +1,4 @@
-"""Explains the loss of a lock, and logs it, since the program may catch the error."""
+"""Builds the messages for lost locks. They are also logged, because the program may swallow the exception."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _logged: Final[WeakSet[object]] = WeakSet()
 
 
 def log_loss(acquisition: object, message: str) -> str:
-    """Log a message, unless the loss of this lease or grant is in the log already. Returns the message."""
+    """Log a lost-lock message at most once per acquisition, and return the message."""
     if acquisition not in _logged:
         _logged.add(acquisition)
         _log.warning("LockLost: %s", message)
@@ -28,8 +28,8 @@ def log_loss(acquisition: object, message: str) -> str:
 
 
 def explain_loss(lease: Lease, message: str) -> str:
-    """Append the `_overrun` advice, if any, to a lost-lease message. Log and return the message."""
-    if lease.inherited:  # the parent process still holds it
+    """Log and return a lost-lease message, adding advice if the lock was held for longer than its TTL."""
+    if lease.inherited:  # the lease was inherited through a fork, and the parent process still holds it
         return message
     message = message.replace(repr(lease.key), quoted(lease.key))
     advice = _overrun(lease)

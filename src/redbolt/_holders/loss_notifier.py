@@ -1,5 +1,5 @@
-"""Calls ``on_lost`` callbacks in one Python thread for all locks of an engine kind. The thread runs only
-while a lock has a callback.
+"""Runs ``on_lost`` callbacks. Each engine kind (native or pure) has one Python thread for all its locks. The
+thread runs only while a lock has a callback.
 
 The watchdog that detects a loss may be a C thread that cannot call Python, so it only signals a wake event.
 """
@@ -25,7 +25,7 @@ __all__ = ["Losses", "OnLost", "losses_of"]
 OnLost = Callable[[Lease, str], object]
 
 _LINGER_NS: Final = 1_000_000_000  # how often the thread checks whether it is still needed
-_JOIN_S: Final = 0.2  # the interpreter's exit waits no longer than this for a callback
+_JOIN_S: Final = 0.2  # the maximum wait for a running callback at interpreter exit
 
 _log = logging.getLogger("redbolt")
 
@@ -57,13 +57,14 @@ class Losses:
         if on_lost not in others:
             self._known[known] = (*others, on_lost), None
 
-        if lease.found_lost:  # lost after it was handed off, before this callback was added
+        # A lease that was handed off may have been lost before this callback was added.
+        if lease.found_lost:
             self.wake_event.wake()
         if not self._over:
             self._thread.start()
 
     def wake_tasks_at_loss(self, lease: Lease) -> None:
-        """Wake the tasks that wait for the loss of a lease when it is found lost, before any callback."""
+        """Arrange to wake waiting tasks when this lease is lost, before any ``on_lost`` callback runs."""
         self.listen(lease, _wake_sleepers)
 
     def forget(self, lease: Lease) -> None:
@@ -113,7 +114,7 @@ _all: dict[str, Losses] = {}
 
 
 def losses_of(engine: Engine) -> Losses:
-    """The `Losses` for all engines of the same kind."""
+    """Return the `Losses` notifier that all engines of this kind (native or pure) share."""
     return _all.get(engine.kind) or _all.setdefault(engine.kind, Losses(engine.wake_event()))
 
 

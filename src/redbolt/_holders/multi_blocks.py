@@ -1,4 +1,4 @@
-"""The ``with`` block of a multi-lock on any backend, which is one block on each of its locks."""
+"""Implements a multi-lock's ``with`` statement on any backend, by opening one `Block` on each member lock."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _MultiLock(Protocol):
 def begin_blocks(
     anchor: object, locks: Sequence[Owned[LeaseT]], caller: Caller, bound: MethodType | None
 ) -> None:
-    """Begin a block on each lock that the caller has just acquired. For ``bound``, see `watch_block`."""
+    """Open a `Block` on each lock that was just acquired. ``bound`` is the statement's bound exit method."""
     for lock in locks:
         block: Block[LeaseT] = Block(anchor, caller)
         begin_block(lock, block, lease_of(lock, caller))
@@ -59,7 +59,8 @@ def end_blocks(
     holds_all = True
     hidden: list[LeaseT | None] = []
     for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
-        steps: Any = lock._lock_steps  # only Redis locks have steps, which the generic type cannot express
+        # Typed as Any, because the generic type cannot express that only Redis locks have `_lock_steps`.
+        steps: Any = lock._lock_steps
         blocks[at] = None if steps is None else steps.end_sole_block(lock, caller)
         if blocks[at] is not None:
             continue
@@ -88,7 +89,7 @@ def end_blocks(
 
 
 def remove_watches(blocks: Iterable[Block[LeaseT] | None]) -> None:
-    """Remove the watches of blocks whose exit has completed; see `redbolt._holders.statements`."""
+    """Cancel the interrupt cleanup of blocks whose exit has completed; see `redbolt._holders.statements`."""
     for block in blocks:
         if block is not None:
             block.watch = None

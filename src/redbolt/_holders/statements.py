@@ -80,14 +80,18 @@ def watched(method: F) -> F:
 
 # Cython implementation: `exit_of_statement` in _core/steps.pxi.
 def exit_of_statement(manager: object) -> MethodType | None:
-    """The bound exit of the statement that is entering a context manager. None for any other caller."""
+    """Return the bound exit method of the ``with`` statement that is entering ``manager``. Return None if the
+    caller is not a ``with`` statement.
+    """
     known = vars(bound_exits).pop("last", None)
     bound: MethodType | None = None if known is None else known()
     return bound if bound is not None and bound.__self__ is manager else None
 
 
 class _Probe:
-    """A context manager that keeps a weak reference to the bound exit of its statement."""
+    """A test context manager that records how long its ``with`` statement keeps the bound exit
+    method alive.
+    """
 
     bound: weakref.ref[MethodType] | None = None
     has_kept_exit = False
@@ -113,7 +117,7 @@ class _Probe:
 
 
 def are_recognised() -> bool:
-    """Whether this Python runs ``with`` and ``async with`` statements in the way that watches rely on."""
+    """Return whether interrupted ``with`` and ``async with`` exits can be detected on this Python version."""
     in_thread, in_task = _Probe(), _Probe()
     with in_thread:
         pass
@@ -125,7 +129,7 @@ def are_recognised() -> bool:
 
 
 def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
-    """Call a function when a ``with`` statement ends, unless the returned watch has been dropped by then.
+    """Arrange a call for when a ``with`` statement ends. Dropping the returned object cancels the call.
 
     Args:
         bound: see `exit_of_statement`.
@@ -144,8 +148,8 @@ def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) 
 
 
 def on_drop(details: tuple[Any, ...], gone: object) -> None:
-    """Call the watch's function if the frame of a thread's ``with`` statement has dropped the bound exit. If
-    any other frame drops it, no statement has ended.
+    """Run the cleanup function when a ``with`` statement's own frame frees the bound ``__exit__`` method. If
+    another frame frees the method, the statement has not ended, so do nothing.
     """
     anchor, function, *arguments = details
     with suppress(ValueError, LockError):
@@ -154,7 +158,7 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
 
 
 def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
-    """Call the watch's function if a task has ended, and its ``async with`` statement with it."""
+    """Run the cleanup function when a task ends, provided that its ``async with`` statement has ended too."""
     bound, function, *arguments = details
     if bound() is None:  # otherwise the block continues in a generator
         function(*arguments)
@@ -162,8 +166,8 @@ def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
 
 # Cython implementation: `watch_block` in _core/steps.pxi.
 def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
-    """Set the watch of a block that has just begun. If the block is in a generator, also monitor whether the
-    generator still runs.
+    """Arrange to clean up a new ``with`` block if its exit is interrupted. If the block is in a generator,
+    also monitor whether the generator still runs.
     """
     anchor = block.anchor
     if block.lease is None or not isinstance(anchor, FrameType):
@@ -176,8 +180,8 @@ def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
 
 
 def end_block(lock: Any, block: Block[Any], count: int) -> None:
-    """End a block whose exit was interrupted. ``count`` is the hold count of its lease when the block
-    began.
+    """End a ``with`` block whose exit was interrupted. ``count`` is the lease's reentrancy count at the start
+    of the block.
     """
     block.watch = None
     lock._end_interrupted_block(block, count)

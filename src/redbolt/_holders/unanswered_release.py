@@ -1,7 +1,7 @@
 """Decides what the answer to a release means, for every type of lock and every backend.
 
-A request that got no answer may have been executed. If the next one finds no token, either the first one has
-removed it, or the lock had been lost. Only further evidence can tell the two apart.
+A release request that got no reply may still have been executed. If the retry finds no token, either the
+first request removed the token, or the lock had already been lost. Only further evidence can tell which.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ IN_DOUBT: Final = (
     "a request got no answer, and the next one found the token gone: either the first request released the"
     " lock, or it may have been lost earlier"
 )
-"""The cause of `Outcome.UNCONFIRMED`, for errors."""
+"""The explanation that error messages give for `Outcome.UNCONFIRMED`."""
 
 
 class Outcome(Enum):
@@ -35,8 +35,8 @@ class ReleaseEvidence(NamedTuple):
         is_overdue: the lease had ended before this request was sent.
         is_doubt_reported: the earlier request belongs to a call that has ended with an exception, so the
             caller knows that its result is unknown.
-        is_undisputed: the servers show that no other holder has followed, or that no fault has delayed
-            the earlier request.
+        is_undisputed: the servers show that nobody else has acquired the lock since, or that no failure has
+            delayed the earlier request.
     """
 
     was_there: bool

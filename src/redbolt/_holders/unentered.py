@@ -17,15 +17,18 @@ NO_WARNING: Final[Callable[[], object]] = tuple
 class WarnsIfUnentered:
     """A context manager that calls ``_when_freed`` as its finalizer. Entering sets that to `NO_WARNING`."""
 
-    _unentered: ClassVar[tuple[str, str, str]]  # method name, consequence, and the correct statement
+    # The parts of the warning: the method's name, the consequence, and the statement to write instead.
+    _unentered: ClassVar[tuple[str, str, str]]
 
     def _warn_unentered(self) -> None:
         method, effect, statement = self._unentered
         enter = getattr(type(self), "__aenter__" if statement.startswith("async") else "__enter__")
-        if getattr(enter, "__globals__", {}).get("__name__", "").startswith("redbolt."):  # else it is mocked
+        # Do not warn if a test has mocked the enter method.
+        if getattr(enter, "__globals__", {}).get("__name__", "").startswith("redbolt."):
             warn_once(f"the result of {method}() was never entered, so {effect}: write '{statement}:'")
 
     _when_freed: Callable[..., object] = _warn_unentered
 
-    # A method would cost each block a Python call, and swallow a KeyboardInterrupt that arrives during it.
+    # A regular ``__del__`` method would add a Python call to every ``with`` block, and would swallow a
+    # KeyboardInterrupt that arrives during that call.
     __del__ = property(attrgetter("_when_freed"))

@@ -45,7 +45,7 @@ _MESSAGES: dict[str, type[RedisError]] = {
 
 
 def error_of(cause: str, node: Node) -> RedisError:
-    """The error that redis-py would raise for an engine's ``cause``."""
+    """Return the exception that redis-py would raise for the engine failure message ``cause``."""
     cause = cause.removeprefix(LEFT_OUT)
     if re.match(r"[A-Z][A-Z]+ ", cause):
         word, _, rest = cause.partition(" ")

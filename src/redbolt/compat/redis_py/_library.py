@@ -16,13 +16,13 @@ __all__ = ["REDIS", "SCRIPTS", "Library", "installed_libraries", "library_for", 
 
 
 class Library(NamedTuple):
-    """The differences between the two libraries."""
+    """Describes one client library, redis-py or valkey-py, where the two differ."""
 
     name: str
     exceptions: Any
     """The module with the library's errors."""
     fault: type[Exception]
-    """The base class of these errors."""
+    """The base class of the library's exceptions."""
     release_unlocked: str
     """The error message for a release without an acquire."""
     is_older: bool
@@ -52,7 +52,7 @@ def library_for(client: object, for_asyncio: bool) -> Library | None:
 
     Return None if the object is not a client, or does not match ``for_asyncio``.
     """
-    # A mock may report another class.
+    # Also try `__class__`, which a mock sets to the class that it imitates.
     return _library_of(type(client), for_asyncio) or _library_of(client.__class__, for_asyncio)  # type: ignore[arg-type]
 
 
@@ -68,13 +68,13 @@ def _library_of(kind: type, for_asyncio: bool) -> Library | None:
 
 
 def own_lock(library: Library, for_asyncio: bool) -> Any:
-    """The library's own lock class."""
+    """Return the client library's original sync or asyncio lock class."""
     path = f"{library.name}.asyncio.lock" if for_asyncio else f"{library.name}.lock"
     return _own_locks.get(path) or _own_locks.setdefault(path, import_module(path).Lock)
 
 
 def installed_libraries() -> list[Library]:
-    """redis-py, and valkey-py if it can be imported."""
+    """Return the installed client libraries: redis-py, and valkey-py if it can be imported."""
     try:
         import_module("valkey.exceptions")
     except ImportError:

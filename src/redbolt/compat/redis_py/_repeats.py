@@ -67,7 +67,7 @@ def repeat(
         result = yield partial(connection.retry.call_with_retry, next_try, partial(on_failure, connection))
         return result if may_connect else (yield from one_try(partial(_send_by_client, client)))
     except GeneratorExit:
-        connection = None  # a destroyed task can await nothing
+        connection = None  # skip the disconnect, because a task that is being destroyed cannot await
         raise
     finally:
         if connection is not None:
@@ -76,7 +76,7 @@ def repeat(
 
 def cluster_retries(client: Any) -> bool:
     """Return whether a cluster client retries failed commands."""
-    attempts = getattr(client, "cluster_error_retry_attempts", None)  # before redis-py 6
+    attempts = getattr(client, "cluster_error_retry_attempts", None)  # exists only before redis-py 6
     return bool(client.retry.get_retries() if attempts is None else attempts)
 
 
