@@ -42,7 +42,7 @@ def switch(name: str) -> bool:
 
 
 def fetch_hiredis() -> None:
-    """Fill HIREDIS_DIR with hiredis' C sources, unless it already holds the pinned ones."""
+    """Download hiredis' C sources into HIREDIS_DIR, unless the pinned version is already there."""
     pinned = HIREDIS_DIR / "PINNED"
     if pinned.is_file() and pinned.read_text() == HIREDIS:
         return

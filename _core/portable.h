@@ -1,4 +1,5 @@
-/* Operating system and compiler features that differ between Linux and macOS, or that Cython cannot express. */
+/* Operating system and compiler features that differ between Linux and macOS, or that Cython cannot
+ * express. */
 #ifndef REDBOLT_PORTABLE_H
 #define REDBOLT_PORTABLE_H
 
@@ -26,7 +27,7 @@
 #if defined(__linux__)
 #include <sys/syscall.h>
 #include <sys/timerfd.h>
-/* The kernel's ABI fixes these numbers. Its headers, which define them, are a separate package on Alpine. */
+/* Defined here because Alpine packages the kernel headers separately. The kernel ABI fixes the values. */
 enum { RB_FUTEX_WAIT_PRIVATE = 128, RB_FUTEX_WAKE_PRIVATE = 129 };
 #endif
 
@@ -65,16 +66,17 @@ static inline int rb_load(int *value) { return __atomic_load_n(value, __ATOMIC_A
 static inline void rb_store(int *value, int to) { __atomic_store_n(value, to, __ATOMIC_RELEASE); }
 static inline int64_t rb_load64(int64_t *value) { return __atomic_load_n(value, __ATOMIC_ACQUIRE); }
 static inline void rb_store64(int64_t *value, int64_t to) { __atomic_store_n(value, to, __ATOMIC_RELEASE); }
-static inline int rb_swap64(int64_t *value, int64_t from, int64_t to) { /* true if the value was `from` */
+/* Compare and swap. Return true if the value was `from`. */
+static inline int rb_swap64(int64_t *value, int64_t from, int64_t to) {
     return __atomic_compare_exchange_n(value, &from, to, 0, __ATOMIC_ACQ_REL, __ATOMIC_ACQUIRE);
 }
 static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(value, 1, __ATOMIC_RELAXED); }
 
-/* ---- descriptors: all open ones are recorded, so that a forked child can close those that it inherited ----
+/* ---- descriptors: each is registered, so that a forked child can close the ones it inherited ----
  *
- * A program that closes all descriptors also closes those of the library, and may get the same numbers for its own
- * files. So the identity of each descriptor's file is recorded, and a descriptor that refers to another file is left
- * alone. */
+ * A program that closes all descriptors also closes those of the library, and may get the same numbers for
+ * its own files. So the identity of each descriptor's file is recorded, and a descriptor that refers to
+ * another file is left alone. */
 
 #define RB_MAX_FDS (1 << 20)
 static uint64_t rb_open_fds[RB_MAX_FDS / 64];
@@ -99,8 +101,9 @@ static inline int rb_is_recorded(int fd) {
     return fd >= 0 && fd < RB_MAX_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
 }
 
-/* Register a new descriptor and return it. If its number is still registered, the application closed the earlier
- * descriptor. Renumber the new one in that case, so that the earlier owner does not use it by mistake. */
+/* Register a new descriptor and return it. If its number is still registered, the application closed the
+ * earlier descriptor. Renumber the new one in that case, so that the earlier owner does not use it by
+ * mistake. */
 static inline int rb_mark(int fd) {
     while (rb_is_recorded(fd)) {
         int moved = fcntl(fd, F_DUPFD_CLOEXEC, fd + 1);
@@ -124,7 +127,8 @@ static inline void rb_set_node(int fd, void *node) {
     if (fd >= 0) __atomic_store_n(&rb_fd_node[fd], node, __ATOMIC_RELAXED);
 }
 
-/* Whether the node has a socket that the server has neither closed nor reset. Reads no data, so it is thread-safe. */
+/* Return whether the node has a socket that the server has neither closed nor reset. Reads no data, so it is
+ * thread-safe. */
 static int rb_has_live_socket(void *node) {
     for (int word = 0; word < RB_MAX_FDS / 64; word++)
         for (uint64_t fds = __atomic_load_n(&rb_open_fds[word], __ATOMIC_RELAXED); fds; fds &= fds - 1) {
@@ -176,7 +180,8 @@ static inline void rb_no_delay(int fd) {
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
 }
 
-/* Detect within a minute that the other side is gone, and keep the connection alive in firewalls and proxies. */
+/* Detect within a minute that the other side is gone, and keep the connection alive in firewalls and
+ * proxies. */
 static void rb_keep_alive(int fd) {
     int yes = 1, idle = 30, interval = 10, probes = 3;
     setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &yes, sizeof yes);
@@ -192,8 +197,8 @@ static void rb_keep_alive(int fd) {
     (void)idle, (void)interval, (void)probes;
 }
 
-/* Whether a socket is connected to itself, which can happen if the target is an ephemeral port with no listener. If
- * so, make close() send a reset, which frees the port immediately. */
+/* Return whether a socket is connected to itself, which can happen if the target is an ephemeral port with no
+ * listener. If so, make close() send a reset, which frees the port immediately. */
 static int rb_is_to_itself(int fd) {
     struct sockaddr_storage here, there;
     socklen_t here_size = sizeof here, there_size = sizeof there;
@@ -206,8 +211,8 @@ static int rb_is_to_itself(int fd) {
     return 1;
 }
 
-/* Make a plain recv() on a connected socket block with this timeout, and return whether that succeeded. All other
- * calls use MSG_DONTWAIT. Linux only, because send() ignores that flag on macOS. */
+/* Make a plain recv() on a connected socket block with this timeout, and return whether that succeeded. All
+ * other calls use MSG_DONTWAIT. Linux only, because send() ignores that flag on macOS. */
 static inline int rb_let_recv_block(int fd, int64_t nanoseconds) {
 #if defined(__linux__)
     struct timeval limit = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
@@ -257,7 +262,7 @@ static int rb_timer(void) {
 static int rb_set_timer(int fd, int64_t when) {
 #if defined(__linux__)
     when -= __atomic_load_n(&rb_clock_offset_ns, __ATOMIC_RELAXED);
-    if (when <= 0) when = 1; /* zero would mean never */
+    if (when <= 0) when = 1; /* zero would disarm the timer */
     struct itimerspec at = {{0, 0}, {when / 1000000000, when % 1000000000}};
     return fd >= 0 && timerfd_settime(fd, TFD_TIMER_ABSTIME, &at, NULL) == 0;
 #else
@@ -328,9 +333,9 @@ static void rb_watch_forks(void (*hook)(void)) {
 
 static inline void rb_mutex_init(pthread_mutex_t *mutex) { pthread_mutex_init(mutex, NULL); }
 
-/* ---- wake event: a word that a thread can sleep on ---- */
+/* ---- wake event: a futex-style 32-bit word that a thread can sleep on ---- */
 
-#define RB_OPEN 1u /* a wake-up is pending; the other bits count broadcasts */
+#define RB_OPEN 1u /* this bit means that a wake-up is pending; the other bits count broadcasts */
 
 typedef struct {
     uint32_t word;
@@ -341,7 +346,7 @@ typedef struct {
 #endif
 } rb_event;
 
-/* Reset the waiters, but keep the word. */
+/* Forget the waiting threads, but keep the event's state in `word`. */
 static inline void rb_event_reset(rb_event *event) {
     event->waiters = 0;
 #if !defined(__linux__)
@@ -363,7 +368,8 @@ static inline int rb_event_consume(rb_event *event) {
     return __atomic_fetch_and(&event->word, ~RB_OPEN, __ATOMIC_SEQ_CST) & RB_OPEN;
 }
 
-/* Sleep for up to this long, unless the word has changed. Spurious wake-ups are possible. */
+/* Sleep for up to `nanoseconds`, unless the event's state no longer equals `word`. Spurious wake-ups are
+ * possible. */
 static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) {
     __atomic_fetch_add(&event->waiters, 1, __ATOMIC_SEQ_CST);
 #if defined(__linux__)
@@ -399,7 +405,7 @@ static void rb_event_wake(rb_event *event, int how_many) {
 #endif
 }
 
-/* Change the word, and wake all waiters. */
+/* Increment the broadcast count, and wake all waiters. */
 static inline void rb_event_wake_all(rb_event *event) {
     __atomic_fetch_add(&event->word, 2, __ATOMIC_SEQ_CST);
     if (__atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0) rb_event_wake(event, INT_MAX);
@@ -420,7 +426,8 @@ static inline uint64_t rb_hash(const char *bytes, size_t size) { /* FNV-1a, eigh
 
 static inline uint32_t rb_random(void) { /* for jitter only; tokens come from the operating system */
     static __thread uint64_t state;
-    state ^= (uint64_t)rb_now_ns() ^ (uint64_t)getpid() << 32; /* each time, since a forked child inherits the state */
+    /* Reseed on every call, because a forked child inherits the state. */
+    state ^= (uint64_t)rb_now_ns() ^ (uint64_t)getpid() << 32;
     state = state * 6364136223846793005u + 1442695040888963407u;
     return (uint32_t)(state >> 33);
 }
@@ -437,7 +444,7 @@ static inline void rb_hex(const unsigned char *restrict bytes, int size, char *r
     }
 }
 
-/* Write at most 20 decimal digits; returns how many. snprintf() takes ten times as long. */
+/* Write at most 20 decimal digits, and return their count. snprintf() takes ten times as long. */
 static inline int rb_digits(char *out, uint64_t value) {
     int size = 1;
     for (uint64_t rest = value; rest >= 10; rest /= 10) size++;

@@ -1,6 +1,6 @@
-/* One reply, as reported by the reader of hiredis. Only the outermost value is kept, and for a push message its kind
- * and its key or channel. A lock needs no more, and deeply nested replies of a hostile server cost no memory or
- * stack. */
+/* Callbacks for the hiredis reply parser. They keep only the outermost value of a reply and, for a push
+ * message, its kind and its key or channel. Locks need nothing more, and deeply nested replies from a hostile
+ * server then use no memory or stack. */
 #ifndef REDBOLT_REPLY_H
 #define REDBOLT_REPLY_H
 
@@ -20,8 +20,9 @@ typedef struct {
     size_t most;
     size_t room;
     char *text;
-    int kind;      /* for a push message: its kind */
-    uint64_t key_id; /* for a push message: rb_hash of its only key or its channel, 0 for any key */
+    int kind;      /* the kind of push message; see the enum below */
+    /* The rb_hash of a push message's channel or single key; 0 if the message may concern any key. */
+    uint64_t key_id;
     int broken;    /* a string did not end with CR LF, which hiredis does not check */
 } rb_reply;
 
@@ -58,7 +59,8 @@ static inline int rb_keep(rb_reply *reply, const char *text, size_t length, size
     return 1;
 }
 
-/* For push messages: the first element is the kind, the second a channel or an array of keys. */
+/* Handle a string inside a push message. The message's first element is its kind, and the second is a channel
+ * or an array of keys. */
 static inline void rb_inside(const redisReadTask *task, const char *text, size_t length) {
     const redisReadTask *parent = task->parent, *above = parent->parent;
     rb_reply *reply = task->privdata;
@@ -108,7 +110,7 @@ static void *rb_on_double(const redisReadTask *task, double value, char *text, s
     return rb_seen;
 }
 
-static void *rb_on_nil(const redisReadTask *task) { /* also the nil of a string or an array in RESP2 */
+static void *rb_on_nil(const redisReadTask *task) { /* also called for RESP2 null strings and arrays */
     rb_reply *reply = rb_outermost(task);
     if (reply) reply->type = REDIS_REPLY_NIL;
     return rb_seen;
@@ -138,11 +140,12 @@ static inline const char *rb_reader_error(redisReader *reader) { return reader->
 
 static inline size_t rb_reader_kept(redisReader *reader) { return reader->len - reader->pos; }
 
-/* If the incomplete reply is a string longer than `most` bytes, discard the buffered part and return the number of
- * bytes still to come. Otherwise return 0. */
+/* If the incomplete reply is a string longer than `most` bytes, discard the buffered part and return the
+ * number of bytes still to come. Otherwise return 0. */
 static inline uint64_t rb_reader_drop(redisReader *reader, size_t most) {
     if (reader->ridx != 0 || reader->task[0]->type != REDIS_REPLY_STRING) return 0;
-    const char *head = reader->buf + reader->pos; /* the length; hiredis has checked it if its line is complete */
+    /* `head` points to the length prefix, which hiredis has validated if the line is complete. */
+    const char *head = reader->buf + reader->pos;
     size_t kept = rb_reader_kept(reader), digits = 0;
     uint64_t length = 0;
     for (; digits < kept && digits < 19 && head[digits] >= '0' && head[digits] <= '9'; digits++)

@@ -13,7 +13,7 @@ cdef bytes _all_in_use = contract.ALL_IN_USE.encode()
 cdef const char* ALL_IN_USE = _all_in_use
 
 
-# ---- refusals; the connection's mutex is held ----
+# ---- refused connections; callers hold the connection's mutex ----
 
 cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noexcept nogil:
     return rb_load(&node.sockets) > conn.is_counted

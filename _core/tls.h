@@ -1,8 +1,8 @@
-/* TLS for one connection. OpenSSL is loaded at run time, as chosen by `redbolt._clients.tls_library`; the build
- * needs only its headers.
+/* TLS for one connection. OpenSSL is loaded at run time, as chosen by `redbolt._clients.tls_library`; the
+ * build needs only its headers.
  *
- * A session sits between the socket and the reply reader. It encrypts output and decrypts input, but never touches
- * the socket. */
+ * A session sits between the socket and the reply reader. It encrypts output and decrypts input, but never
+ * touches the socket. */
 #ifndef REDBOLT_TLS_H
 #define REDBOLT_TLS_H
 
@@ -24,11 +24,11 @@ enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 
 typedef struct rb_tls rb_tls;
 typedef struct {
-    char *text[RB_TLS_TEXTS]; /* NULL: not given */
+    char *text[RB_TLS_TEXTS]; /* NULL for a setting that was not given */
     int verifies, checks_name, least_version, verify_flags, security_level;
-    pthread_mutex_t mutex;    /* protects the rest */
+    pthread_mutex_t mutex;    /* protects the fields below */
     void *context;
-    uint64_t files;           /* identifies the files that the context was made from */
+    uint64_t files;           /* fingerprint of the certificate and key files loaded into `context` */
 } rb_tls_settings;
 
 #if __has_include(<openssl/ssl.h>)
@@ -56,9 +56,10 @@ typedef struct {
 typedef struct { RB_OPENSSL(RB_DECLARE) } rb_openssl;
 static rb_openssl openssl;
 
-/* Whether the program exports another OpenSSL, to which the linker would direct some of this library's own calls. */
+/* Return whether the program exports another OpenSSL, to which the linker would direct some of this library's
+ * own calls. */
 static int rb_tls_is_shadowed(void *handle) {
-#if defined(__APPLE__) /* binds each symbol to its library */
+#if defined(__APPLE__) /* macOS binds each symbol to its own library, so there is no conflict */
     return (void)handle, 0;
 #else
     void *exported = dlsym(RTLD_DEFAULT, "CRYPTO_malloc");
@@ -66,8 +67,9 @@ static int rb_tls_is_shadowed(void *handle) {
 #endif
 }
 
-/* Resolve the functions from a library or its dependencies. Return an error message, or an empty string on success.
- * The first library loaded is never replaced, because sessions may be using it. The caller holds the GIL. */
+/* Resolve the functions from a library or its dependencies. Return an error message, or an empty string on
+ * success. The first library loaded is never replaced, because sessions may be using it. The caller holds the
+ * GIL. */
 static const char *rb_tls_load(const char *library, int is_system) {
     rb_openssl found;
     void *handle;
@@ -116,13 +118,13 @@ static uint64_t rb_tls_files(const rb_tls_settings *s) {
     return found;
 }
 
-/* The last error as text, in the form of Python's ssl module. */
+/* Write OpenSSL's last error to `cause`, formatted as in Python's ssl module. */
 static void rb_tls_last_error(const char *what, char *cause, size_t size) {
     unsigned long first = openssl.ERR_peek_error(), error = openssl.ERR_peek_last_error();
     const char *reason = error ? openssl.ERR_reason_error_string(error) : NULL;
     char code[64] = "SETTINGS";
     int is_system = openssl.OpenSSL_version_num() >> 28 >= 3 ? first >> 31 & 1 : first >> 24 == ERR_LIB_SYS;
-    if (is_system) { /* a file cannot be read; later errors follow from that */
+    if (is_system) { /* a file could not be read; report that first error, which caused the others */
         reason = strerror((int)(first & 0xFFF));
     } else if (!reason) {
         reason = errno ? strerror(errno) : "unknown error";
@@ -146,7 +148,7 @@ static int rb_tls_trust(SSL_CTX *context, const char *pem) {
         openssl.X509_free(one);
     }
     openssl.BIO_free(bytes);
-    openssl.ERR_clear_error(); /* the end of the text is reported as an error */
+    openssl.ERR_clear_error(); /* OpenSSL reports the end of the PEM data as an error */
     return found > 0;
 }
 
@@ -161,7 +163,8 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     openssl.X509_STORE_set_flags(openssl.SSL_CTX_get_cert_store(context), (unsigned long)s->verify_flags);
     openssl.SSL_CTX_set_default_passwd_cb(context, rb_tls_password);
     openssl.SSL_CTX_set_default_passwd_cb_userdata(context, s);
-    if (openssl.SSL_CTX_get_security_level(context) < s->security_level) /* set first: ssl_ciphers may override */
+    /* Set the security level before the ciphers, so that ssl_ciphers can override it. */
+    if (openssl.SSL_CTX_get_security_level(context) < s->security_level)
         openssl.SSL_CTX_set_security_level(context, s->security_level);
     what = "ssl_min_version: ";
     if (!openssl.SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, s->least_version, NULL)) goto failed;
@@ -201,8 +204,8 @@ static void rb_tls_close(rb_tls *t) {
     free(t);
 }
 
-/* Create a session for a new connection. Changed files are reloaded, to support certificate rotation. On failure,
- * return NULL with the reason in `cause`. */
+/* Create a session for a new connection. Changed files are reloaded, to support certificate rotation. On
+ * failure, return NULL with the reason in `cause`. */
 static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, size_t size) {
     rb_tls *t = calloc(1, sizeof *t);
     uint64_t files = rb_tls_files(s);
@@ -348,8 +351,8 @@ static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }
 
 #endif
 
-/* Whether a server speaks plaintext RESP. Such a server never answers a TLS handshake, because it waits for a line
- * ending. Each step blocks for up to 150 ms. */
+/* Return whether a server speaks plaintext RESP. Such a server never answers a TLS handshake, because it
+ * waits for a line ending. Each step blocks for up to 150 ms. */
 static int rb_is_plain(const struct sockaddr *address, socklen_t size) {
     struct timeval limit = {0, 150000};
     char first = 0;

@@ -19,7 +19,7 @@ jobs:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
           persist-credentials: false
-          fetch-depth: 0 # tests run earlier releases
+          fetch-depth: 0 # the tests check out earlier releases from the git history
       - id: list
         run: echo "names=$(python3 -m tests.long --list)" >>"$GITHUB_OUTPUT"
 
@@ -37,7 +37,7 @@ jobs:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
           persist-credentials: false
-          fetch-depth: 0 # tests run earlier releases
+          fetch-depth: 0 # the tests check out earlier releases from the git history
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
@@ -67,7 +67,7 @@ jobs:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
           persist-credentials: false
-          fetch-depth: 0 # tests run earlier releases
+          fetch-depth: 0 # the tests check out earlier releases from the git history
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
