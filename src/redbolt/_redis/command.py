@@ -44,14 +44,22 @@ def _read(path: str) -> bytes:
 
 
 class Decoder(IntEnum):
-    """How a reply is converted to a vote. A number that could be a TTL never counts as "yes"."""
+    """How a server's reply is converted to a yes or no vote. A possible TTL never counts as "yes"."""
 
-    OK = 0  # status OK: yes; nil: no
-    FLAG = 1  # integer 1 or status OK: yes; 0, nil or WRONGTYPE: no
-    GONE = 2  # integer 1: yes, and one deleted token; 0 or WRONGTYPE: yes (there is no such token)
-    SAME = 3  # a string equal to argument 1: yes; another string, nil or WRONGTYPE: no
-    TEXT = 4  # a status, or the string that Kvrocks makes of a script's status: yes, with the text
-    TTL = 5  # integer -2: yes (there is no such key); -1 (never expires) or the remaining ms: no
+    # The status OK means yes, and nil means no.
+    OK = 0
+    # The integer 1 or the status OK means yes. 0, nil or a WRONGTYPE error means no.
+    FLAG = 1
+    # The integer 1 means yes, and counts as a deleted token. 0 or WRONGTYPE also means yes, because the token
+    # is already gone.
+    GONE = 2
+    # A string equal to argument 1 means yes. Another string, nil or WRONGTYPE means no.
+    SAME = 3
+    # Any status reply means yes, and its text is kept. Kvrocks sends a script's status as a string, which is
+    # accepted too.
+    TEXT = 4
+    # A PTTL reply of -2 (no such key) means yes. -1 (never expires) or a TTL in ms means no.
+    TTL = 5
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -181,7 +189,8 @@ def _variants_in_cluster(command: Command) -> Variants:
     if command.tries or not isinstance(text, bytes):
         return ()
     if command.writes and not command.deletes and b"is_apart(" in text:
-        # Reply with ASK, which makes the watchdog pass the lease's renewal to the cluster thread.
+        # Reply with ASK instead of TRYAGAIN during a slot migration. The watchdog then leaves the lease's
+        # renewal to the background thread that handles cluster redirections.
         return _of_text(text.replace(b"'TRYAGAIN ", b"'ASK "), *words)
     if _PUBLISH not in text:
         return ()

@@ -6,7 +6,8 @@ __all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key", "tagged"
 
 RESULT = b"redbolt_result:"
 """The key prefix for the results of idempotent functions."""
-_BRACE = ord("{")  # `in` finds a number in bytes several times as fast as it finds bytes
+# Searching bytes for an int with `in` is several times faster than searching for b"{".
+_BRACE = ord("{")
 
 
 def tagged(key: bytes) -> bytes:
@@ -15,12 +16,12 @@ def tagged(key: bytes) -> bytes:
 
 
 def related_key(purpose: str, key: bytes) -> bytes:
-    """The name of another key or channel of a lock, in the same cluster slot as its key."""
+    """Return the name of a lock's auxiliary key or channel, in the same cluster slot as the lock's key."""
     return b"%b:%b" % (purpose.encode(), key) if _BRACE in key else b"%b:{%b}" % (purpose.encode(), key)
 
 
 def has_stray_braces(key: bytes) -> bool:
-    """Whether a key has braces that are not a hash tag, which puts a `related_key` in another slot."""
+    """Return whether a key has braces that are not a hash tag. Its `related_key` is then in another slot."""
     start = key.find(b"{")
     return b"}" in key if start < 0 else key.find(b"}", start) <= start + 1
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 __all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "pack_with_arguments"]
 
 MAX_PACKED = 250_000
-"""The maximum size of packed arguments in bytes, chosen to fit into a connection's backlog."""
+"""The maximum size of packed arguments in bytes, chosen to fit into a connection's buffer of unsent data."""
 _SHORT = 256
 # Precomputed, because formatting a length costs more than the rest of the encoding.
 _LENGTH_LINES = tuple(b"$%d" % length for length in range(_SHORT))
@@ -35,8 +35,10 @@ def pack_with_arguments(words: Sequence[bytes], rest: bytes) -> bytes:
 
 # Cython implementation: `packed_arguments` in _core/packing.pxi.
 def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:
-    """Pack words into a single argument for a negative `Part`: a four-byte count, followed by the words in
-    RESP. The count includes ``more`` words that the caller will append.
+    """Pack several command words into one argument: a four-byte word count, followed by the words in RESP.
+
+    The count includes ``more`` words that the caller will append. A command refers to a packed argument by a
+    negative index; see `Part`.
     """
     count = (len(words) + more).to_bytes(4, "little")
     lines = []

@@ -22,6 +22,7 @@ while first and first ~= owner do
   local ends = tonumber(redis.call('zscore', places, first) or now)
   if ends > now then
     if free and patience > 0 and ends > now + patience then
+      -- It is the first waiter's turn: its queue entry now expires after ARGV[2] milliseconds.
       redis.call('zadd', places, now + patience, first)  -- it is its turn
     end
     break

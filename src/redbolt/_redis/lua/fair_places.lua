@@ -5,8 +5,8 @@ local function ends_of_places(queue, places, patience, last)
   local by_owner, ends = {}, now + patience
   if tonumber(redis.call('zrange', places, -1, -1, 'WITHSCORES')[2] or 0) > ends then
     -- Redisson clients have a long queue timeout, usually 5 minutes. When such a client acquires the lock or
-    -- gives up, it subtracts that timeout from all other entries, so add it in advance. Only redbolt's owner
-    -- names contain "@".
+    -- gives up, it subtracts that timeout from the expiry time of every other entry. Compensate by adding 5
+    -- minutes for each Redisson waiter ahead. An owner name without "@" belongs to Redisson.
     for _, other in ipairs(redis.call('lrange', queue, 0, -1)) do
       if other == last then
         break

@@ -9,8 +9,8 @@
 -- ARGV[4]  for a cron schedule, the time that the caller used to select the scheduled run; otherwise empty
 -- reply    1 if acquired; 0 if the job is running or has already run
 --
--- Access the key through a variable, as once_release.lua does. A proxy that rejects that script for this
--- reason then rejects this script too, before the job runs.
+-- Some proxies reject a script that passes a key through a variable, as once_release.lua does. Use a variable
+-- here too, so that such a proxy fails the acquire instead of the release after the job has run.
 local record = KEYS[2]
 local free = tonumber(string.match(redis.call('get', record) or '', '^%d+'))
 -- Ignore a record that is more than ARGV[2] in the future: it means that the server's clock was set back.

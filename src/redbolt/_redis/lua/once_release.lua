@@ -12,8 +12,8 @@
 --
 -- If the run record is the only key, the script only records the run; the holder releases the lock
 -- afterwards.
--- A server that was too slow to store the token also records the run, so that a quorum still has the record
--- if another server fails.
+-- The run is recorded even on a server that was too slow to grant the lock, so that a quorum still has the
+-- record if another server fails.
 -- The request may arrive twice or, if the lock was lost, after the release of a later run. In both cases it
 -- leaves the record unchanged.
 local record, has_lock = KEYS[#KEYS], #KEYS == 2
@@ -47,12 +47,14 @@ elseif outcome == 1 then
   free = math.max(free, due - early)
 end
 local ttl = math.max(free, due + every) - now
--- Record a cron run even if the next run is already due: another caller may have read the clock earlier.
+-- Record a cron run even if the next run is already due. Another caller may have read the clock earlier, and
+-- would otherwise repeat this run.
 if free > now or (outcome > 1 and ttl > 0) then
   redis.call('set', record, string.format('%.0f %.0f', free, due), 'px', ttl)
   -- Store the start time, which only `redbolt who` reads. It needs a separate key, because earlier versions
-  -- reject a third number in the record. The key is undeclared, so that a user without access to it can still
-  -- run jobs. EXISTS fails if the key may be on the other server of a slot migration.
+  -- reject a third number in the record. The key is not declared in KEYS, so that an ACL user without access
+  -- to it can still run jobs. During a slot migration, EXISTS fails if the key may be on the other server,
+  -- and the write is then skipped.
   if outcome > 0 and due ~= due_before and tonumber(redis.pcall('exists', record, record .. ':last')) then
     redis.pcall('set', record .. ':last', string.format('%.0f %.0f', due, began), 'px', ttl)
   end

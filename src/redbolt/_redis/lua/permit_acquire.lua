@@ -27,6 +27,7 @@ elseif ended > 0 then
   redis.call('incrby', key, ended)
 end
 local free = tonumber(redis.call('get', key))
+-- If no permit is free and none is held, the server has evicted the set of held permits. Reset the counter.
 if free and free < 1 and redis.call('zcard', permits) == 0 then  -- the holders were evicted
   free = redis.call('incrby', key, ARGV[2] - free)
 end

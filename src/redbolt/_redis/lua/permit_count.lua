@@ -13,6 +13,7 @@ local free = redis.call('get', KEYS[1]) or ARGV[2] - redis.call('zcard', name ..
 if not tonumber(free) then
   return redis.status_reply('no number')
 end
+-- If no permit is free and none is held, the server has evicted the set of held permits. Count all as free.
 if redis.call('zcard', name .. ':timeout') == 0 and tonumber(free) < 1 then  -- the holders were evicted
   free = ARGV[2]
 end

@@ -12,6 +12,7 @@ if not ends or tonumber(ends) <= now then
   return 0
 end
 local length = tonumber(ARGV[2])
+-- This ZREM deletes nothing, but an out-of-memory server accepts ZADD only after the script's first write.
 redis.call('zrem', KEYS[1], '')  -- a server that is out of memory refuses ZADD as a first write
 if length > 0 then
   redis.call('zadd', KEYS[1], now + length, id)

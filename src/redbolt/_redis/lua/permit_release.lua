@@ -14,6 +14,7 @@ if not ends then
   return 0
 end
 redis.call('zrem', name .. ':timeout', id)
+-- If the counter is missing, leave it missing: the next acquire recreates it with the correct value.
 if redis.call('exists', KEYS[1]) == 1 then  -- else the next acquire restarts the count
   local free = redis.call('incr', KEYS[1])
   -- Publish the number of free permits, which tells Redisson how many waiters to wake.

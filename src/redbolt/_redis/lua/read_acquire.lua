@@ -1,5 +1,5 @@
 -- Acquire a read lock, unless a writer holds the lock or is waiting for it. The current writer may also
--- acquire a read lock. Its owner name for reading has a number in place of the "write" suffix.
+-- acquire a read lock: its owner name is then "<id>:<number>" for reading and "<id>:write" for writing.
 -- KEYS[1]  the lock's key
 -- ARGV[1]  the owner
 -- ARGV[2]  empty, or the owner's reader group, prefixed with "+" if more readers of the group follow and with
@@ -39,8 +39,8 @@ if not mode then
   redis.call('hset', key, 'mode', 'read')
 end
 redis.call('hset', key, owner, 1)
--- Redisson keeps a timeout key for each hold of a reader, and shortens the lock's TTL to the longest TTL of
--- those keys.
+-- Redisson expects one timeout key for each time that a reader has acquired the lock. It shortens the lock's
+-- TTL to the longest TTL of those keys.
 redis.call('set', name .. ':' .. owner .. ':rwlock_timeout:1', 1, 'PX', ARGV[3])
 if redis.call('pttl', key) < tonumber(ARGV[3]) then
   redis.call('pexpire', key, ARGV[3])

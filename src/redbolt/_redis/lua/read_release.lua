@@ -15,7 +15,8 @@ end
 local left = left_of(owner, 1)
 redis.pcall('del', name .. ':' .. owner .. ':rwlock_timeout:1')
 if redis.call('hlen', key) > 1 then
-  -- Allow a margin of 100 ms. Up to Redis 7.0, the clock advances during a script, so two TTLs that were set
+  -- Keep the lock's TTL if a writer holds the lock, or if another reader's lease is over 100 ms longer. The
+  -- margin is needed up to Redis 7.0, where the clock advances during a script, so two TTLs that were set
   -- together may differ.
   if left and left + 100 < redis.call('pttl', key) or redis.call('hget', key, 'mode') == 'write' then
     return 1
@@ -39,6 +40,7 @@ if redis.call('hlen', key) > 1 then
       lease = math.max(lease, life)
     end
     if lease == -2 then
+      -- All timeout keys of this reader have expired, so remove the reader.
       redis.call('hdel', key, fields[i])  -- its owner is gone
     end
     longest = math.max(longest, lease)

@@ -8,8 +8,8 @@ local function admit(group)
   redis.call('hset', admitted, group, 1)
   redis.call('pexpire', admitted, 500)
 end
--- Return the TTL of a reader's hold in milliseconds, or nil if its timeout key may be on the other server of
--- a slot migration.
+-- Return the TTL in milliseconds of a reader's timeout key; `hold` numbers the reader's nested acquires.
+-- Return nil if a slot migration may have moved that key to another server.
 local function left_of(reader, hold)
   local left = (is_moving and redis.pcall or redis.call)('pttl', name .. ':' .. reader .. ':rwlock_timeout:' .. hold)
   return type(left) == 'number' and (left ~= -2 or not is_moving) and left or nil

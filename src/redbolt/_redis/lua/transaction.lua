@@ -1,6 +1,6 @@
 -- The shared start of transaction_commit.lua and transaction_run.lua. It stops a commit that has already run,
 -- whose locks are no longer held, or whose data has changed since it was read.
--- KEYS       the locks' keys, the receipt, and then the data keys
+-- KEYS       the locks' keys, the receipt (a key that stores the commit's reply), and then the data keys
 -- ARGV[1]    the sequence number of this commit for its token, starting at 1
 -- ARGV[2]    the number of locks
 -- ARGV[3]    the checks for changed data; see below
@@ -18,9 +18,9 @@
 -- reply's SHA-1. The letter P tests for existence, and expects 1 if the key exists. With a trailing "?", the
 -- check also passes if the key has expired.
 --
--- The receipt stores the reply for 20 s, for a commit that is retried or arrives late. If the receipt cannot
--- be read or written, a refusal does not rule out that a duplicate commits, so it is prefixed with
--- UNRECORDED.
+-- The receipt stores the reply for 20 s, so that a retried or delayed request gets the same reply. If the
+-- receipt cannot be read or written, a duplicate of a refused request might still commit. The reply is then
+-- prefixed with UNRECORDED.
 --
 -- Redis 5 and 6 need replicate_commands() before a script can write after calling PTTL.
 local _ = redis.replicate_commands and redis.replicate_commands()
@@ -55,8 +55,8 @@ for i = 1, locks do
     return {ok = doubt .. 'LOST'}
   end
 end
--- Record a refusal in the receipt. The locks are still held, so only the receipt can stop a delayed duplicate
--- of this commit.
+-- Refuse the commit, and store the reason in the receipt key. The locks are still held, so without that
+-- record a delayed duplicate of this request could still commit.
 local function refuse(outcome)
   local reply = pcall('set', receipt, signature .. outcome, 'PX', math.max(20000, call('pttl', KEYS[1])))
   return {ok = (fault(reply) and 'UNRECORDED ' or doubt) .. outcome}

@@ -1,15 +1,15 @@
 -- The dry run of transaction_run.lua. Common commands can fail only because of their arguments, the user's
--- permissions, the key's type, or the value that they increment. So they first run on a scratch key (the
--- receipt) that holds only those values. A command that succeeds there also succeeds on the real key, so no
--- collection has to be copied for a rollback.
+-- permissions, the key's type, or the value that they increment. The dry run copies only the values to be
+-- incremented to a scratch key (it reuses the receipt key), and runs the commands there. A command that
+-- succeeds there also succeeds on the real key, so no collection has to be copied for a rollback.
 local TYPES = {c = 'string', h = 'hash', l = 'list', s = 'set', z = 'zset', x = 'stream'}
 
 -- Dry-run the commands for one key. Returns true if all succeed, the commit's FAILED reply if one fails, and
--- false if the dry run cannot tell. If the cause is a missing permission, an error message follows the false.
+-- false if the dry run is inconclusive. If a permission is missing, it returns false and an error message.
 local function rehearse(key, wanted)
   local numbers, kind = by_key[key], wanted and call('type', key).ok or 'none'
   if kind ~= 'none' and kind ~= wanted then
-    -- SET replaces a key of any type.
+    -- A type mismatch is inconclusive for string commands, because SET replaces a key of any type.
     return wanted ~= 'string' and 'FAILED ' .. numbers[1] .. ' WRONGTYPE it holds a ' .. kind
   end
   for _, number in ipairs(kind == 'none' and {} or numbers) do

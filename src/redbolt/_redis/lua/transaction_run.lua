@@ -30,7 +30,8 @@ local function encoded(reply)
   return '*' .. #parts .. '\n' .. table.concat(parts)
 end
 
--- Numbers in Lua are exact up to 2^53. A larger counter is read as a string.
+-- Encode a reply without rounding. Lua numbers are exact only up to 2^53, so re-read a larger counter as
+-- text.
 local function exact(reply, name, key, field)
   if type(reply) == 'number' and math.abs(reply) >= 2 ^ 53 then
     local value
@@ -95,8 +96,8 @@ while at <= #ARGV do
   table.insert(by_key[command[2]], #commands)
 end
 
--- Use the receipt to test the permissions for storing the replies (SET) and releasing the locks (DEL). Redis
--- checks its memory limit only until a script's first write. So if SET fails for lack of memory, DEL is
+-- Run SET and DEL on the receipt key, to check that the user may store the replies and release the locks.
+-- Redis checks its memory limit only until a script's first write. So if SET fails for lack of memory, DEL is
 -- skipped, and the transaction's own commands are still subject to that check.
 local problem = fault(pcall('set', receipt, earlier, 'PX', 20000)) or fault(pcall('del', receipt))
 if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then

@@ -1,4 +1,4 @@
--- Acquire a write lock, if the lock is free and no admitted reader group is about to enter.
+-- Acquire a write lock, if the lock is free and no group of waiting readers has been allowed to go first.
 -- KEYS[1]  the lock's key
 -- ARGV[1]  the owner
 -- ARGV[2]  the TTL in milliseconds

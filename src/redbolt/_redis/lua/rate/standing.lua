@@ -1,4 +1,4 @@
--- Part of rate.lua. Among the limiter's own limits, find the one with the least capacity left, and set:
+-- Part of rate.lua. Find the limit with the least capacity left, ignoring quotas, and set these variables:
 --   limit      the count that this limit allows per period
 --   remaining  its remaining capacity
 --   reset      the time until its oldest booking leaves the window

@@ -1,23 +1,25 @@
--- Part of rate.lua. Decide whether the first waiter of a process books now, or asks again after a delay.
+-- Part of rate.lua. Decide whether a process's first waiter books a future time now, or retries after a
+-- delay.
 -- ARGV[3]  the longest acceptable wait
 -- ARGV[4]  how long the process has already waited
 -- ARGV[5]  the process's token
--- ARGV[6]  the key of the claim
+-- ARGV[6]  the key that records which process may book next (the "claim"; see below)
 --
 -- A booking remains if its process is killed, and no new call can be booked before it. So calls are booked at
 -- most HORIZON ahead. Of the processes that cannot book yet, the one that has waited longest holds the
 -- "claim", which stops later waiters from booking first.
--- The claim's key is undeclared and errors on it are ignored, because the user may have permissions only for
--- the limiter's key.
+-- The claim's key is not declared in KEYS and errors on it are ignored, because the ACL user may have access
+-- only to the limiter's key.
 local HORIZON, LONGEST_PAUSE, PAUSE_BEHIND_CLAIM, CLAIM_MS = 1500000, 400000, 100000, '1000'
 local waited, token, claim = tonumber(ARGV[4]), ARGV[5], ARGV[6]
 local held = redis.pcall('zrange', claim, '0', '0', 'WITHSCORES')
 local has_claims = type(held) == 'table' and not held.err
 local holder = has_claims and held[1]
 
--- A call that fits immediately does not check the claim, so small calls could starve a large call (one with a
--- weight above 1, or a quota). The large call therefore adds a zero-weight placeholder booking at the time
--- when its claim expires. Smaller calls then have to wait, and so they see the claim.
+-- A call that fits immediately does not check the claim, so small calls could starve a large call (a call
+-- that has a weight above 1 or uses a quota). The large call therefore adds a zero-weight placeholder
+-- booking, dated when its claim expires. That forces small calls to wait, and waiting calls respect the
+-- claim.
 local function keep_place()
   local now, latest, sum, _, setback, longest, lapses, own = unpack(logs[1])
   local at = now + 1000 * CLAIM_MS

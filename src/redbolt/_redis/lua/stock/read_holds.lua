@@ -1,4 +1,5 @@
--- Read one page of an item's open holds. A member's "tail" is its expiry time, customer and id.
+-- Read one page of an item's open reservations. The "tail" of a sorted-set member is the part with its expiry
+-- time, customer and id.
 -- KEYS, ARGV  see include/call.lua
 -- options     power: the power of two whose members to read; see include/members.lua
 --             after: the last tail of the previous page, or empty

@@ -1,4 +1,4 @@
--- Start a new sale by clearing the purchase totals of all customers.
+-- Start a new sales period by clearing the purchase totals of all customers.
 -- KEYS, ARGV  see include/call.lua
 -- reply       "DONE"
 -- Any of the common replies in include/receipts.lua is also possible.
@@ -14,8 +14,8 @@ end
 local last = tonumber(redis.call('hget', call.bought, 'sale') or 0)
 local sale = string.format('%d', math.max(now_ms(call), last + 1))
 
--- Nothing changes if the server rejects either of the next two commands. This temporary receipt stops only
--- duplicates of earlier calls, so this call can still be retried.
+-- If the server rejects either of the next two commands, the totals are unchanged. The temporary receipt has
+-- the previous sequence number, so it blocks duplicates of earlier calls but allows a retry of this call.
 redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
 reply = answer('DONE')

@@ -1,4 +1,4 @@
--- Add the expired holds of abandoned items back to their counts, and find the next abandoned items.
+-- Add the given items' expired reservations back to their counts, and find more items that need this cleanup.
 -- KEYS, ARGV  see include/call.lua; the quantities are unused
 -- reply       "DONE items" with the next abandoned items as JSON; see include/abandoned.lua
 -- Any of the common replies in include/receipts.lua is also possible.

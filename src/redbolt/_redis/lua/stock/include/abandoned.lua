@@ -1,7 +1,8 @@
--- Finds abandoned items: items with expired holds that no call may ever access again. The scan cycles through
--- the holds one page at a time, and stores its cursor in the common state. Needs states.lua.
+-- Finds abandoned items: items that have expired reservations, and that no call may ever access again. The
+-- scan cycles through the sorted set of holds (see members.lua) one page at a time, and stores its cursor in
+-- the states hash. Needs states.lua.
 
--- Return the items on the next page that have expired holds, and a function that advances the cursor.
+-- Return the items on the next page that have expired reservations, and a function that advances the cursor.
 local function find_abandoned(call)
   local PAGE, MAX_BYTES = 100, 20000
   local since, cursor = common_state(call)
@@ -18,7 +19,7 @@ local function find_abandoned(call)
       bytes = bytes + #article
     end
     if i == PAGE or bytes > MAX_BYTES then
-      -- Skip the remaining members of this item and power, because they expire later.
+      -- Skip the remaining members with the same prefix (item and power of two), because they expire later.
       next_cursor = string.sub(member, 1, power_at) .. ':'
       break
     end

@@ -1,14 +1,15 @@
 -- The keys and arguments of the stock scripts. n is the number of items (`article` in the code).
--- KEYS[1]        the producer ID's receipt: the sequence number and result of its last recorded call
+-- KEYS[1]        the receipt: the sequence number and result of the last call recorded for this producer ID;
+--                see redbolt._stock.exactly_once
 -- KEYS[2]        the record for the call's id; see records.lua
--- KEYS[3]        the states of the items that have holds; see states.lua
--- KEYS[4]        the holds; see members.lua
+-- KEYS[3]        a hash with the state of each item that has reservations; see states.lua
+-- KEYS[4]        a sorted set of the reserved quantities ("holds"); see members.lua
 -- KEYS[4 + i]    the count of item i
 -- KEYS[5 + n]    the customers' purchase totals; omitted in a fast-path sale without options
 -- KEYS[6 + n]    the log, if the option `has_log` is set
 -- KEYS[7 + n]    the first of `lock_count` locks
 -- ARGV[1]        the call's sequence number, 15 digits long
--- ARGV[2]        the id, or empty
+-- ARGV[2]        the id that the caller gave the order or change, or empty
 -- ARGV[3]        how long to keep a record, in milliseconds
 -- ARGV[4]        the cart, as JSON
 -- ARGV[5]        the reservation's TTL in milliseconds, or empty

@@ -1,6 +1,6 @@
 -- Helpers for calls that change the counts by amounts other than the quantities in their cart.
 
--- Return whether the call has a line, and therefore a declared key, for every item in `goods`.
+-- Return whether every item in `goods` is in `call.lines`, which means that its key is declared in KEYS.
 local function covers(call, goods)
   local declared = {}
   for _, line in ipairs(call.lines) do

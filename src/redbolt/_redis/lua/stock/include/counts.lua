@@ -1,7 +1,8 @@
--- Reads and changes counts. `load_counts` sets the `count` of each line, and the calling script sets its
--- `change`. Needs receipts.lua, shrink.lua and quantities.lua.
+-- Reads and changes the items' stock counts. For each item in `call.lines`, `load_counts` sets the field
+-- `count`, and the calling script sets the field `change`. Needs receipts.lua, shrink.lua and quantities.lua.
 
--- Add an item's expired holds back to its count, and delete up to `most` expired members per power of two.
+-- Add the quantities of an item's expired reservations back to its count. Also delete their sorted-set
+-- members, up to `most` for each power of two; see members.lua.
 local function put_back(call, line, most)
   local article = line.article
   local state = redis.call('hget', call.states, article)
@@ -43,8 +44,8 @@ local function is_locked(call)
   local first = 7 + #call.lines
   for i = first, first + (call.options.lock_count or 0) - 1 do
     local token = redis.pcall('get', KEYS[i])
-    -- Ignore a lock that a Stock call holds: such a call locks only to wait its turn, and reads nothing under
-    -- the lock.
+    -- Ignore a lock that another Stock call holds. Such a call acquires the lock only to wait for other
+    -- holders, and reads no count that this change could make stale.
     if token and not (type(token) == 'string' and string.find(token, ':redbolt.Stock:', 1, true)) then
       return true
     end
@@ -52,7 +53,8 @@ local function is_locked(call)
   return false
 end
 
--- Read the counts, and add expired holds back to them. Returns a refusal if the counts must not be changed.
+-- Read the counts, and add expired reservations back to them. Returns "LOCKED" or "BAD i" if the counts must
+-- not be changed.
 local function load_counts(call)
   if is_locked(call) then
     return 'LOCKED'
@@ -67,8 +69,8 @@ local function load_counts(call)
   end
 end
 
--- Return the counts that the first `size` lines would have after the changes, and a refusal if the changes
--- are not allowed. With `needs_goods`, no count may be lowered below 0.
+-- Return the counts that the first `size` items would have after the changes. The second result is a FULL or
+-- SHORT reply if the changes are not allowed. With `needs_goods`, no count may be lowered below 0.
 local function plan_changes(call, size, needs_goods)
   local counts, lacks = {}, {}
   local is_short = false

@@ -1,8 +1,7 @@
--- Handles the locks, the log and the customer of a fast-path sale; see take.lua. `size` is the number of
--- items.
+-- Implements the lock, log and customer options for the fast path of take.lua. `size` is the number of items.
 
--- Return the notes for the order's record, or nil if the sale needs the general path. Stores the customer's
--- new purchase totals in `options.purchases`.
+-- Check the options. Return the notes to store in the order's record, such as " limit=4", or nil if the sale
+-- needs the general path. Stores the customer's new purchase totals in `options.purchases`.
 local function check_options(options, size, customer, is_reservation, has_holds)
   local call = redis.call
   local holds, bought, log = KEYS[4], KEYS[5 + size], KEYS[6 + size]
@@ -22,7 +21,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   end
 
   local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
-  -- A customer with holds needs the general path, which counts the holds towards the limit.
+  -- A customer with reservations needs the general path, which counts reserved goods towards the limit.
   if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end

@@ -1,4 +1,5 @@
--- Adds and removes holds. Needs receipts.lua, members.lua, states.lua and shrink.lua.
+-- Adds and removes an order's holds, which are its reserved quantities of each item. Needs receipts.lua,
+-- members.lua, states.lua and shrink.lua.
 
 local function add_holds(call, order)
   for article, quantity in pairs(order.goods) do
@@ -21,7 +22,8 @@ local function remove_holds(call, order)
   end
 end
 
--- Shrink the state of each item in `goods`. Call this after removing holds and adding any replacements.
+-- Clean up the states hash for each item in `goods`; see shrink.lua. Call this after `remove_holds`, and
+-- after any `add_holds` that follows it.
 local function shrink_states(call, goods)
   for article in pairs(goods) do
     shrink_state(call, article, state_of(call, article))

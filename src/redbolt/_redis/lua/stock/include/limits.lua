@@ -1,7 +1,7 @@
 -- Checks per-customer limits. Needs quantities.lua.
 
--- Return "LIMIT rooms" if the changes would give a customer more than `limit` of an item, bought or reserved.
--- Otherwise return nil. `rooms` has one number per item: the excess as a negative number, or 0.
+-- Return "LIMIT numbers" if the changes would give a customer more than `limit` of an item, bought or
+-- reserved. Otherwise return nil. There is one number per item: the excess as a negative number, or 0.
 local function check_limit(call, customer, limit)
   local buyer = string.format('%d:', #customer) .. customer
   local rooms, is_over = {}, false

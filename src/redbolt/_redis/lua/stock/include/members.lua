@@ -5,12 +5,12 @@
 -- If the hold has a customer, each member is stored a second time, prefixed with "~" and the customer.
 -- One ZLEXCOUNT per power can thus add up all holds that expire in a time range, however many there are.
 
--- Return the prefix that all members for this item and power share.
+-- Return the prefix shared by all sorted-set members for this item and power of two.
 local function group(article, power)
   return string.format('%d:', #article) .. article .. string.char(64 + power)
 end
 
--- Return the members of a hold, and the number of powers that it needs (the bit length of its quantity).
+-- Return the sorted-set members that represent a reserved quantity, and the bit length of that quantity.
 local function members_of(article, quantity, ends, customer, id)
   local buyer = customer == '' and '0:' or string.format('%d:', #customer) .. customer
   local tail = string.format('%014d', ends) .. buyer .. id

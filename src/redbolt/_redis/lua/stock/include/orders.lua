@@ -6,7 +6,7 @@ local function load_order(call, key)
   local record = redis.call('get', key)
   local order = record and parse_record(call, record) or nil
   if order then
-    -- Never shorten the retention time that an earlier call has set. The permission for PTTL is optional.
+    -- Never shorten the retention time that an earlier call has set. Use pcall, because PTTL may be denied.
     local left = tonumber(redis.pcall('pttl', key)) or 0
     if order.state == 'reserved' and not order.is_over then
       left = left - (order.ends - now_ms(call))
@@ -20,8 +20,8 @@ local function load_order(call, key)
   return order
 end
 
--- Return the refusal for an order that holds no goods: "ENDED state", or "OTHER state" if the id belongs to
--- another kind of call. Return nil for any other order.
+-- Return "ENDED state" if the order is unknown, cancelled or expired, and "OTHER state" if the id belongs to
+-- another kind of call. Return nil if the order is reserved or sold.
 local function without_goods(order)
   if not order or order.cart == '' then
     return 'ENDED unknown'

@@ -1,5 +1,5 @@
--- Purchase totals are stored in a hash with one field per customer and item. After `reset_limits`, the field
--- "sale" identifies the current sale, and each order records the sale in which it was bought.
+-- Purchase totals are stored in a hash with one field per customer and item. `reset_limits` starts a new
+-- sales period, and stores its ID in the field "sale". Each order records the period in which it was bought.
 
 local function add_purchases(call, customer, goods, sign)
   local buyer = string.format('%d:', #customer) .. customer
@@ -23,7 +23,8 @@ local function count_purchase(call, order)
   end
 end
 
--- Subtract returned goods from the customer's purchase totals, unless the order belongs to an earlier sale.
+-- Subtract returned goods from the customer's purchase totals, unless the totals were reset after the
+-- purchase.
 local function count_return(call, order, goods)
   if order.customer ~= '' and (string.match(order.left, ' sale=(%S+)') or false) == write('hget', call.bought, 'sale') then
     add_purchases(call, order.customer, goods, -1)

@@ -10,8 +10,8 @@ local function read_count(key)
   return -9e15 < count and count < 9e15 and count or nil
 end
 
--- Add up the holds that expire after `from` and, if `to` is given, no later than `to`. A non-empty `prefix`
--- selects the holds of one customer.
+-- Add up the reserved quantities that expire after `from` and, if `to` is given, no later than `to`. A
+-- non-empty `prefix` selects the reservations of one customer.
 local function sum_holds(call, prefix, article, powers, from, to)
   local first = string.format('%014d', from + 1)
   local beyond = to and string.format('%014d', to + 1) or ':'
@@ -23,7 +23,7 @@ local function sum_holds(call, prefix, article, powers, from, to)
   return sum
 end
 
--- Return the quantity whose holds have expired but have not been added back to the count yet.
+-- Return the quantity in expired reservations that has not been added back to the item's count yet.
 local function expired(call, article, since, powers)
   if powers == 0 or now_ms(call) <= since then
     return 0

@@ -1,5 +1,5 @@
--- Receipts ensure that each change is applied exactly once. A reply is a word followed by details. These
--- replies are common to all scripts that change a stock:
+-- A receipt is a key that stores a call's sequence number and result, so that a retried change is applied
+-- exactly once. A reply is a word followed by details. All scripts that change a stock can reply with:
 --   LONG          the result does not fit into a reply; read it from the receipt
 --   LATE          the request is a delayed duplicate of an earlier call
 --   LOCKED        an item's lock is held
@@ -17,7 +17,8 @@ local function answer(text)
   return text
 end
 
--- Run a command after `answer` was called. If the command fails, change the receipt to PARTLY and abort.
+-- Run a command after `answer` has stored the result. If the command fails, replace the stored result with
+-- PARTLY, and abort the script.
 local function write(...)
   local reply = redis.pcall(...)
   if type(reply) == 'table' and reply.err then

@@ -1,6 +1,8 @@
--- Cleans up an item's state after holds were removed. Needs receipts.lua, members.lua and states.lua.
+-- Cleans up an item's field in the states hash after reservations were removed. Needs receipts.lua,
+-- members.lua and states.lua.
 
--- Reduce `powers` until the highest power has members. If the item has no members left, delete its state.
+-- Lower the item's `powers` to the bit length of its largest remaining reservation; see states.lua. If the
+-- item has no sorted-set members left, delete its state.
 local function shrink_state(call, article, since, powers)
   local used = powers
   while used > 0 do

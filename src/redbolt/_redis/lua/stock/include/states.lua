@@ -1,11 +1,11 @@
--- Each item with holds has a field in the states hash, with the value "since powers":
---   since   holds that expired by this time have been added back to the count. Their members are deleted a
---           few at a time.
---   powers  all members of the item have a power below this number; see members.lua
+-- Each item with reservations has a field in the states hash, with the value "since powers":
+--   since   reservations that expired by this time have been added back to the count. Their sorted-set
+--           members are deleted a few at a time.
+--   powers  every reserved quantity of the item is less than 2^powers; see members.lua
 -- The field with the empty name holds the common state, "since cursor": the latest `since` of all deleted
 -- states, and the scan cursor of abandoned.lua.
 
--- Return `since` and `cursor` from the common state.
+-- Return `since` and `cursor` from the field that all items share, which is described above.
 local function common_state(call)
   local since, cursor = string.match(redis.call('hget', call.states, '') or '0 ', '^(%d+) (.*)')
   return tonumber(since), cursor
@@ -21,8 +21,8 @@ local function state_of(call, article, state)
   return tonumber(since), tonumber(powers)
 end
 
--- Return the current time for the items in `goods`. Even if the clock is set back, the result is never
--- earlier than the `since` of any of these items.
+-- Return the current time for expiry checks on the items in `goods`. Even if the clock is set back, the
+-- result is never earlier than the last time that any of these items had expired reservations returned.
 local function time_for(call, goods)
   local time = now_ms(call)
   for article in pairs(goods) do
