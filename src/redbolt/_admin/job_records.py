@@ -13,11 +13,12 @@ from redbolt._operations.once import record_key
 __all__ = ["read_record", "reset_job", "times_of"]
 
 _RECORD = re.compile(rb"(\d{1,14}) (\d{1,14})(?: (\d{1,14}))?")
-_LAST = b":last"  # see once_release.lua
+# The suffix of the key that stores when the last run started; see once_release.lua.
+_LAST = b":last"
 
 
 def read_record(client: Any, name: bytes) -> bytes:
-    """Read a job's record from Redis, and return it in the ZooKeeper format; empty if there is none."""
+    """Read a job's run record from Redis, in the format that `times_of` parses. Return b"" if missing."""
     key = record_key(name)
     if not (record := _get(client, key)):
         return b""

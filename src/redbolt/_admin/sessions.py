@@ -1,4 +1,4 @@
-"""``who``, ``ls``, ``watch``, ``unlock`` and ``doctor`` on ZooKeeper and on SQL databases."""
+"""Implements ``who``, ``ls``, ``watch``, ``unlock`` and ``doctor`` for ZooKeeper and SQL databases."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def reason(target: Any, error: Exception) -> str:
 def find(target: Any, key: bytes) -> Held:
     """Look up a lock's holder.
 
-    The entry's name serves as the token, because it is unique whichever library created the entry.
+    The name of the holder's queue entry is reported as the token, because that name is unique even if another
+    library created the entry.
     """
     lock = _lock(target, key)
     held = Held(shown(lock._server_key), lock._hosts)
@@ -61,7 +62,9 @@ def find(target: Any, key: bytes) -> Held:
         held.kind, held.token, held.left = entries[0].kind, entries[0].name, entries[0].left
         holders = _holders(entries)
         held.others, held.waiting = len(holders) - 1 or None, len(entries) - len(holders) or None
-        if held.kind == "permit":  # only the callers know how many permits there are
+        # The server does not know a semaphore's number of permits, so holders and waiters look alike. Report
+        # them all as holders.
+        if held.kind == "permit":
             held.others, held.waiting = held.waiting, None
     return held
 

@@ -43,7 +43,7 @@ def report(text: str) -> None:
 
 @contextmanager
 def _dying_by_sigint() -> Iterator[None]:
-    """Turn Ctrl-C back into the signal: a shell aborts its script only if its child was killed by SIGINT."""
+    """On KeyboardInterrupt, exit by SIGINT. A shell aborts its script only if SIGINT killed its child."""
     try:
         yield
     except KeyboardInterrupt:
@@ -132,7 +132,7 @@ def _was_held(lock: Any, is_known_lost: bool) -> bool:
 def _caught(*numbers: signal.Signals) -> list[signal.Signals]:
     """Return the signals that are not ignored.
 
-    Ignored ones stay ignored in the command, as nohup requires.
+    Ignored signals must stay ignored in the command, as nohup requires.
     """
     return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
 
@@ -186,8 +186,8 @@ class _Command:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard exit codes
         self._tree = ProcessTree(self._command, self._environment, not self._terminal.is_shared)
         self._has_started = True
-        # Ignore SIGTTOU for the reason given in `Terminal`, and SIGTTIN because a pager in this process group
-        # may try to read from the terminal.
+        # Ignore SIGTTOU, which would stop this process when it takes the terminal back. Ignore SIGTTIN,
+        # because a pager in this process group may try to read from the terminal.
         for number in (signal.SIGTTOU, signal.SIGTTIN):
             signal.signal(number, signal.SIG_IGN)
         for early in self._early:
@@ -246,11 +246,13 @@ class _Command:
         if needs_terminal and self._give_terminal():
             self._tree.send(signal.SIGCONT)
         elif number != signal.SIGSTOP:
-            # Avoid a busy loop: without a shell the job is not stopped, and the command may retry
-            # immediately.
+            # Sleep to avoid a busy loop. Without a job-control shell, the signal below does not stop this
+            # process group, and the resumed command may stop again immediately.
             time.sleep(0.1)
             os.killpg(self._job, number)  # stop the whole job, as the terminal would
-            if needs_terminal:  # the job is in the background, and `_note` handles only SIGTSTP
+            # A background job needs the terminal. This process ignores SIGTTIN and SIGTTOU, so tell `watch`
+            # directly to suspend it.
+            if needs_terminal:
                 self._events.put(number)
 
     def _note(self, number: int, frame: FrameType | None) -> None:
@@ -301,7 +303,7 @@ class _Command:
             over = time.monotonic() >= deadline
             if not over and not lost.is_set() and lock.left() > ttl / 3:
                 continue
-            reason = lost.reason or ("--max-hold has elapsed" if over else "no server confirms it any more")
+            reason = lost.reason or ("--max-hold has elapsed" if over else "it was not renewed in time")
             text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
             # Report from a thread, because the write can block forever if nobody reads standard error.
             reporting = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251

@@ -1,4 +1,4 @@
-"""Smoke tests that ``redbolt doctor`` runs for the types other than the plain locks."""
+"""Smoke tests that ``redbolt doctor`` runs for the features other than `Lock` and `ReentrantLock`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def _commit(url: str, name: str) -> None:
 
 
 def _reserve(url: str, name: str) -> None:
-    with suppress(redbolt.OutOfStock):  # the reservation fails, so it leaves only a receipt, which expires
+    # The stock is empty, so the reservation fails. The only key that it leaves behind has a TTL.
+    with suppress(redbolt.OutOfStock):
         redbolt.Stock(url, f"{{{name}}}:", keep=60).reserve({"article": 1}, id="order", ttl=1)
 
 
@@ -57,7 +58,7 @@ _TRIALS: Final[dict[str, Callable[[str, str], object]]] = {
 
 
 def unfit_types(url: str, name: str, client: Any) -> list[str]:
-    """Test each type under ``name``, and return a message for each failure.
+    """Test each feature with the lock name ``name``, and return a message for each failure.
 
     ``client`` is used to delete the keys that the tests leave behind.
     """

@@ -36,7 +36,7 @@ class Sample(NamedTuple):
 
 
 def take_sample(url: str, name: str | bytes) -> Sample:
-    """Ask one server about a lock."""
+    """Read a lock's state from one server, and record when the request began and ended."""
     asked_at = time.monotonic()
     [held] = admin.who(url, name)
     return Sample(held, asked_at, time.monotonic())

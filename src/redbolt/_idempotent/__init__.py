@@ -1,1 +1,1 @@
-"""Functions that run once for each name, and whose results the server keeps."""
+"""Idempotent functions, which run once for each name and store their results on the server."""

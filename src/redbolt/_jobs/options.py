@@ -15,7 +15,7 @@ __all__ = [
 ]  # fmt: skip
 
 _SHORT_HOLD: Final = 30.0  # seconds; a job with a shorter at_most does not renew its lock by default
-# The options that jobs ignore, each with the values that need no warning.
+# Maps each option that jobs ignore to the values that are accepted without a warning.
 _UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {
     "waiting": (None, "polling"),
     "max_handoffs": (MAX_HANDOFFS, 0),
@@ -83,7 +83,7 @@ def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bo
 def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> dict[str, Any]:
     """Return the lock options for a function decorated with `redbolt.locked`."""
     if otherwise is not None and busy != "skip":
-        warn_once("locked() ignores otherwise, since it skips no call: pass busy='skip' as well")
+        warn_once("locked() ignores otherwise, the result for skipped calls: pass busy='skip' as well")
     if busy == "wait":
         return dict(options)
 
@@ -103,7 +103,7 @@ def locked_options(options: Mapping[str, Any], busy: str, otherwise: object) -> 
 
 
 def leader_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the lock options for a candidate. It waits indefinitely, and any thread can read its fence."""
+    """Return the options for a leader's lock: wait indefinitely, and share the lease among all threads."""
     if not options.get("blocking", True):
         warn_once("leader() ignores blocking=False, since a candidate waits in the background: leave it out")
     if options.get("blocking_timeout") is not None:

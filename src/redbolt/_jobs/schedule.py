@@ -13,7 +13,7 @@ __all__ = ["schedule_of"]
 def schedule_of(
     every: Seconds | None, cron: str | None, tz: str | tzinfo | None, at_least: Seconds = 0
 ) -> Schedule:
-    """The schedule for these arguments of `redbolt.once`."""
+    """Validate the scheduling arguments of `redbolt.once`, and return the schedule."""
     least_ms = int(seconds(at_least, "at_least", zero=True) * 1000)
     if cron is not None and every is None:
         from redbolt._jobs.cron import Cron  # imported lazily, as it needs the "cron" extra

@@ -13,7 +13,7 @@ Otherwise_co = TypeVar("Otherwise_co", covariant=True)
 
 
 class SkippingDecorator(Protocol[Otherwise_co]):
-    """Adds the type of ``otherwise`` to the result of a plain or ``async`` function."""
+    """A decorator whose wrapper returns either the sync or async function's result, or ``otherwise``."""
 
     @overload
     def __call__(

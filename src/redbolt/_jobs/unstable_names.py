@@ -36,7 +36,8 @@ def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: 
             f"{origin} puts the mask of a secret into the lock name, so all secrets would share one name: use"
             " an ID, or a name function that hashes get_secret_value()"
         )
-    kind = type(value)  # `isinstance` would evaluate a lazy object
+    # Use `type`, because `isinstance` would force a lazy proxy object to evaluate itself.
+    kind = type(value)
     if issubclass(kind, (bytes, bytearray)):
         if ("b'" in text or 'b"' in text) and repr(value) in text:
             _warn(origin, "bytes", "The same ID as text gives a different name", "decode them")
@@ -47,12 +48,13 @@ def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: 
         _is_unordered(value) if is_shown else issubclass(kind, (dict, Set)) and str(value) in text
     ):
         advice = "use an ID, or a name function that sorts the items"
-        _warn(origin, "a dict or set", "Equal ones can print in different orders", advice)
+        _warn(origin, "a dict or set", "Its items can print in different orders", advice)
 
 
 def _has_address(text: str, source: object) -> bool:
-    """Whether a text shows the memory address of its source, or of an object in it. Data that merely looks
-    like an address does not count.
+    """Return whether ``text`` contains the memory address of ``source``, or of an object that it refers to.
+
+    Data that merely looks like an address does not count.
     """
     numbers = {int(number, 16) for number in _HEX.findall(text)}
     return bool(numbers) and not numbers.isdisjoint(map(id, islice(_reachable(source), _SEARCHED)))
@@ -70,7 +72,7 @@ def _reachable(source: object) -> Iterator[object]:
 
 
 def _is_unordered(value: object, depth: int = 4) -> bool:
-    """Whether a value is or contains a dict or a set: equal ones can print in different orders."""
+    """Return whether a value is or contains a dict or set, whose items can print in varying order."""
     if is_dataclass(value) and not isinstance(value, type):
         value = [getattr(value, field.name, None) for field in fields(value) if field.repr]
     if isinstance(value, (list, tuple)):

@@ -1,1 +1,1 @@
-"""The parts of `redbolt.RateLimiter`."""
+"""The internals of `redbolt.RateLimiter`."""

@@ -6,8 +6,9 @@ __all__ = ["headers_for"]
 
 
 def headers_for(retry_after: float, limit: int, remaining: int, reset_after: float) -> dict[str, str]:
-    """Build the headers, with times in whole seconds from now, rounded up. A limit of 0 is unknown, and is
-    left out.
+    """Build the rate limit headers, with times in whole seconds from now, rounded up.
+
+    A ``limit`` of 0 means that the limit is unknown, so the ``X-RateLimit-*`` headers are omitted.
     """
     headers = {}
     if limit:

@@ -11,12 +11,13 @@ __all__ = ["claim_key", "quota_key"]
 
 
 def quota_key(key: bytes, quota: str) -> bytes:
-    """Return the key of a quota's bookings, which have the same format as the limiter's own."""
+    """Return the key that stores a quota's usage, in the same format as the limiter's main key."""
     return related_key("redbolt_quota", key) + b":" + quota.encode()
 
 
 def claim_key(key: bytes) -> bytes:
-    """Return the key of the claim: a sorted set with the token of the process that books next. It expires
-    within a second.
+    """Return the key that records which waiting process may reserve capacity next (the "claim").
+
+    The key is a sorted set that holds the process's token, and expires within a second.
     """
     return related_key("redbolt_claim", key)

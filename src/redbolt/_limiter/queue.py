@@ -1,4 +1,7 @@
-"""The in-process queue of calls that wait for a rate limiter. Only the first waiter makes bookings."""
+"""The in-process queue of calls that wait for a rate limiter.
+
+Only the first waiter makes bookings. A booking reserves capacity on the server for a specific time.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,15 @@ _MAX_TYPICAL_DELAY_NS: Final = 1_000_000_000
 _MAX_IN_GROUP: Final = 64
 
 queues: Final[dict[Hashable, CallQueue]] = {}
-"""The queues that have waiters, by their servers and key."""
-_lock = threading.RLock()  # reentrant: a signal handler or the garbage collector may run in between
+"""The non-empty queues, keyed by the limiter's servers and Redis key."""
+# The mutex is reentrant, because a signal handler or the garbage collector may run while it is held.
+_lock = threading.RLock()
 
 
 class Booking(NamedTuple):
-    """A time that the server has booked. On the local clock, it is between ``earliest_ns`` and
-    ``latest_ns``.
+    """Capacity that the server has reserved for a call at a specific time.
+
+    On the local clock, that time is between ``earliest_ns`` and ``latest_ns``.
     """
 
     demand: Demand
@@ -39,7 +44,7 @@ class Booking(NamedTuple):
 
     @property
     def is_due(self) -> bool:
-        """Whether the booked time is too close for a request to withdraw the booking."""
+        """Whether the booked time is at most one round trip away, so it is too late to cancel."""
         return self.earliest_ns <= now_ns() + (self.latest_ns - self.earliest_ns)
 
 
@@ -50,7 +55,7 @@ class WaitingCall:
         scheduler: identifies a task's event loop, because all tasks of a loop stall together. Each waiting
             thread has a unique value.
         booking: this waiter's booking, which an earlier waiter may have made.
-        queue: its queue. None once it has left, or was removed for stalling.
+        queue: the waiter's queue, or None after the waiter has left or was removed for stalling.
     """
 
     def __init__(self, rules: Rules, demand: Demand, event: WakeEvent, scheduler: Hashable) -> None:
@@ -62,14 +67,15 @@ class WaitingCall:
         self.queue: CallQueue | None = None
 
     def can_use(self, booking: Booking, rules: Rules) -> bool:
-        """Return whether a booking made under ``rules`` matches this call's demand exactly. A larger booking
-        would waste the difference, and could be later than necessary.
+        """Return whether a booking made under ``rules`` has exactly this call's weight and quota amounts.
+
+        A larger booking would waste the excess capacity, and could be later than necessary.
         """
         return booking.demand == self.demand and rules.limits == self.rules.limits
 
     def share_of(self, booking: Booking, rules: Rules) -> float:
-        """Return the share of a booking that this call would use, summed over the quotas; 0 if the booking is
-        too small for it.
+        """Return the fraction of a booking's capacity that this call would use, summed over the weight and
+        the quotas. Return 0 if the call cannot use the booking, for example because the booking is too small.
         """
         booked = booking.demand
         if self.booking is not None or rules.limits != self.rules.limits:
@@ -83,9 +89,9 @@ class CallQueue:
     """The waiting calls for one limiter's key, in their order of arrival.
 
     Attributes:
-        token: identifies this queue when it holds the claim; see ``rate/wait.lua``.
-        since_ns: when the queue began to wait for its next grant.
-        due_ns: when the first waiter will act again at the latest.
+        token: identifies this queue on the server when it has the right to book next; see ``rate/wait.lua``.
+        since_ns: when a waiter was last admitted, or else when the queue was created.
+        due_ns: the deadline for the first waiter's next step, used to detect a stalled waiter.
         ready_ns: the earliest time at which a waiter can be admitted, as far as is known.
         remaining: the limiter's remaining capacity after the last grant.
         outage_ns: when the current server outage began, or None.
@@ -112,8 +118,9 @@ class CallQueue:
             return next(iter(self._waiters), None)
 
     def typical_delay_ns(self, booking: Booking) -> int:
-        """Return how late waiters typically are, because the server is far away or the process is busy. This
-        is the lesser of the last two delays, so that a single stall does not count.
+        """Return how long after their booked time waiters typically run, due to network latency or load.
+
+        This is the lesser of the last two delays, so that a single stall does not count.
         """
         delays = snapshot(self._delays_ns) or [0]
         if len(delays) == 1:
@@ -121,22 +128,24 @@ class CallQueue:
         return min(*delays, _MAX_TYPICAL_DELAY_NS)
 
     def note_delay(self, due_ns: int) -> None:
-        """Record the delay with which a waiter sees an event that was due at ``due_ns``. A group of waiters
-        counts once.
-        """
+        """Record how long after ``due_ns`` a waiter ran. Waiters with the same due time count once."""
         if due_ns != self._last_due_ns:
             self._last_due_ns = due_ns
             self._delays_ns.append(now_ns() - due_ns)
 
     def is_monitor(self, waiter: WaitingCall) -> bool:
-        """Whether a waiter is the first of its scheduler, and so has to notice if another scheduler
-        stalls.
+        """Return whether this is the first waiter of its thread or event loop.
+
+        Such a waiter periodically checks whether the waiter at the front of the queue has stalled.
         """
         with _lock:
             return next(iter(self._by_scheduler.get(waiter.scheduler, ())), waiter) is waiter
 
     def demand_with(self, demand: Demand, rules: Rules) -> Demand:
-        """Return a newcomer's demand plus the unbooked demand of the waiters, for the limits in ``rules``."""
+        """Return the total capacity that a new call and all waiters without a booking need.
+
+        The total covers the weight, and the quotas that ``rules`` defines.
+        """
         with _lock:
             total = {name: demand.get(name, 0) + self._unbooked_demand[name] for name in rules.limits}
         return {name: amount for name, amount in total.items() if amount}
@@ -148,7 +157,7 @@ class CallQueue:
         self.set_booked(waiter, waiter.booking is not None)
 
     def set_booked(self, waiter: WaitingCall, is_booked: bool) -> None:
-        """Record whether a waiter's demand is booked on the server, so that estimates count it only once."""
+        """Record whether the server has reserved a waiter's capacity, so wait estimates count it once."""
         with _lock:
             if is_booked and waiter in self._unbooked:
                 self._unbooked.remove(waiter)
@@ -158,8 +167,9 @@ class CallQueue:
                 self._unbooked_demand.update(waiter.demand)
 
     def group_of(self, first: WaitingCall) -> tuple[list[WaitingCall], Demand]:
-        """Return the first waiter and the next ones for which there is probably room now, with their total
-        demand.
+        """Select the waiters to book in one request, and return them with the total capacity they need.
+
+        The group is the first waiter, plus the following waiters that probably fit the remaining capacity.
         """
         group = [first]
         total = Counter(first.demand)
@@ -201,7 +211,7 @@ class CallQueue:
                 first.event.wake()
 
     def give_up(self, waiter: WaitingCall) -> Booking | None:
-        """Remove a waiter, and pass its booking to the next one. Return the booking if no waiter takes it."""
+        """Remove a waiter, and offer its booking to another waiter. Return the booking if none takes it."""
         with _lock:
             booking = waiter.booking
             waiter.booking = None
@@ -218,8 +228,10 @@ class CallQueue:
             return booking
 
     def _give_to_closest(self, booking: Booking, rules: Rules) -> bool:
-        """Give a due booking to the waiter near the front that wastes the least of it, and move that waiter
-        to the front. This delays nobody.
+        """Reassign a booking that can no longer be cancelled. Return whether a waiter took it.
+
+        Among the waiters near the front, choose the waiter that wastes the least of the booked capacity, and
+        move it to the front. This delays no other waiter.
         """
         fitting = [one for one in islice(self._waiters, _MAX_IN_GROUP) if one.share_of(booking, rules)]
         if not fitting:
@@ -234,8 +246,9 @@ class CallQueue:
         return True
 
     def drop_stalled(self, scheduler: Hashable) -> None:
-        """If the first waiter is overdue, remove all waiters of its scheduler, unless that is the caller's.
-        They rejoin when they run again.
+        """If the first waiter has stalled, remove all waiters of its thread or event loop.
+
+        Do nothing if that is the caller's own ``scheduler``. Removed waiters rejoin when they run again.
         """
         with _lock:
             first = self.first
@@ -248,9 +261,7 @@ class CallQueue:
                 self.leave(waiter)
 
     def forget_bookings(self) -> None:
-        """Drop the first waiter's booking after a reset of the limiter, so that it can book an earlier
-        time.
-        """
+        """Drop the first waiter's booking after a limiter reset, so the waiter can book an earlier time."""
         with _lock:
             self.ready_ns = 0
             if (first := self.first) is not None:

@@ -1,4 +1,4 @@
-"""The requests to ``rate.lua``, and its answers."""
+"""Builds the requests to ``rate.lua``, and parses its replies."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Answer(NamedTuple):
         return self.word in ("DONE", "BOOKED")
 
     def admission(self, wait_us: int) -> Admission:
-        """A grant if ``wait_us`` is 0, else a refusal."""
+        """Convert this reply to an `Admission`, which grants the call only if ``wait_us`` is 0."""
         return Admission(wait_us / 1e6, self.limit, self.remaining, self.reset_us / 1e6)
 
 
@@ -42,7 +42,7 @@ def answer_in(text: str) -> Answer:
 
 
 class Requests:
-    """Makes the requests of one call. ``lock`` has the key, the server and the options of its limiter."""
+    """Builds and sends the requests for one limiter call. ``lock`` supplies the key, server and options."""
 
     def __init__(self, engine: Sender, lock: LockBase, rules: Rules) -> None:
         self.engine = engine
@@ -61,7 +61,7 @@ class Requests:
     def ask(self, arguments: tuple[bytes, ...], first: Votes | None = None) -> Operation[Answer]:
         """Send a request, unless ``first`` already holds its reply. Fail fast if the server is unavailable.
 
-        If the reply is lost, the request is retried, which can waste a booking.
+        If the reply is lost, the request is retried, so the call may count against the limit twice.
         """
         call = ScriptCall(RATE_BOOK, self.key, arguments)
         return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, fails_fast=True)))

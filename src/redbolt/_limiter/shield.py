@@ -1,4 +1,4 @@
-"""Lets a cancelled task learn what its request has booked, so that another waiter can use it."""
+"""Lets a cancelled task finish its request, so that any capacity it reserved can go to another waiter."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
 
 
 class Shield:
-    """Wraps the engine of a loop for one `Request`, and shields that request from cancellation. Calls
+    """Wraps an event loop's engine for one `Request`, and shields that request from cancellation. Calls
     ``on_send`` just before the request is sent.
 
     Attributes:
-        has_ended: whether the votes are complete, even if the task was cancelled.
+        has_ended: whether the request has completed, even if the task was cancelled.
     """
 
     def __init__(self, engine: Any, on_send: Callable[[], None]) -> None:
