@@ -1,4 +1,4 @@
-"""The lock of a job's run, and the record of its last run."""
+"""Locking for ``once`` jobs, including the record that stores when a job last ran."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ L = TypeVar("L", bound=SessionLock)
 
 
 class MultiBase(MultiLockBase[L]):
-    """Several locks as one; see `MultiLockBase`."""
+    """The base class of `MultiLock` on ZooKeeper and SQL databases; see `MultiLockBase`."""
 
     __slots__ = ()
 

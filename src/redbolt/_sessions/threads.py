@@ -46,7 +46,7 @@ class Lost(Loss):
         return None if grant is None or grant.ended else grant.valid_until_ns()
 
     def _pauses(self, timeout: Seconds | None) -> Iterator[float]:
-        """Convert `_wake_times` to sleep durations. They are short, since a session's expiry wakes nobody."""
+        """Yield the sleep durations for `wait`. They are short, since no event signals a session's expiry."""
         for end_ns in self._wake_times(None if timeout is None else seconds(timeout, "timeout", zero=True)):
             yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))
 

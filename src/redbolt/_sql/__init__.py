@@ -1,1 +1,1 @@
-"""Locks on PostgreSQL and MySQL: a lease in a row of one table."""
+"""Locks on PostgreSQL and MySQL. Each lock is a lease stored in a row of the lock table."""

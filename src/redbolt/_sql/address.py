@@ -19,8 +19,8 @@ from redbolt._sql.logins import ENCODE, Logins
 __all__ = ["Address", "occupies_pooled_connection", "read_address"]
 
 _FORMS: Final = "postgresql://user:password@host/database or mysql://user:password@host/database"
-# Matches an unencoded special character in the credentials: an @ after a character that should have ended
-# them. An @ in an option's value does not count.
+# Matches a URL whose credentials contain a special character that is not percent-encoded. The sign is an @
+# that comes after another @, or after /, ? or #. An @ in an option's value does not count.
 _UNENCODED: Final = re.compile(
     r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@|[^?]*\?(.*&)?[^=&]*@|[^/?]*#.*@)"
 )
@@ -32,10 +32,11 @@ class Address(NamedTuple):
     Attributes:
         kind: "postgresql" or "mysql".
         settings: the driver's connection arguments.
-        shown: the address for messages, without the password.
+        shown: the address as shown in error messages, without the password.
         table: identifies the lock table. It differs between addresses that may use different tables.
         key: identifies the connection settings. Addresses with equal keys may share connections.
-        borrow: lets the application open a connection, so that its hooks run; None to use the settings.
+        borrow: opens a connection through Django or SQLAlchemy, so that the application's hooks run. If None,
+            ``settings`` is used instead.
         schema: the schema of the lock table; None for the session's default.
         follow: returns the current address of a Django connection; None if the address cannot change.
     """
@@ -71,7 +72,8 @@ class Address(NamedTuple):
 
 @lru_cache
 def _dialect(kind: str) -> Logins:
-    return import_module(f"redbolt._sql.{kind}")  # imported lazily: each dialect needs its own extra
+    # Import the dialect lazily, because each dialect needs its own optional driver package.
+    return import_module(f"redbolt._sql.{kind}")
 
 
 def read_address(given: Any, schema: str | None = None) -> Address:
@@ -154,13 +156,14 @@ def _of_engine(engine: AlchemyEngine, schema: str | None) -> Address:
     if not engine.url.database:  # only the engine's creator or a hook knows the database name
         table = f"engine {id(engine.dialect)} {schema!r}"
 
-    key = (engine.dialect, schema)  # the engines that execution_options() returns have the same dialect
+    # Use the dialect object as the key, since the engine shares it with its execution_options() copies.
+    key = (engine.dialect, schema)
     return Address(kind, settings, shown, table, key, _EngineLogin(kind, engine, schema), schema)
 
 
 @dataclass(frozen=True)
 class _EngineLogin:
-    """A `Borrow` that opens connections through an SQLAlchemy engine."""
+    """A callable that opens connections through an SQLAlchemy engine; see `Borrow`."""
 
     kind: str
     engine: AlchemyEngine

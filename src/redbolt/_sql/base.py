@@ -27,7 +27,7 @@ from redbolt._sql.schemas import check_schema
 
 __all__ = ["SqlBase"]
 
-_LEASE: Final = 30.0  # seconds
+_LEASE: Final = 30.0  # the default lease duration, in seconds
 
 
 class SqlBase(SessionLock):

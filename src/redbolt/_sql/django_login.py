@@ -14,7 +14,7 @@ __all__ = ["Login", "configured", "is_in_pooled_transaction", "unwrap"]
 
 _SERVER: Final = ("host", "hostaddr", "unix_socket", "port", "service")
 _PLACE: Final = (*_SERVER, "dbname", "database", "options")
-_HIGHEST_PID: Final = 1 << 22  # on Linux
+_HIGHEST_PID: Final = 1 << 22  # the highest possible process id on Linux
 _SECRETS: Final = ("password", "passwd")
 _CREDENTIALS: Final = ("user", *_SECRETS)
 
@@ -36,11 +36,11 @@ class Login:
         self.key = f"{_place(self.params)} {self._settings['USER']} {options}"
 
     def is_outdated(self) -> bool:
-        """Whether the settings have changed."""
+        """Return whether Django's database settings have changed since this snapshot was taken."""
         return self._wrapper.settings_dict != self._settings
 
     def connect(self, dialect: Logins) -> object:
-        """Open a psycopg or PyMySQL connection through a new, private wrapper."""
+        """Open a psycopg or PyMySQL connection through a new, private Django database wrapper."""
         settings: Mapping[str, Any] = self._wrapper.settings_dict
         params = self._wrapper.get_connection_params()
         # Django now uses another database, but our leases are still in the original one.
@@ -80,7 +80,10 @@ def _place(params: Mapping[str, Any], names: tuple[str, ...] = _PLACE) -> list[o
 
 
 def unwrap(given: DjangoConnection) -> tuple[DjangoConnection, int]:
-    """Return the wrapper behind a proxy, and an id for its settings that is the same in all threads."""
+    """Return the Django database wrapper behind a connection proxy, and an id for its settings.
+
+    The id is the same in all threads.
+    """
     wrapper = given.ops.connection
     settings = wrapper.settings_dict if wrapper is given else _connections().settings[wrapper.alias]
     return wrapper, id(settings)

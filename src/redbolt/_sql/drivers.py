@@ -59,7 +59,8 @@ def is_pool(given: object) -> bool:
     return hasattr(given, "acquire") and hasattr(given, "release")
 
 
-_IDLE: Final = 0  # two values of libpq's PQtransactionStatus
+# The values that libpq's PQtransactionStatus returns for an idle and for a closed connection.
+_IDLE: Final = 0
 _CLOSED: Final = 4
 
 
@@ -67,7 +68,8 @@ def is_in_transaction(driver: object) -> bool | None:
     """Return whether a driver connection is in a transaction after a statement, or None if unknown."""
     if hasattr(driver, "is_in_transaction"):  # asyncpg
         return bool(driver.is_in_transaction())
-    if hasattr(driver, "get_autocommit"):  # MySQL; the lowest bit is set by BEGIN
+    # This is a MySQL driver. BEGIN sets the lowest bit of `server_status`.
+    if hasattr(driver, "get_autocommit"):
         return not driver.get_autocommit() or bool(getattr(driver, "server_status", 0) & 1)
 
     info: object = getattr(driver, "info", None)

@@ -85,7 +85,8 @@ def connect(engine: AlchemyEngine, dialect: Logins) -> object:
 
 
 def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
-    pool = engine.pool.recreate()  # works even while the engine's pool is exhausted
+    # Use a copy of the pool, so that connecting works even while the engine's own pool is exhausted.
+    pool = engine.pool.recreate()
     _leave_first_connection_to_application(pool)
 
     pooled = pool.connect()
@@ -135,6 +136,6 @@ def _arguments_before_hooks(engine: AlchemyEngine) -> Settings | None:
 
 def _unknown_login(engine: AlchemyEngine) -> SetupError:
     return SetupError(
-        f"redbolt cannot tell how this engine logs in with {engine.driver}: give the lock a URL, or an"
+        f"cannot read the connection settings of this {engine.driver} engine: give the lock a URL, or an"
         " engine for psycopg or PyMySQL"
     )

@@ -1,8 +1,9 @@
 """A database connection that is opened on demand and leaves no statement running on the server.
 
-A connection is tested with ``SELECT 1`` if it was idle for more than 55 seconds, or if the other connection
-has had a timeout or a reset. A call moves to a new connection if the server has closed the old one, or
-refuses the first statement after three idle seconds, as a former primary does.
+A connection is tested with ``SELECT 1`` if it was idle for more than 55 seconds, or if the process's other
+connection to the database has timed out or been reset. A call moves to a new connection if the server has
+closed the old one. It also moves if the server rejects the first statement after three idle seconds, as a
+former primary does.
 
 A firewall may silently drop an idle connection. If such a connection does not reply within a third of the
 timeout, redbolt opens a new one and checks whether the server is executing the statement. If it is not, the
@@ -53,7 +54,8 @@ _MIN_NS: Final = 500 * _MS
 _IDLE_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
 _OUTDATED_NS: Final = 3000 * _MS  # after this idle time, a rejected statement is retried on a new connection
 _TRUSTED_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
-# The timeout for checking an idle connection. It is below the 1 s that a caller always waits for its turn.
+# The timeout for checking whether an idle connection blocks maintenance. It is below 1 s, the minimum time
+# that a caller waits for the connection, so the check cannot make a caller time out.
 _ASK_NS: Final = 800 * _MS
 _GLANCE_NS: Final = 20 * _MS  # how often to check a connection attempt while also waiting for a reply
 _CANCEL_NS: Final = 250 * _MS  # how long callers wait for a cancellation, on top of the connect time
@@ -152,7 +154,7 @@ class Failures:
 
 
 class Link:
-    """One connection, on which threads take turns.
+    """A database connection that is shared by several threads, one at a time.
 
     Attributes:
         replied_ns: when the database last executed a statement from this link.
@@ -219,7 +221,8 @@ class Link:
             until_ns = max(until_ns, self.replied_ns + patience_ns)
             is_late = now >= until_ns and self._failed_ns > until_ns - patience_ns
             if is_late or self.defers_to(other):
-                raise NoEffect(self._cause_of_silence())  # other threads have tried and failed meanwhile
+                # Fail without sending: other threads have already failed to reach the database on this link.
+                raise NoEffect(self._cause_of_silence())
             until_ns = max(until_ns, now + _MIN_NS)
 
             if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
@@ -256,11 +259,13 @@ class Link:
             return rows
         finally:
             try:
-                # The call was interrupted, or the server may no longer be the primary.
+                # Do not reuse the session as it is: the call was interrupted, or the server may no longer be
+                # the primary.
                 if session is not None:
                     self._give_up(session)
             finally:
-                try:  # not `suppress`: it runs Python code, so an interrupt could arrive before the release
+                # Avoid `suppress`: it runs Python code, so an interrupt could arrive before the release.
+                try:
                     turns.lock.release()
                 except RuntimeError:
                     pass
@@ -306,12 +311,14 @@ class Link:
             self._left_behind.append(self._ending_id)
 
         self.is_connected = False
-        if other.is_connected:  # reserve most of the time for a retry on the other link
+        # Connect for only a third of the remaining time, and leave the rest for the other connection.
+        if other.is_connected:
             until_ns -= (until_ns - now_ns()) * 2 // 3
         try:
             opened = self._opening.connection(until_ns)
         except SetupError as error:
-            if other.is_connected:  # an open session keeps working after a password change
+            # Fall back to the other connection, which keeps working even if the password has changed.
+            if other.is_connected:
                 raise Unavailable(str(error)) from error
             raise
         self._used_ns = opened.at_ns
@@ -441,8 +448,10 @@ class Link:
         return not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
 
     def _close_unless(self, may_keep: Callable[[], bool]) -> None:
-        """Close the connection, unless it is in use or may be kept."""
-        is_inherited = os.getpid() != self._pid  # a greenlet that was about to run survives a fork
+        """Close the connection, unless it is in use or ``may_keep()`` returns True."""
+        # A scheduled greenlet survives a fork, so this may run in a child process. The child must not close
+        # its parent's connection.
+        is_inherited = os.getpid() != self._pid
         if is_inherited or not self._turns.lock.acquire(False):
             return
 

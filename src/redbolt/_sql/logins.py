@@ -13,11 +13,14 @@ __all__ = ["ENCODE", "Arguments", "Logins", "describe", "is_about_tls", "read_ro
 ENCODE: Final = "in a user name or password, write @ as %40, / as %2F, ? as %3F, & as %26 and # as %23"
 
 Arguments: TypeAlias = Callable[[], Settings]
-"""Returns the arguments that an engine passes to its driver, or raises `SetupError` if they are unknown."""
+"""A function that returns an SQLAlchemy engine's driver arguments. It raises `SetupError` if unknown."""
 
 
 class Logins(Dialect, Protocol):
-    """The module for one kind of database. "Our driver" means synchronous psycopg, or PyMySQL."""
+    """The functions with which a dialect module opens connections.
+
+    "Our driver" means synchronous psycopg, or PyMySQL.
+    """
 
     def read_url(self, url: str) -> Settings:
         """Parse a URL into connection settings."""
@@ -38,7 +41,7 @@ class Logins(Dialect, Protocol):
         """
 
     def keep_former_rights(self, opened: Any) -> None:
-        """Drop an assumed role if only the session user has permission to use the lock table."""
+        """Undo ``SET ROLE`` if the session user may use the lock table but the current role may not."""
 
 
 def is_about_tls(option: str) -> bool:

@@ -29,7 +29,7 @@ __all__ = ["Opened", "Opening"]
 _SECOND: Final = 1_000_000_000
 _AGAIN_NS: Final = 2 * _SECOND
 _LOGIN_NS: Final = 10 * _SECOND  # the drivers' connect timeout, unless the user overrides it
-# More attempts than this can hang only if the driver has no connect timeout.
+# The number of connection attempts that can hang at once, provided that the driver has a connect timeout.
 _USUAL_THREADS: Final = _LOGIN_NS // _AGAIN_NS
 _MAX_THREADS: Final = _USUAL_THREADS + 3
 _ANSWER_NS: Final = 3 * _SECOND  # the timeout of the first statement; no caller waits longer
@@ -43,7 +43,7 @@ _AT_LIMIT: Final = re.compile(
 _LIMIT_ADVICE: Final = (
     "the connection limit is reached: raise max_connections, or the limit of this user or database"
 )
-_NO_ANSWER: Final = "no reply in time after the login; behind a pooler, its pool may be full"
+_NO_ANSWER: Final = "no reply in time after connecting; if you use a pooler, its pool may be full"
 
 
 class Opened(NamedTuple):
@@ -72,8 +72,8 @@ class Opening:
         self.failed_ns = 0
         self._address = address
         self._table = table
-        self._wanted: list[Future[Opened]] = []  # attempts that were neither taken nor dropped
-        self._under_way: list[Future[Opened]] = []  # running attempts, including dropped ones
+        self._wanted: list[Future[Opened]] = []  # connection attempts whose result is still needed
+        self._under_way: list[Future[Opened]] = []  # all running attempts, including abandoned ones
         self._began_ns = 0
         self._refusal = ""
         self._refused_ns = 0
@@ -111,7 +111,7 @@ class Opening:
         return self.take()
 
     def discard_stale(self) -> None:
-        """Discard finished attempts that nobody has taken, except for fresh connections."""
+        """Discard connection attempts that have failed, or whose connection has gone unused for too long."""
         for attempt in [attempt for attempt in self._wanted if attempt.done()]:
             if attempt.exception() is not None or now_ns() > attempt.result().at_ns + _STALE_NS:
                 self._wanted.remove(attempt)

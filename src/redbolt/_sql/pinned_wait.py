@@ -1,6 +1,7 @@
-"""Times out a wait for a row that another caller's open transaction has pinned.
+"""Times out a wait for a lock whose row another caller's open transaction has locked with ``verify()``.
 
-The database cannot see that such a waiter may block that transaction in turn, so it reports no deadlock.
+That transaction may in turn be waiting for the waiter. The database cannot see this cycle, so it reports no
+deadlock.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["check_wait"]
 
-_TAKE_NS: Final = 500_000_000  # a waiter acquires an available row within this time
+_TAKE_NS: Final = 500_000_000  # a polling waiter needs at most this long to acquire a free lock
 _HEIR_NS: Final = 1_000_000_000  # how long a dead process registered as next waiter can block the others
 
 
@@ -47,5 +48,8 @@ def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
 
 @lru_cache(4096)
 def _first_seen_free(row_id: bytes, fence: int, heir: bytes) -> int:
-    """Return when this process first saw the row free in this state. All its waiters share the result."""
+    """Return when this process first saw the row without a holder, with this fence and next waiter.
+
+    The cache remembers the time of the first call, so all waiters in the process share it.
+    """
     return now_ns()

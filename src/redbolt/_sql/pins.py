@@ -1,4 +1,4 @@
-"""Tracks the rows that `verify` has pinned in open transactions, and lets their callers reacquire them.
+"""Lets a caller reacquire a lock whose row its own open transaction has pinned (locked with `verify`).
 
 A pin blocks every new acquire until its transaction ends, even an acquire by the caller that owns the
 transaction. That caller therefore gets a real lease again, with the same fencing token, since nobody else has
@@ -70,7 +70,7 @@ class Transaction(NamedTuple):
 
 
 class Pin:
-    """A row that a transaction has verified, and the latest grant of its caller.
+    """A row that ``verify()`` has locked in the caller's transaction, and the caller's latest lease on it.
 
     Attributes:
         valid_until_ns: the lease's expiry at the time of the verification.
@@ -80,14 +80,15 @@ class Pin:
     def __init__(self, grant: RowGrant, transaction: Transaction, caller: Caller) -> None:
         self.transaction = transaction
         self.is_resumed = False
-        self._grant = weakref.ref(grant)  # a lock that nobody can release must not be renewed
+        # The reference is weak, so that renewal stops once nobody can release the lock.
+        self._grant = weakref.ref(grant)
         self._database = weakref.ref(grant.row.database)
         self._fence = grant.fence
         self.valid_until_ns = grant.confirmed_until_ns()
         self._is_writable = bool(grant.row.statements.resume)
 
-        # A pool thread may serve the next request before the commit, so tie the pin to the request. This is
-        # unnecessary with Django, where both requests use the same connection.
+        # A pool thread may serve the next web request before the commit, so only the current request may
+        # reacquire the lock. This is unnecessary with Django, where both requests use the same connection.
         is_shared = caller.is_thread and transaction.framework != "django"
         self._request: UnitOfWork | None = current_request(caller.owner) if is_shared else None
 
@@ -104,7 +105,8 @@ class Pin:
     def admits(self, caller: Caller, row: Row, waits: bool) -> bool:
         """Return whether the caller's new acquire belongs to the transaction that pinned the row.
 
-        A non-blocking acquire finds the lock taken, unless it goes through the same framework.
+        A non-blocking acquire belongs to it only if the transaction runs through Django or SQLAlchemy, and
+        the lock uses the same connection settings as the verified lock.
         """
         grant = self._grant()
         if self.is_over or (grant is not None and not grant.ended):
@@ -128,7 +130,7 @@ class Pin:
             raise
 
     def resume(self, row: Row, label: bytes, pending: PendingAcquire) -> None:
-        """Grant the lock if the row is still pinned. Otherwise the caller has to acquire it as usual."""
+        """Reacquire the lock if its row is still pinned. Otherwise the caller has to acquire it as usual."""
         grant = self._write_lease(row, label) if self._is_writable else self._take_over(row)
         if grant is not None:
             self.is_resumed = True
@@ -137,7 +139,7 @@ class Pin:
             pending.grant(grant)
 
     def _write_lease(self, row: Row, label: bytes) -> RowGrant | None:
-        """Put a new token into the row, if it is pinned with the same fence."""
+        """Write a new lease into the row, if it is still pinned and its fencing token is unchanged."""
 
         def write(until_ns: int) -> RowGrant | None:
             grant = RowGrant(row, new_token(label), fence=self._fence)
@@ -158,7 +160,7 @@ class Pin:
         return None
 
     def _take_over(self, row: Row) -> RowGrant | None:
-        """Take over the previous lease, if its release is still refused and no other release is in flight."""
+        """Reuse the previous lease, if the transaction still blocks its release and none is in flight."""
         former = self._grant()
         until_ns = now_ns() + row.patience_ns
         if former is None or former.lost or not _is_refused(former, until_ns):

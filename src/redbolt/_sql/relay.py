@@ -23,7 +23,8 @@ class Relay:
     def __init__(self, execute: Callable[[], Rows]) -> None:
         self._execute = execute
         self._generation = process.generation
-        self._claim = real_lock()  # taken to execute the statement, or to withdraw it
+        # The first thread to take this lock decides whether the statement is executed or cancelled.
+        self._claim = real_lock()
         self._outcome: Rows | Exception | None = None
 
     def execute(self) -> None:

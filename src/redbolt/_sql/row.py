@@ -1,4 +1,4 @@
-"""The row of one lock, as a `redbolt._sessions.backend.SessionBackend`.
+"""Stores a lock in a table row. `Row` implements `redbolt._sessions.backend.SessionBackend`.
 
 An acquire and a release take two statements in total, or three for a new lock name on MySQL.
 
@@ -38,13 +38,15 @@ T = TypeVar("T")
 _MS: Final = 1_000_000
 _RETRY_NS: Final = 50 * _MS  # the backoff after a failure
 _HEIR_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
-_HEIR_US: Final = 1_000_000  # how long that registration keeps others out; a live waiter refreshes it
+# How long a registration as the next waiter keeps other waiters out. A live waiter refreshes it.
+_HEIR_US: Final = 1_000_000
 _BUSY_NS: Final = 250 * _MS  # if a row stays locked for longer, assume that a user's transaction locks it
 _POOL_IS_FULL: Final = (
     ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
     " callers: give the locks a pool of their own, as in docs/sql.md"
 )
-# Sweep once per this many acquires, on average. The number is prime because some clocks tick in coarse steps.
+# Delete stale rows once per this many acquires, on average: when this number divides the fencing token, which
+# is a timestamp. The number is prime because some clocks tick in coarse steps.
 _SWEEP_EVERY: Final = 101
 
 
@@ -76,7 +78,7 @@ class Row:
         self.key = key
         self.id = hashlib.sha256(key).digest()
         self.length_ns = int(timeout * 1e9)
-        # Whether the caller occupies a connection in the pool that the lock also needs.
+        # Whether the caller's transaction occupies a connection in the PgBouncer pool that the lock needs.
         self.may_block_pool = False
         self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
 
@@ -119,7 +121,7 @@ class Row:
                 time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
 
     def ask(self, question: Callable[[int], T]) -> T:
-        """Like `persist`, but raise the public `NodesUnavailable` on failure."""
+        """Retry a query as `persist` does, but raise the public `NodesUnavailable` on failure."""
         try:
             return self.persist(question)
         except Unavailable as error:
@@ -127,7 +129,7 @@ class Row:
 
     def unavailable(self, cause: str) -> NodesUnavailable:
         """Return the error for a database that does not answer."""
-        text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
+        text = f"the database {self.database.shown} is unavailable for lock {quoted(self.key)}: {cause}"
         if self.may_block_pool:
             text += _POOL_IS_FULL
         return NodesUnavailable(text, self.key)
@@ -216,7 +218,8 @@ class RowGrant(SessionGrant):
         values: Values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
         if row.run(statement, until_ns, purpose, **values):
             return True
-        if row.state(until_ns, purpose).token == self.token:  # on MySQL, a locked row is skipped
+        # MySQL skips a locked row, so the row may be unchanged although it still has our token.
+        if row.state(until_ns, purpose).token == self.token:
             raise Conflict("a transaction has locked its row")
         return False
 
@@ -300,7 +303,9 @@ class RowGrant(SessionGrant):
                 is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
                 if not is_pinned and now_ns() < began_ns + _BUSY_NS:
                     raise
-                self.abandon()  # the successor has to wait for that transaction anyway
+                # Finish the release in the background. The next holder has to wait for the transaction that
+                # locks the row anyway.
+                self.abandon()
                 return ReleaseEvidence(True)
             except Unavailable as error:
                 is_in_doubt |= not isinstance(error, NoEffect)
@@ -369,7 +374,8 @@ class _Acquire:
             if row.may_block_pool and database.fault and silence_ns >= row.patience_ns:
                 raise row.unavailable(row.fault)
 
-            pause_ns = max(1000, len(line)) * _MS  # only the first in line polls; the others are woken
+            # Only the first waiter in this process polls. The others sleep until they are woken.
+            pause_ns = max(1000, len(line)) * _MS
             if line[0] is waiter or now >= end_ns:
                 try:
                     if self._try(min(asked_ns + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
@@ -450,7 +456,7 @@ class _Acquire:
             if taken:
                 lease.fence = taken[0][0]
                 if not lease.held:
-                    raise Unavailable("the reply came after the end of the lease")
+                    raise Unavailable("the lease expired before the reply arrived")
                 row.database.needs_sweep |= lease.fence % _SWEEP_EVERY == 0
                 row.database.keep(lease)
                 self._waiter.grant(lease)

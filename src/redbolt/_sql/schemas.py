@@ -18,4 +18,4 @@ def check_schema(schema: object, kind: str) -> None:
     if any(one == "\0" or "\ud800" <= one <= "\udfff" for one in schema):
         raise ValueError("schema must be valid Unicode without NUL")
     if kind == "postgresql" and len(schema.encode()) > _POSTGRESQL_BYTES:
-        raise ValueError(f"schema must have at most {_POSTGRESQL_BYTES} bytes on PostgreSQL")
+        raise ValueError(f"schema must be at most {_POSTGRESQL_BYTES} bytes long on PostgreSQL")

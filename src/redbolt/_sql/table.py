@@ -80,7 +80,7 @@ class Table:
             self.statements = self.statements.in_schema(address.schema)
 
     def verification(self, row_id: bytes, fence: int) -> str:
-        """Return the statement that pins a row in a user's transaction."""
+        """Return the statement with which ``verify()`` checks and locks a row in the user's transaction."""
         statement = self.statements.verify.format(id=row_id.hex(), fence=fence)
         # Snapshot isolation would reject a row that was renewed, or whose next waiter has changed.
         if self._has_snapshot_isolation:
@@ -164,8 +164,8 @@ class Table:
     def _report_loss(self) -> None:
         _log.warning(
             "the table %s has vanished from %s, and was created again. A lock that was held can have a second"
-            " holder, and jobs have forgotten their last runs. Keep migrations, such as those that Alembic"
-            " generates, from dropping it",
+            " holder, and the records of when jobs last ran are lost. Make sure that migrations, such as"
+            " those that Alembic generates, do not drop the table",
             TABLE,
             self._shown,
         )

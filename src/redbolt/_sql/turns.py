@@ -16,7 +16,7 @@ __all__ = ["Purpose", "Turns"]
 
 
 class Purpose(IntEnum):
-    """Why a statement is sent. Releases go first, and calls take turns with the polls of waiters.
+    """Why a statement is sent, which sets its priority. Releases go first; calls and polls alternate.
 
     Background statements use a separate connection.
     """

@@ -1,1 +1,1 @@
-"""Transactions: data that is read with the acquire and written with the release."""
+"""Transactions, which read data along with the acquire and write it along with the release."""

@@ -41,12 +41,15 @@ PLAIN_ONLY: Final = (
     " thread. For code that awaits, use 'async with lock.transaction(...)'"
 )
 _USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
-"""Maps each plain write to the command that reads the value back. Deleting a key is a separate use."""
+"""Maps each plain write to the command that reads the value back, which stands for the key's data type.
+
+Deleting a key counts as a separate type, `DELETE`.
+"""
 _OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 class Run(Transaction):
-    """One run of a function: what it reads and writes, and its result."""
+    """One execution of an ``update`` function: what it reads and writes, and its result."""
 
     _result: Any = None
     _error: BaseException | None = None
@@ -59,7 +62,7 @@ class Run(Transaction):
         self._began_ns = now_ns() if events.observers else 0
 
     def _execute(self, data: Data) -> None:
-        """Run the function on these values."""
+        """Call the user's function with ``data`` as the values read, and store its result or exception."""
         self._data = data
         try:
             result = self._result = self._update.context.run(self._update.function, self)
@@ -68,7 +71,8 @@ class Run(Transaction):
                 raise TypeError(PLAIN_ONLY)
             self._changes.check_size()
         except BaseException as error:
-            if is_interrupt(error):  # an interrupt targets this thread, whoever owns the function
+            # An interrupt is meant for this thread, even if the function belongs to another caller.
+            if is_interrupt(error):
                 raise
             self._changes = Changes()
             self._asked = []
@@ -83,8 +87,9 @@ class Run(Transaction):
         self._is_in_batch = True
 
     def _raise_foreign_error(self, data: Data) -> None:
-        """Re-raise an asynchronous exception, such as a timeout, that was injected into this thread while it
-        ran another thread's function. Such an exception is recognised because it does not come from a
+        """Re-raise an asynchronous exception that hit this thread while it ran another thread's function.
+
+        An injected timeout is an example. Such an exception is recognised because it does not come from a
         ``raise`` statement and does not recur when the function is rerun.
         """
         if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # injected exceptions have no args
@@ -96,7 +101,8 @@ class Run(Transaction):
         if place is None or is_at_raise(place):
             return
         errors = []
-        for _ in range(2):  # the exception may be injected into the rerun instead
+        # Rerun up to twice, because an asynchronous exception may hit the first rerun as well.
+        for _ in range(2):
             again = Run(self._update, self._commit)
             again._execute(data)
             errors.append(again._error)
@@ -120,7 +126,7 @@ class Run(Transaction):
 
 
 class Batch:
-    """The runs that are committed together, starting with the holder's run.
+    """The ``update`` calls that are committed together, starting with the lock holder's own call.
 
     Attributes:
         changes: the combined writes of the runs.
@@ -128,13 +134,15 @@ class Batch:
 
     def __init__(self, first: Run) -> None:
         self.changes = Changes()
-        self._uses: dict[bytes, bytes] = {}  # how each written key is used; see `_USES`
-        self._own: list[Item] = []  # the items in the last view whose values come from this batch's writes
+        self._uses: dict[bytes, bytes] = {}  # the data type of each written key; see `_USES`
+        # The items for which the last `view` call returned a value that this batch has written.
+        self._own: list[Item] = []
         self._extend(first._changes, _uses_of(first._changes))
 
     def view(self, call: TransactionCall, stored: Data) -> Data | None:
-        """Return the data that the next caller sees after the batch's writes so far. Return None if only the
-        server can compute it, or if it may exceed the read limit.
+        """Return the data that the next caller reads: ``stored`` with the batch's writes so far applied.
+
+        Return None if only the server can compute that data, or if it may exceed the read limit.
         """
         data: Data = {}
         size = 0
@@ -160,7 +168,10 @@ class Batch:
         return data if size <= MAX_BYTES else None
 
     def add(self, run: Run, data: Data) -> bool:
-        """Add a run that read ``data`` from the last `view`. Return False if it must be rerun alone."""
+        """Add a function's writes to the batch. Return False if the function must be rerun alone.
+
+        ``data`` is what the function read, as returned by the last `view` call.
+        """
         changes = run._changes
         if run._asked or self.changes.size + changes.size > MAX_BYTES:
             return False
@@ -183,11 +194,12 @@ class Batch:
         self.changes.extend(changes)
         for key, use in uses:
             if self._uses.setdefault(key, use) is not use:
-                self._uses[key] = DELETE  # after mixed uses, later runs may only delete the key
+                # The key was written as different data types, so later functions may only delete it.
+                self._uses[key] = DELETE
 
 
 def _uses_of(changes: Changes) -> list[tuple[bytes, bytes]]:
-    """Return the key and the kind of use (see `_USES`) for each plain write."""
+    """Return the key and its data type (see `_USES`) for each plain write."""
     if changes.commands:
         return [(command[1], _USES.get(command[0], DELETE)) for command in changes.commands]
     return [(key, DELETE if value is None else GET) for key, value in changes.writes.items()]

@@ -18,7 +18,7 @@ __all__ = ["Heir"]
 
 
 class _HandOffGrant(NamedTuple):
-    """Stands in for an attempt's votes when creating a `Lease` for a token that a commit wrote."""
+    """The subset of `Votes` that is needed to create a `Lease` for a lock that a commit has handed off."""
 
     token: bytes
     started_ns: int
@@ -27,8 +27,9 @@ class _HandOffGrant(NamedTuple):
 
 
 class Heir:
-    """A hand-off to the next waiter. Each step is recorded before it takes effect, so `settle` can be called
-    at any point.
+    """A hand-off of the lock to the next waiter, as part of a commit.
+
+    Each step is recorded before it takes effect, so `settle` can be called after an interrupt at any point.
 
     Attributes:
         waiter: the first waiter in the queue; None if it does not accept a hand-off.
@@ -54,10 +55,12 @@ class Heir:
         return self.token, b"%d" % waiter.spec.lease_ms
 
     def confirm(self, votes: Votes | None, pipelined: PipelinedCommands | None) -> bool:
-        """Create the waiter's lease after a successful commit. Return False if its token must be undone.
+        """Create the waiter's lease after a successful commit.
+
+        Return False if the waiter cannot use the lock, so that its token must be deleted from the server.
 
         Args:
-            votes: the votes of the request that wrote the commit; None if only the receipt confirms it.
+            votes: the reply to the request that wrote the commit; None if the commit had to be resent.
             pipelined: the pipelined commands whose replies are in ``votes``, if any.
         """
         waiter = self.waiter
@@ -74,8 +77,9 @@ class Heir:
         return self.lease is not None and waiter.generation == process.generation
 
     def settle(self) -> None:
-        """Deliver the lease to the waiter, or requeue the waiter at the front if there is none.
-        Idempotent.
+        """Deliver the lease to the waiter. If there is no lease, requeue the waiter at the front.
+
+        This method is idempotent.
         """
         if self.lease is not None:
             self._queue.deliver(self._reserved[0], self.lease)

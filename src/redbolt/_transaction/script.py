@@ -17,15 +17,16 @@ __all__ = ["Script"]
 
 @lru_cache
 def _decimal(number: int) -> bytes:
-    """Encode a number. A cache lookup is cheaper than formatting (instruction-count benchmark
-    "transaction").
+    """Encode a number as decimal digits.
+
+    A cache lookup is cheaper than formatting (instruction-count benchmark "transaction").
     """
     return b"%d" % number
 
 
 @lru_cache
 def _head_of_check(number: int, command: bytes) -> bytes:
-    """Return a digest's prefix: the key's index, and the first letter of the command that read it."""
+    """Return the prefix of a precondition: the key's index, and the first letter of its read command."""
     return b"%d:%.1b:" % (number, command)
 
 
@@ -34,7 +35,7 @@ class Script:
 
     Args:
         changes: the writes and their preconditions.
-        number: the sequence number of this commit for its token.
+        number: the sequence number of this commit among those made with the same lock token.
         others: the keys of all locks except the first, followed by the receipt key.
         holders: four arguments per lock: the token, the channel, and the next holder's token and lease
             length.
@@ -96,13 +97,13 @@ class Script:
         packed = pack([*others, *self.keys, *head, *holders, *fields, *words])
         if len(packed) > MAX_PACKED:
             raise ValueError(
-                f"a transaction writes at most {MAX_BYTES:,} bytes, with the names of its locks and of the"
-                " fields that it has read: nothing was written"
+                f"a transaction may write at most {MAX_BYTES:,} bytes, including the names of its locks and"
+                " of the fields that it has read: nothing was written"
             )
         self.arguments = holders[0], _decimal(1 + len(others) + len(numbers)), packed
 
     def key_with(self, number: int) -> bytes:
-        """The key with this number in KEYS."""
+        """Return the data key at this index in the script's KEYS."""
         return self.keys[number - self._first]
 
     def keys_of_command(self, number: int) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Transactions in a thread."""
+"""The synchronous implementation of ``transaction`` and ``update``."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class SyncTransaction(BlockTransaction[Text_co]):
     @overload
     def fetch(self, key: Key, second: Key, /, *more: Key) -> list[Any]: ...
     def fetch(self, key: Key, *more: Key) -> Any:
-        """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
+        """Read more keys in one round trip. Afterwards, they are also available as ``tx[key]``.
 
         Returns:
             The value of the key; with ``more``, a list of all values.
 
         Raises:
-            TransactionError: a key has another type.
-            LockLost, NodesUnavailable: the server does not confirm the lock.
+            TransactionError: a key holds the wrong data type.
+            LockLost, NodesUnavailable: the server did not confirm that the lock is still held.
         """
         return _perform(self._call, lambda engine: self._fetch(engine, key, more))
 

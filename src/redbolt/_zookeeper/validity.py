@@ -18,7 +18,8 @@ __all__ = ["Validity"]
 
 _DRIFT: Final = 0.01  # the allowed clock drift, as a fraction of the timeout
 _MARGIN_NS: Final = 2_000_000
-# The minimum number of leader pings per timeout. By default, servers grant at least two ticks.
+# The minimum number of leader pings per session timeout. The leader pings twice per tick, and by default a
+# session timeout is at least two ticks.
 _PINGS: Final = 4
 _SAMPLES: Final = 50  # the number of requests sampled per timeout
 
@@ -28,8 +29,8 @@ class Validity:
 
     Args:
         connected_ns: when connecting began. The leader itself opens or revalidates the session.
-        granted_ns: the timeout that the servers have granted.
-        asked_ns: the timeout that was asked for. No write gives more validity than that.
+        granted_ns: the session timeout that the servers negotiated.
+        asked_ns: the requested session timeout. A write never extends the validity by more than this.
     """
 
     def __init__(self, connected_ns: int, granted_ns: int, asked_ns: int) -> None:

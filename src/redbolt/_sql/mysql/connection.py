@@ -71,7 +71,10 @@ class _PyMySqlConnection(Protocol):
 
 
 class Connection:
-    """See `redbolt._sql.link.Session`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+    """A MySQL connection that implements `redbolt._sql.link.Session`.
+
+    If ``borrow`` is given, it opens the connection through Django or SQLAlchemy.
+    """
 
     gives_up_ns = 1_000_000_000
 
@@ -118,8 +121,8 @@ class Connection:
         # With statement-based replication, the read_only check would make a read-only replica skip the write.
         if self._replicates_text and statement is not _LOOK:
             statement = statement.replace(IS_WRITABLE, "TRUE")
-        # Exclude an acquire's first statement: for a new name it changes nothing, and the second statement
-        # follows anyway.
+        # Skip the read-only check for an acquire's UPDATE, which contains GREATEST. For a new lock name, that
+        # UPDATE always changes nothing, and an INSERT follows anyway.
         self._may_be_read_only = IS_WRITABLE in statement and "GREATEST" not in statement
         text = statement % {name: _literal(value) for name, value in values.items()}
         self.is_busy = True
@@ -160,7 +163,7 @@ class Connection:
         return bool(self._poll.poll(0))
 
     def blocks_maintenance(self, until_ns: int) -> bool:
-        return False  # no statement waits for an idle connection
+        return False  # on MySQL, statements such as DROP DATABASE do not wait for idle connections
 
     def is_running(self, session_id: int, until_ns: int) -> bool:
         return bool(self.run(_RUNNING, {"session": session_id}, until_ns))

@@ -1,4 +1,4 @@
-"""Logging in to MySQL and MariaDB."""
+"""Parses connection settings for MySQL and MariaDB, and opens connections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ __all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
 TIMEOUTS: Final = {"connect_timeout": 10, "read_timeout": 10, "write_timeout": 10}
 _KEYWORDS: Final = frozenset(inspect.signature(pymysql.connections.Connection).parameters)
 _RENAMED: Final = {"db": "database", "passwd": "password"}
-_FOR_RESULTS: Final = ("conv", "cursorclass")  # ignored, since their values may belong to another driver
+# These options are ignored, since their values may be classes or converters from another driver.
+_FOR_RESULTS: Final = ("conv", "cursorclass")
 
 
 class _Connection(pymysql.connections.Connection):

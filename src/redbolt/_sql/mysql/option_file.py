@@ -1,4 +1,7 @@
-"""Reads TLS options and the password from an option file such as ``my.cnf``. PyMySQL reads only some."""
+"""Reads TLS options and the password from an option file such as ``my.cnf``.
+
+PyMySQL itself reads only some of these options.
+"""
 
 from __future__ import annotations
 

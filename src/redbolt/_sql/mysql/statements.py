@@ -15,7 +15,9 @@ from redbolt._sql.dialect import (
 __all__ = ["IS_WRITABLE", "STATEMENTS"]
 
 IS_WRITABLE: Final = "CAST(@@read_only AS BINARY) IN ('0', 'OFF')"
-"""An explicit check, since read_only does not stop an administrator.
+"""An SQL condition that is true unless the server is read-only.
+
+Writes check it explicitly, since read_only does not apply to administrators.
 
 From MariaDB 12 on, the value of read_only is a word rather than a number.
 """
@@ -37,8 +39,8 @@ def _quote(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 
-# Ignore the server's other databases, which belong to other applications. Only MariaDB executes the last
-# part.
+# Find the lock table and read the server's settings. Ignore the server's other databases, which belong to
+# other applications. Only MariaDB executes the part in /*M! ... */.
 _SURVEY: Final = (
     "SELECT _binary'default', CAST(table_schema AS BINARY), 1 FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name = 'redbolt_locks'"

@@ -31,9 +31,9 @@ _SWITCHES: Final = {
     "ssl_verify_server_cert": "VERIFY_IDENTITY",
 }
 _KNOWN: Final = frozenset((*_TEXTS, *_SWITCHES, "ssl_mode", "ssl_disabled"))
-# The option names used inside ``ssl={...}``.
+# Maps the option names used inside ``ssl={...}`` to their top-level equivalents.
 _RENAMED: Final = {"password": "ssl_key_password", "verify_mode": "ssl_verify_cert"}
-# The last three are values of verify_mode.
+# The strings that count as true. "required", "optional" and "2" are values of verify_mode.
 _TRUE: Final = ("true", "1", "yes", "on", "required", "optional", "2")
 _FALSE: Final = ("false", "0", "no", "off", "none")
 
@@ -143,7 +143,8 @@ def _flattened(given: Mapping[str, Any]) -> dict[str, Any]:
         if nested:
             options.setdefault("ssl_mode", nested.pop("ssl_mode", None))
             options = nested | {name: value for name, value in options.items() if value is not None}
-        if nested and not nested.keys() & {*_TEXTS, "ssl_mode"}:  # such as {"check_hostname": False}
+        # A dict with only flags, such as ssl={"check_hostname": False}, still enables TLS.
+        if nested and not nested.keys() & {*_TEXTS, "ssl_mode"}:
             options["ssl"] = True
     return {name: value for name, value in options.items() if value is not None and value != ""}
 

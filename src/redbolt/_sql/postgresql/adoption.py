@@ -33,7 +33,7 @@ __all__ = ["adopt", "connect_django", "keep_former_rights"]
 _SESSION: Final = ("session_authorization", "role", "search_path")
 _READ_SESSION: Final = "SELECT " + ", ".join(f"current_setting('{name}') AS {name}" for name in _SESSION)
 _NO_CERTIFICATE: Final = (
-    "the client's certificate cannot be read from an SSLContext: name its files in PGSSLCERT and PGSSLKEY"
+    "the client's certificate cannot be read from an SSLContext: set PGSSLCERT and PGSSLKEY to its files"
 )
 _NEWER_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
 _LOOK_AT_TABLE: Final = """
@@ -77,7 +77,8 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
             if not is_secured or not re.search("client certificate|certificate required", str(error)):
                 raise
             raise SetupError(_NO_CERTIFICATE) from None
-        weakref.finalize(opened, files.pop_all().close)  # libpq reads the file again to cancel a statement
+        # Keep the temporary CA file as long as the connection, since libpq rereads it to cancel a statement.
+        weakref.finalize(opened, files.pop_all().close)
 
     try:
         _copy_session(session, opened)
@@ -108,7 +109,7 @@ def keep_former_rights(opened: psycopg.Connection) -> None:
         raise SetupError(
             f"the table redbolt_locks is in the schema {former[0]}, which is not on the application's"
             " search_path."
-            " A second table would not exclude the locks in that one: pass schema= to choose the table"
+            " With a second table, a lock could have two holders: pass schema= to choose the table"
         )
 
 

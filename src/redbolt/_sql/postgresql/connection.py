@@ -35,7 +35,8 @@ _BIGINT: Final = 20
 _FAILED: Final = int(psycopg.pq.ExecStatus.FATAL_ERROR)
 _NO_TABLE: Final = "42P01"
 _READ_ONLY: Final = "25006"
-# The last three codes mean that another session has just created the table.
+# The SQLSTATE prefixes of conflicts that can be retried. The last three mean that another session has just
+# created the table.
 _CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")
 _OUTAGES: Final = ("08", "53", "57", "58")
 _CANCELLED: Final = "57014"
@@ -61,9 +62,13 @@ def _numbered(statement: str) -> tuple[bytes, list[str]]:
 
 
 class Connection:
-    """See `redbolt._sql.link.Session`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+    """A PostgreSQL connection that implements `redbolt._sql.link.Session`.
 
-    gives_up_ns = 0  # a server-side timeout would be session state, which a pooler leaks to other clients
+    If ``borrow`` is given, it opens the connection through Django or SQLAlchemy.
+    """
+
+    # No server-side timeout is set. It would be session state, which a pooler leaks to other clients.
+    gives_up_ns = 0
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened = log_in(settings, borrow)

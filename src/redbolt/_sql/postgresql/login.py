@@ -1,4 +1,4 @@
-"""Logging in to PostgreSQL."""
+"""Parses connection settings for PostgreSQL, and opens connections."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Co
 _ASYNCPG_MODE: Final = re.compile(
     r"(?<=[?&])ssl=(?=(disable|allow|prefer|require|verify-ca|verify-full)(&|$))"
 )
-_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")  # the class names in any driver
+# Connection errors are recognised by their class name, so that this works with any driver.
+_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 # Connection errors have no SQLSTATE, so permanent failures are recognised by their message.
 _REFUSED: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied (for|to)|not permitted|no such "
