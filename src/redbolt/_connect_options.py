@@ -20,7 +20,7 @@ _OF_ONE_CALL: Final = frozenset((
     "name", "permits", "quotas", "busy", "otherwise", "lock_class", "every", "cron", "tz", "at_least",
     "at_most", "fingerprint", "codec", "on_change",
 ))  # fmt: skip
-"""Parameters of classes and decorators that cannot have a default."""
+"""Parameters that must be passed to each class or decorator. `connect` cannot set a default for them."""
 _OF_CLIENT: Final = frozenset((
     "decode_responses", "encoding", "encoding_errors", "charset", "errors", "socket_timeout",
     "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "socket_read_size",
@@ -36,7 +36,9 @@ _OF_SERVER: Final = frozenset((
 
 
 def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the options that some class accepts as defaults. Warn about harmless ignored options.
+    """Return the `connect` options that are valid defaults for at least one class.
+
+    Options that can safely be ignored are dropped with a warning.
 
     Raises:
         TypeError: an option is unknown, or conflicts with the server's address or credentials.
@@ -51,13 +53,16 @@ def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Ma
         elif options[name] not in (None, "") and not all(_has(one, name, options[name]) for one in servers):
             raise TypeError(
                 f"connect() got an unexpected keyword argument {name!r}: put it into the URL, as in"
-                " 'rediss://user:password@host:6379/3', or pass a client that has it"
+                " 'rediss://user:password@host:6379/3', or pass a client with that setting"
             )
     return {name: value for name, value in options.items() if name in _DEFAULTS}
 
 
 def _has(server: Any, name: str, value: object) -> bool:
-    """Whether a server already has this setting. The value may be text, as in an environment variable."""
+    """Return whether the server's URL or client already sets the option ``name`` to ``value``.
+
+    ``value`` may be the string form of the setting, for example if it comes from an environment variable.
+    """
     node = as_node(server, False)
     query = dict(parse_qsl(server.partition("?")[2])) if isinstance(server, str) else {}
     is_tls = node.dialer is not None and node.dialer.what == "TLS"

@@ -22,7 +22,7 @@ class CountDownLatch(CounterBase):
         latch.set_count(3)
         latch.wait()
 
-    The latch is open while no count is set. It uses the data layout of Redisson's RCountDownLatch.
+    While no count is set, `wait` returns immediately. It uses the data layout of Redisson's RCountDownLatch.
 
     Args:
         client, name, sleep, prefix, node_timeout, engine, waiting: as for `Lock`.
@@ -35,13 +35,13 @@ class CountDownLatch(CounterBase):
     _lock_type = _CountLock
 
     def set_count(self, count: int) -> bool:
-        """Close the latch until it has been counted down ``count`` times.
+        """Set the initial count. Waiters block until `count_down` has been called ``count`` times.
 
         Returns:
             Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
@@ -51,17 +51,17 @@ class CountDownLatch(CounterBase):
         """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type. It is not
-                known whether the count was decremented.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type. It is
+                not known whether the count was decremented.
         """
         lock = self._lock
         return run(count_down(lock, lock._lock_engine), lock._lock_engine)
 
     def count(self) -> int:
-        """Ask the server for the count; 0 if the latch is open.
+        """Return the current count from the server, or 0 if no count is set.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
         lock = self._lock
         return run(read_count(lock, lock._lock_engine), lock._lock_engine)

@@ -13,9 +13,10 @@ As a pytest fixture:
         with LocalNodes(3) as nodes:
             yield nodes
 
-(or ``pytest_plugins = ["redbolt.pytest_plugin"]``: the fixtures ``redbolt_node`` and ``redbolt_nodes``).
+Alternatively, set ``pytest_plugins = ["redbolt.pytest_plugin"]`` to get the ready-made fixtures
+``redbolt_node`` and ``redbolt_nodes``.
 
-`isolated_locks` sends all locks of the process to such a server.
+`isolated_locks` redirects all locks in this process to a throwaway server.
 
 `LocalSentinels` starts a primary with replicas and Sentinel servers, and `LocalCluster` a cluster.
 

@@ -1,4 +1,4 @@
-"""Locks on plain keys: `Lock` on one server, `RedLock` on a quorum of servers.
+"""Locks stored as Redis string keys: `Lock` on one server, `RedLock` on a quorum of servers.
 
 This module defines the public classes. The algorithm is implemented in:
 
@@ -39,9 +39,10 @@ class Lock(SyncLock):
     ``waiting`` or ``fence`` raises AttributeError. Assigning to any other option, such as ``prefix``, logs a
     warning. A lock can be pickled while it is not held.
 
-    A ``with`` block is recognized by its stack frame, or in code compiled with Cython by its thread or task.
-    If a compiled generator can move to another thread or task inside a block, give that block its own lock
-    object, or enter the lock through a ``contextlib.ExitStack``.
+    The lock matches the exit of a ``with`` block to its entry by the stack frame. In code compiled with
+    Cython, it uses the current thread or task instead. If a compiled generator can move to another thread or
+    task inside a block, give that block its own lock object, or enter the lock through a
+    ``contextlib.ExitStack``.
 
     Args:
         client: the server: a URL (``redis://``, ``rediss://``, ``unix://``, ``sentinel://``, ``cluster://``),
@@ -61,8 +62,8 @@ class Lock(SyncLock):
             the error. Default True.
         confirm_release: False: send the release without waiting for the reply. If the reply shows that the
             lock was lost, the loss is logged and reported to ``on_lost`` and to observers. Default True.
-        confirm_reentry: only for reentrant locks; see `ReentrantLock`. It is the setting of the inner
-            (re-entering) lock object that counts. Default True.
+        confirm_reentry: only for reentrant locks; see `ReentrantLock`. The setting of the inner (re-entering)
+            lock object applies. Default True.
         prefix: prepended to the name to form the key, to keep locks apart from data. It replaces a prefix
             given to `connect`. Default: none.
         retry: a `Retry` that sets the number of attempts and the backoff; overrides ``sleep``.
@@ -99,7 +100,7 @@ class Lock(SyncLock):
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -138,8 +139,8 @@ class RedLock(QuorumLock, Lock):
             print("at least two of the three servers agree")
 
     A majority of the servers must grant the lock, so a minority may fail. The algorithm is described at
-    https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all nodes in
-    parallel, and the call returns as soon as a quorum replies.
+    https://redis.io/docs/latest/develop/use/patterns/distributed-locks/. Each command is sent to all servers
+    in parallel, and the call returns as soon as a quorum replies.
 
     There are two ways to use the object. With a name, it works like `Lock`. In the "manager style" it needs
     no name: you pass the name of a resource to each call of `lock`, `unlock` and `extend`.
@@ -151,10 +152,10 @@ class RedLock(QuorumLock, Lock):
     ``node_timeout``, ``engine``, ``clock_drift_factor``, ``restart_grace`` and the replica options apply to
     both styles. All other options apply only to a named lock. A warning is logged once for an ignored option.
 
-    If ``node_timeout`` is not set, a short adaptive timeout applies in two cases: to the remaining servers
-    once a quorum has replied without agreeing, and to the server that stores the wait queue while a majority
-    of the others is available. This timeout is at least 50 ms, and is based on the recent latency of a
-    majority of the servers:
+    If ``node_timeout`` is not set, a short adaptive timeout applies in two cases. First, it applies to the
+    remaining servers once a quorum has replied with a split vote. Second, it applies to the server that
+    stores the wait queue, as long as a majority of the other servers is available. This timeout is at least
+    50 ms, and is based on the recent latency of a majority of the servers:
 
     - The first request of a process, and every renewal, use the maximum timeout.
     - A request that must connect, or check an idle connection, uses 12 times the latency plus a quarter of
@@ -170,17 +171,17 @@ class RedLock(QuorumLock, Lock):
         clients: the servers: a sequence of URLs, ``redis.Redis`` clients or `Node` objects; an odd number is
             best.
         name: name of the lock; None (the default): only the manager style can be used.
-        node_timeout: seconds to wait for a server's reply. Default: as for `Lock`, but on a low-latency
-            network only another 0.05 seconds once a quorum has replied. A node that times out is skipped
-            until it replies.
-        quorum: how many nodes must agree; at least a majority, which is the default.
+        node_timeout: seconds to wait for a server's reply. Default: as for `Lock`, but once a quorum has
+            replied, the remaining servers get only another 0.05 seconds on a low-latency network. A server
+            that times out is skipped until it replies.
+        quorum: how many servers must agree; at least a majority, which is the default.
         retry_count: total number of attempts that `lock` makes. Default 3.
         retry_delay: seconds between two attempts of `lock`. Default 0.2.
         clock_drift_factor: how far the clocks may drift apart, as a fraction of the lease. Default 0.01.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     def lock(self, resource: str | bytes, ttl_ms: int) -> Grant:
@@ -193,7 +194,7 @@ class RedLock(QuorumLock, Lock):
             ttl_ms: length of the lease in milliseconds.
 
         Returns:
-            A dictionary that is true if the lock was granted; see `Grant`.
+            A dictionary that is truthy if the lock was granted; see `Grant`.
 
         Raises:
             NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
@@ -226,7 +227,7 @@ class RedLock(QuorumLock, Lock):
     def extend(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool: ...
 
     def extend(self, *args: Any, **kwargs: Any) -> bool:
-        """Extend this lock's lease like `Lock.extend`, or a resource's lease in the manager style.
+        """Extend this lock's lease like `Lock.extend`, or a lease acquired with `lock` ("manager style").
 
         In the manager style, the call also waits for servers that are slower than the quorum, unless the node
         timeout exceeds half of the new TTL. If a quorum still has the token, the key is restored on available

@@ -123,7 +123,8 @@ def trace(
         span.end(ended_ns)
 
     stop_spans = _subscribe("span_observers", note)
-    stop = observe(lambda event: None)  # locks measure their calls only while there is an observer
+    # Register a no-op observer, because locks time their calls only while an observer is registered.
+    stop = observe(lambda event: None)
 
     def end() -> None:
         stop()

@@ -39,7 +39,7 @@ class PlainSemaphore(CounterBase):
         """Set the number of permits unless it is already set. Returns whether this call set it.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock = self._lock
@@ -69,8 +69,8 @@ class PlainSemaphore(CounterBase):
         """Release permits, or add new ones. Return the number of available permits.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type. It is not
-                known whether the permits were returned.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type. It is
+                not known whether the permits were returned.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
@@ -81,7 +81,7 @@ class PlainSemaphore(CounterBase):
         """Ask the server how many permits are free.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
         lock = self._lock
         engine = lock._lock_engine

@@ -10,13 +10,13 @@ __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
 
 class ReadLock(ReentrantLock):
-    """The side of a `ReadWriteLock` that several threads and processes may hold at once."""
+    """The read lock of a `ReadWriteLock`, which several threads and processes may hold at once."""
 
     _layout_type = ReadLayout
 
 
 class WriteLock(ReentrantLock):
-    """The side of a `ReadWriteLock` that one thread holds alone."""
+    """The write lock of a `ReadWriteLock`, which only one thread can hold at a time."""
 
     _layout_type = WriteLayout
 
@@ -32,7 +32,7 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     `read` and `write` are locks with all methods of `ReentrantLock`. Each can be acquired again by the thread
     that holds it. The holder of `write` may also acquire `read`, and keeps its read lock after releasing
     `write`. A read lock cannot be upgraded. While a writer waits, new readers wait too. ``force_unlock``
-    releases only its own side, for all of its holders.
+    releases only the read or write lock on which it is called, for all holders of that lock.
 
     The lock uses the data layout of Redisson's RReadWriteLock, so Java services that use Redisson can share
     the lock.
@@ -43,8 +43,9 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
 
     Args:
         client, name: as for `Lock`.
-        *extra: not accepted.
-        **options: the other arguments are those of `ReentrantLock`. They apply to both sides.
+        *extra: further positional arguments are rejected; pass options by keyword.
+        **options: the other arguments are those of `ReentrantLock`. They apply to both the read lock and the
+            write lock.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

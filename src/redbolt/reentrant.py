@@ -58,8 +58,7 @@ class ReentrantLock(SyncLock):
             nothing. The lease must be valid by the local clock. Neither the lease nor ``max_hold`` restarts,
             the count on the server does not change, and a deleted key goes unnoticed until the next request.
             A nested lock that needs a longer lease, a longer ``max_hold``, or renewal of a fixed lease still
-            contacts the server. It is the setting of the inner (re-entering) lock object that counts. Default
-            True.
+            contacts the server. The setting of the inner (re-entering) lock object applies. Default True.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.
@@ -73,15 +72,15 @@ class ReentrantLock(SyncLock):
     def force_unlock(self) -> bool:
         """Release the lock regardless of its holder, and wake the waiters. The holder is not notified.
 
-        On several servers, the call also deletes the keys that the holder restores meanwhile. If a server
-        does not answer, that check takes an additional ``node_timeout``.
+        On several servers, the call also deletes any keys that the holder's lease renewal recreates in the
+        meantime. If a server does not answer, that check takes an additional ``node_timeout``.
 
         Returns:
             Whether the lock was held. A key of another type is not changed.
 
         Raises:
             NodesUnavailable, SetupError: the server did not reply, or is not set up for locks.
-            LockError: the holder keeps restoring its keys.
+            LockError: the holder keeps recreating the deleted keys.
         """
         engine = self._lock_engine
         return run(force_unlock(self, engine, self._current_caller()), engine)
@@ -127,7 +126,8 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
     The holding thread can acquire the lock again, and a minority of the servers may fail. Each server uses
     the data layout of Redisson's RLock.
 
-    There is no manager style, so ``retry_count`` and ``retry_delay`` only log a warning; use ``retry``.
+    Unlike `RedLock`, this class has no per-resource ``lock`` and ``unlock`` methods, so ``retry_count`` and
+    ``retry_delay`` only log a warning; use ``retry``.
 
     Arguments not listed below are those of `RedLock`, except ``fence``. For ``thread_local`` and
     ``confirm_reentry``, see `ReentrantLock`.

@@ -22,12 +22,12 @@ class Semaphore(PermitLock, SyncLock):
     A semaphore has no transactions, fences or `holder`. With ``thread_local=False``, a release frees the
     caller's latest permit, or else the oldest permit that belongs to no ``with`` block.
 
-    The first acquire of a process logs a warning if ``permits`` differs from the number on the server. If
-    names differ only in a number, such as ``customer:17`` and ``customer:18``, only the first name is
+    The first acquire of a process logs a warning if ``permits`` differs from the limit stored on the server.
+    If names differ only in a number, such as ``customer:17`` and ``customer:18``, only the first name is
     checked.
 
     The server keeps a counter of the free permits and a list of the held ones. Even with ``expire_idle``, the
-    counter does not expire if `set_permits` has changed the number. If the last holder dies, the counter
+    counter does not expire if `set_permits` has changed the limit. If the last holder dies, the counter
     remains until the next use. If the server evicts the list, the semaphore continues with only the free
     permits until you call `set_permits`. If no permit was free, or Redisson has set the number to 0, the
     semaphore is reinitialized with ``permits``.
@@ -55,7 +55,7 @@ class Semaphore(PermitLock, SyncLock):
         The result is negative if the limit was lowered below the number of holders.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
         engine = self._lock_engine
         return run(count_permits(self, engine, self._current_caller()), engine)
@@ -67,7 +67,7 @@ class Semaphore(PermitLock, SyncLock):
             The number of free permits; negative if more are held than the new limit allows.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         engine = self._lock_engine

@@ -1,4 +1,4 @@
-"""A factory for all lock types on the same servers, for threads."""
+"""A factory that creates sync locks of every type on the same servers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Servers(
         PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
     ]
 ):  # fmt: skip
-    """Creates locks on the same servers; see `connect`. Each method takes the arguments of its class."""
+    """Creates locks on the same servers; see `connect`. Methods take their lock class's arguments."""
 
     __slots__ = ()
 
@@ -67,7 +67,7 @@ def connect(
 
     A default applies to each object that has such an option. If an object cannot honour a default that
     affects safety, it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders do not
-    inherit ``timeout`` or ``blocking_timeout``. With several servers, only the types that use a majority are
+    inherit ``timeout`` or ``blocking_timeout``. With several servers, only the quorum-based types are
     available, and methods such as ``lock`` raise ``ValueError``.
 
     You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock

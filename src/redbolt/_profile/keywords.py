@@ -1,4 +1,4 @@
-"""The types of ``**options`` in the public calls that pass them on to a lock.
+"""TypedDicts for the ``**options`` that public functions forward to a lock.
 
 `redbolt.Lock` and `redbolt.RedLock` document each option.
 """

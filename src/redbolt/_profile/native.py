@@ -1,4 +1,4 @@
-"""The native constructor and steps. They are loaded with the first profile on the native engine."""
+"""Loads the Cython lock constructor and lock operations when a lock first uses the native engine."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def _not_known(*arguments: object) -> bool:
 
 
 set_up_known: Callable[..., bool] = _not_known
-"""Sets up a lock whose profile is in the cache, or returns False; see ``_core/profiles.pxi``."""
+"""Initialize a lock from its cached `Profile`. Return False on a cache miss. See ``_core/profiles.pxi``."""
 
 
 def steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
-    """Return the Cython implementation of `redbolt._operations.steps` for the locks of a profile."""
+    """Return the Cython implementation of `redbolt._operations.steps` for locks with this `Profile`."""
     global set_up_known
     core = import_module("redbolt._core")
     set_up_known = core.set_up_known

@@ -1,4 +1,4 @@
-"""Turns the answers of a stock's scripts into results and errors."""
+"""Converts the replies of the stock's Lua scripts into results and exceptions."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ __all__ = ["Locked", "counts_in", "details_of", "error_for"]
 _MAX_LISTED: Final = 5
 
 _ENDINGS: Final = {
-    "expired": ("expired", "has expired, and its goods are for sale again: reserve them under a new id"),
+    "expired": ("expired", "has expired, and its items are for sale again: reserve them under a new id"),
     "cancelled": (
         "cancelled",
-        "was cancelled, and its goods are for sale again: reserve them under a new id",
+        "was cancelled, and its items are for sale again: reserve them under a new id",
     ),
     "barred": (
         "cancelled",
         (
-            "was cancelled while it was not known to the stock. It may have been sold and forgotten before"
-            " that, so check your own records before you use a new id"
+            "was cancelled when the stock had no record of it. It may have been sold earlier, and its record"
+            " may have expired, so check your own records before you use a new id"
         ),
     ),
     "unknown": (
         "unknown",
-        "is not known: it was never made, or is older than keep=. Its goods may have been sold, so check your"
-        " own records",
+        "is not known: it was never placed, or is older than the retention time (keep=). Its items may have"
+        " been sold, so check your own records",
     ),
 }
-"""The `OrderEnded.state` and the message for each word that follows ENDED."""
+"""Maps the reason in a script's "ENDED <reason>" reply to the `OrderEnded.state` and the error message."""
 
 
 class Locked(Exception):
@@ -47,7 +47,7 @@ def counts_in(details: str, request: StockRequest) -> dict[Any, int]:
 
 
 def details_of(answer: str, profile: StockProfile, request: StockRequest, order: bytes = b"") -> str:
-    """Return the text after DONE in an answer. Raise the matching error for any other answer."""
+    """Return the text after "DONE" in a script's reply. Raise the matching error for any other reply."""
     word, _, details = answer.partition(" ")
     if word != "DONE":
         raise error_for(answer, profile, request, order)
@@ -104,9 +104,7 @@ def error_for(
 def _too_little(
     word: str, rests: dict[Any, int], profile: StockProfile, order: bytes, customer: bytes
 ) -> Exception:
-    """Build the error for a call that would exceed the counts, a customer's limit, or the sale that it
-    refunds.
-    """
+    """Build the error for insufficient stock, an exceeded customer limit, or a refund above the sale."""
     errors, name = profile.spec.errors, profile.name
     short = {article: -rest for article, rest in rests.items() if rest < 0}
     listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), _MAX_LISTED)]
@@ -127,7 +125,7 @@ def _too_little(
 
 def _bad_key(line_number: int, profile: StockProfile, request: StockRequest) -> Exception:
     if line_number:
-        key = profile.settings.prefix + checked_name(request.articles[line_number - 1], "an article")
+        key = profile.settings.prefix + checked_name(request.articles[line_number - 1], "an item name")
         kind = "a count"
     else:
         key = profile.settings.log or b""

@@ -1,4 +1,4 @@
-"""Checks the names and quantities that a stock is given."""
+"""Validates the names and quantities that are passed to a `Stock`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ Name: TypeAlias = str | int | bytes | UUID
 """An item's name, an order id or a customer. ``7`` and ``"7"`` are the same name."""
 Article = TypeVar("Article", bound=Name)
 Quantity: TypeAlias = int | Decimal
-"""A whole number. Database drivers return a ``SUM`` as a ``Decimal``."""
+"""An integer quantity of an item. ``Decimal`` is accepted because database drivers return it for ``SUM``."""
 
 LONGEST_NAME: Final = 4096
 MAX_QUANTITY: Final = 10**15  # numbers in Lua are exact up to 2**53
 
 
 def checked_name(value: object, what: str) -> bytes:
-    """Check a `Name`, and return it in UTF-8."""
+    """Validate an item name, order id or customer, and return it as UTF-8 bytes."""
     if type(value) is str and 0 < len(value) <= LONGEST_NAME and value.isascii():
         return value.encode()
 
@@ -37,12 +37,12 @@ def checked_name(value: object, what: str) -> bytes:
 
     encoded = _encoded(value, what)
     if not 0 < len(encoded) <= LONGEST_NAME:
-        raise ValueError(f"{what} must not be empty, nor longer than {LONGEST_NAME} bytes")
+        raise ValueError(f"{what} must not be empty or longer than {LONGEST_NAME} bytes")
     return encoded
 
 
 def checked_quantity(value: object, what: str, least: int = 1) -> int:
-    """Check a `Quantity`, and return it as an int."""
+    """Validate that a quantity is an integer from ``least`` to `MAX_QUANTITY`, and return it as an int."""
     number = _whole_decimal(value, what) if isinstance(value, Decimal) else whole(value, what)
     if not least <= number <= MAX_QUANTITY:
         given = f", not {number}" if -MAX_QUANTITY <= number < least else ""

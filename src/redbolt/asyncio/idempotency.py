@@ -1,4 +1,4 @@
-"""The results of idempotent functions, for tasks."""
+"""The asyncio version of `forget_result`, which deletes an idempotent function's stored result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A latch that many processes count down, for tasks."""
+"""A latch that many processes count down, for asyncio."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ class CountDownLatch(CounterBase):
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     _lock_type = _CountLock
 
     async def set_count(self, count: int) -> bool:
-        """Close the latch until it has been counted down ``count`` times.
+        """Set the initial count. Waiters block until `count_down` has been called ``count`` times.
 
         Returns:
             Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
@@ -46,17 +46,17 @@ class CountDownLatch(CounterBase):
         """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type. It is not
-                known whether the count was decremented.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type. It is
+                not known whether the count was decremented.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(count_down(lock, engine), engine)
 
     async def count(self) -> int:
-        """Ask the server for the count; 0 if the latch is open.
+        """Return the current count from the server, or 0 if no count is set.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(read_count(lock, engine), engine)

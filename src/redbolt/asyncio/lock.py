@@ -1,4 +1,4 @@
-"""Asyncio locks on plain keys: `Lock` on one server, `RedLock` on a quorum of servers."""
+"""Asyncio locks stored as Redis string keys: `Lock` on one server, `RedLock` on a quorum of servers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Grant", "Lock", "RedLock"]
 
 
 class Lock(AsyncLock):
-    """A mutual exclusion lock on one Redis or Valkey server, with a lease, for tasks; see `redbolt.Lock`.
+    """A mutual exclusion lock on one Redis or Valkey server, with a lease, for asyncio; see `redbolt.Lock`.
 
         import asyncio
         import redbolt.asyncio
@@ -49,7 +49,7 @@ class Lock(AsyncLock):
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -62,7 +62,7 @@ class Lock(AsyncLock):
 
 
 class RedLock(QuorumLock, Lock):
-    """A mutual exclusion lock on a quorum of independent servers, for tasks; see `redbolt.RedLock`.
+    """A mutual exclusion lock on a quorum of independent servers, for asyncio; see `redbolt.RedLock`.
 
         import asyncio
         import redbolt.asyncio
@@ -81,7 +81,7 @@ class RedLock(QuorumLock, Lock):
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     async def lock(self, resource: str | bytes, ttl_ms: int) -> Grant:
@@ -92,7 +92,7 @@ class RedLock(QuorumLock, Lock):
             ttl_ms: length of the lease in milliseconds.
 
         Returns:
-            A dictionary that is true if the lock was granted; see `Grant`.
+            A dictionary that is truthy if the lock was granted; see `Grant`.
 
         Raises:
             NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
@@ -132,7 +132,7 @@ class RedLock(QuorumLock, Lock):
     def extend(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> Coroutine[Any, Any, bool]: ...
 
     def extend(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, bool]:
-        """Extend this lock's lease like `Lock.extend`, or a resource's lease in the manager style.
+        """Extend this lock's lease like `Lock.extend`, or a lease acquired with `lock` ("manager style").
 
         In the manager style, the call waits for slower servers, and restores the key on a minority of servers
         that lost it; see `redbolt.RedLock.extend`.

@@ -1,4 +1,4 @@
-"""Locks by key for tasks: acquire returns a token, which is needed to release or extend the lock."""
+"""Locks by key for asyncio: acquire returns a token, which is needed to release or extend the lock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Locker"]
 
 
 class Locker(Keys):
-    """Acquires and releases locks by key, for tasks, and stores no tokens; see `redbolt.Locker`.
+    """Acquires and releases locks by key, for asyncio, and stores no tokens; see `redbolt.Locker`.
 
     Args:
         client: the server or cluster (a URL, a client, a `Node`), or a sequence of servers of which a
@@ -22,7 +22,7 @@ class Locker(Keys):
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     _blocks_threads = False
@@ -46,7 +46,7 @@ class Locker(Keys):
             blocking_timeout: maximum wait in seconds. Default None: only ``retry_times`` limits the wait.
 
         Returns:
-            The token, or None if another holder kept the lock.
+            The token, or None if another client held the lock on every attempt.
 
         Raises:
             NodesUnavailable, SetupError: the last attempt reached no quorum of servers.

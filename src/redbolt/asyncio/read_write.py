@@ -1,4 +1,4 @@
-"""A read-write lock for tasks."""
+"""A read-write lock for asyncio."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
 
 class ReadLock(ReentrantLock):
-    """The side of a `ReadWriteLock` that several tasks and processes may hold at once."""
+    """The read lock of a `ReadWriteLock`, which several tasks and processes may hold at once."""
 
     _layout_type = ReadLayout
 
 
 class WriteLock(ReentrantLock):
-    """The side of a `ReadWriteLock` that one task holds alone."""
+    """The write lock of a `ReadWriteLock`, which only one task can hold at a time."""
 
     _layout_type = WriteLayout
 
@@ -29,12 +29,13 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
 
     Args:
         client, name: as for `Lock`.
-        *extra: not accepted.
-        **options: the other arguments are those of `ReentrantLock`. They apply to both sides.
+        *extra: further positional arguments are rejected; pass options by keyword.
+        **options: the other arguments are those of `ReentrantLock`. They apply to both the read lock and the
+            write lock.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     __slots__ = ()

@@ -28,12 +28,12 @@ class ReentrantLock(AsyncLock):
             hold count changes. None (the default): 30 seconds, renewed every 10 seconds while the holding
             task is alive.
         thread_local: must be True; a reentrant lock always belongs to a task.
-        confirm_reentry: as for `redbolt.ReentrantLock`. It is the setting of the inner (re-entering) lock
-            object that counts.
+        confirm_reentry: as for `redbolt.ReentrantLock`. The setting of the inner (re-entering) lock object
+            applies.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
-        ImportError: the forced engine is not installed.
+        ImportError: the requested engine is not installed.
     """
 
     _layout_type: ClassVar[type[Layout]] = RedissonLayout
@@ -50,7 +50,7 @@ class ReentrantLock(AsyncLock):
 
         Raises:
             NodesUnavailable, SetupError: the server did not reply, or is not set up for locks.
-            LockError: the holder keeps restoring its keys.
+            LockError: the holder keeps recreating the deleted keys.
         """
         return self._run_operation(force_unlock)
 

@@ -1,4 +1,4 @@
-"""A semaphore with leased permits, for tasks."""
+"""A semaphore with leased permits, for asyncio."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Semaphore(PermitLock, AsyncLock):
         """Ask the server how many permits are free. Must be awaited.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
         return self._run_operation(count_permits)
 
@@ -46,7 +46,7 @@ class Semaphore(PermitLock, AsyncLock):
             The number of free permits; negative if more are held than the new limit allows.
 
         Raises:
-            NodesUnavailable, SetupError: the server did not reply, or the key is of another type.
+            NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         return self._run_operation(count_permits, permits)

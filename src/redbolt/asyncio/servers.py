@@ -1,4 +1,4 @@
-"""A factory for all lock types on the same servers, for tasks."""
+"""A factory that creates asyncio locks of every type on the same servers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Servers(
         PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
     ]
 ):  # fmt: skip
-    """Creates locks on the same servers; see `connect`. Each method takes the arguments of its class."""
+    """Creates locks on the same servers; see `connect`. Methods take their lock class's arguments."""
 
     __slots__ = ()
 

@@ -21,7 +21,7 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semap
 
 
 class Lock(ZooKeeperBase, TaskLock):
-    """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`.
+    """A mutual exclusion lock on ZooKeeper, for asyncio; see `redbolt.zookeeper.Lock`.
 
     The tasks of one session share at most 32 worker threads. A task that waits for a lock does not occupy a
     thread.
@@ -36,7 +36,7 @@ class ReentrantLock(Lock):
 
 
 class Semaphore(PermitsBase, Lock):
-    """A lock with one concurrent holder for each permit; see `redbolt.zookeeper.Semaphore`."""
+    """A lock that up to ``permits`` callers can hold at once; see `redbolt.zookeeper.Semaphore`."""
 
     async def available(self) -> int:
         """Ask the servers how many permits are free."""
@@ -50,7 +50,7 @@ class ReadWriteLock(ReadWriteBase[Lock]):
 
 
 class MultiLock(TaskMultiLock[Lock]):
-    """Acquires all of several locks, or none; see `redbolt.zookeeper.MultiLock`."""
+    """A group of locks that are acquired together or not at all; see `redbolt.zookeeper.MultiLock`."""
 
     __slots__ = ()
 
