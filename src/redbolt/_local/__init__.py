@@ -1,1 +1,1 @@
-"""The servers of `redbolt.local`."""
+"""Starts and controls the throwaway servers that `redbolt.local` provides."""

@@ -1,4 +1,4 @@
-"""Throwaway clusters."""
+"""A throwaway Redis or Valkey cluster on the local machine."""
 
 from __future__ import annotations
 
@@ -105,8 +105,8 @@ class LocalCluster(LocalNodes):
     def end_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Finish moving a slot, after `move_keys`."""
         primaries = [node for node in self if ask(node, "INFO", "replication")["role"] == "master"]
-        # The target claims the slot with the highest epoch that it knows. If the source had a higher one, its
-        # last message on the bus would take the slot back.
+        # The target claims the slot with the highest epoch that it knows. If the source had a higher epoch,
+        # its last message on the cluster bus would take the slot back.
         wait_until(
             lambda: int(info(target)["cluster_current_epoch"]) >= int(info(source)["cluster_my_epoch"]),
             "the target knows the epoch of the source",

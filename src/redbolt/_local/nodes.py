@@ -58,7 +58,7 @@ class LocalNodes:
         if n < 1:
             raise ValueError(f"n must be at least 1, not {n}")
         if isinstance(config, str):
-            raise TypeError(f"config must be a sequence of words, such as {config.split()}, not {config!r}")
+            raise TypeError(f"config must be a sequence of strings, such as {config.split()}, not {config!r}")
         self._count = n
         self._server = server
         self._aof = aof
@@ -67,7 +67,8 @@ class LocalNodes:
         self._config = tuple(map(str, config))
         self._start_timeout = start_timeout
         self._has_bus = False  # whether each server needs a cluster bus port
-        self._settings = ""  # the content of a configuration file, which the server may write to
+        # The text of an optional configuration file, for servers such as Sentinel that need a writable file.
+        self._settings = ""
         self._nodes: tuple[LocalNode, ...] = ()
         self._supervisor: Supervisor | None = None
 

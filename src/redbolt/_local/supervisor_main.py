@@ -1,9 +1,9 @@
 """The process that owns the servers of ``redbolt.local`` and removes them when the parent has ended.
 
-It runs alone, in its own session, and imports only modules that load fast. It reads one JSON request per
-line from a socket and replies with one line. When the stream ends, the parent has closed its nodes or has
-died. Then this process kills all servers and removes the folder. The servers are its children, so it can
-clean up each of them from the moment when it starts.
+The supervisor runs standalone, in its own session, and imports only modules that load quickly. It reads one
+JSON request per line from a socket and replies with one line. When the stream ends, the parent has closed its
+nodes or has died, so the supervisor kills all servers and removes their folder. The servers are the
+supervisor's children, so it can clean up even a server that has only just started.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ import signal
 import time
 from typing import Any
 
-PARENT_CHECK = 1.0  # seconds between checks of the parent's pid: a fork from C code may keep the stream open
+# Seconds between checks that the parent is alive. Waiting for the stream to close is not enough, because a
+# child that C code forked may keep it open.
+PARENT_CHECK = 1.0
 
 
 class Server:
@@ -40,7 +42,9 @@ class Server:
         self.paused = False
 
     def observe(self, options: int) -> bool:
-        """Read one state change. False if there was none, or if the server has ended."""
+        """Read one process state change with waitpid. Return False if there was none, or if the server has
+        exited.
+        """
         if not self.alive:
             return False
         pid, status = os.waitpid(self.pid, options)
@@ -55,7 +59,7 @@ class Server:
         return self.alive
 
     def refresh(self) -> None:
-        """Read all state changes so far."""
+        """Update `alive` and `paused` from all pending process state changes."""
         while self.observe(os.WNOHANG | os.WUNTRACED | os.WCONTINUED):
             pass
 

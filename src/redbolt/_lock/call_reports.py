@@ -28,7 +28,7 @@ _OUTCOMES: Final[dict[type[Exception], Outcome]] = {
 
 
 class CallReport:
-    """A context manager that reports its block to observers as one call.
+    """A context manager that times one call, and reports its outcome to the observers.
 
     Attributes:
         outcome: the outcome to report if the block raises no exception.
@@ -45,7 +45,9 @@ class CallReport:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         if isinstance(error, GeneratorExit):
-            return  # the garbage collector is closing a task, in the middle of other work
+            # Report nothing: the garbage collector is closing the task, which can happen in the middle of
+            # unrelated code.
+            return
 
         seconds = (now_ns() - self._began_ns) / 1e9
         outcome = self.outcome if error is None else _outcome_of(error)

@@ -67,7 +67,9 @@ class CounterBase(GuardsOptions):
 
 
 def _temporary_lease(lock: LockBase) -> Lease:
-    """Return a lease for one call, owned by a copy of the caller so that the real caller holds nothing."""
+    """Return a temporary lease for one call. A copy of the caller owns the lease, so that the calling thread
+    or task is not recorded as a holder.
+    """
     caller = lock._current_caller()
     return new_lease(lock, type(caller)(caller.source, caller.life), True)
 
@@ -112,7 +114,8 @@ def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, c
         undo(semaphore, lease, engine, spec)
         raise
 
-    if acquired:  # the receipt was only needed to undo the call
+    if acquired:
+        # Delete the server's record of this acquire, which was only needed to roll back a failed call.
         forget(semaphore, lease)
         engine.post(DELETE_RECEIPT, related_key("redbolt_taken", spec.key) + b":" + lease.value, ())
     return acquired
@@ -128,10 +131,13 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
     """Release or add permits, and return the number of available permits."""
     number = b"%d" % check_permits(count)
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
-    if free == count:  # no permits were available, so there may be waiters; the hold time is unknown
+    if free == count:
+        # No permits were available before this call, so other processes may be waiting. The hold time is
+        # unknown, so estimate it from the time since the previous release.
         *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
         now = now_ns()
-        # Yield to other processes now if a full streak of consecutive turns would take too long at this rate.
+        # If `STREAK_TURNS` acquisitions at this rate would keep other processes waiting too long, let them go
+        # first now.
         if ended_ns and (now - ended_ns) * STREAK_TURNS > LONG_TURN_NS:
             semaphore._wait_queue.yield_turn(0)
         count_turns(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_TURNS))

@@ -34,7 +34,8 @@ __all__ = ["MultiBase"]
 
 L = TypeVar("L", bound=LockBase)
 
-# Grants younger than this are not rechecked with the servers. The limit is capped at 1% of the lease.
+# A lock that was acquired less than this long ago is not rechecked with the servers. The limit is capped at
+# 1% of the lease.
 _FRESH_NS = 100_000_000
 _log = logging.getLogger("redbolt")
 _RAISES_FOR_ALL = (
@@ -56,7 +57,8 @@ class MultiBase(MultiLockBase[L]):
 
     __slots__ = ("groups",)
 
-    _drive_operation: Callable[..., Any]  # `run` or `run_async`
+    # Subclasses set this to `run` for threads, or to `run_async` for asyncio.
+    _drive_operation: Callable[..., Any]
     _acquire_or_raise: Callable[..., Any]
 
     def _arrange_locks(self, locks: Sequence[L | Iterable[L]]) -> None:
@@ -184,7 +186,9 @@ class MultiBase(MultiLockBase[L]):
 
 
 def _is_kept(lock: LockBase, caller: Caller) -> bool:
-    """Whether the caller still holds a lock that it just acquired. A mocked acquire creates no lease."""
+    """Return whether the caller still holds a lock that it just acquired. A mocked acquire creates
+    no lease.
+    """
     lease = lease_of(lock, caller)
     # Without `thread_local`, another caller may have acquired and released the lock in the meantime.
     return lock.thread_local if lease is None else is_held_by(caller, lease)
@@ -200,7 +204,9 @@ def _refresh(lock: LockBase, engine: Sender, caller: Caller, age_ns: int) -> Ope
     if lease is None or not is_held_by(caller, lease) or age_ns < min(_FRESH_NS, lease_ms * 10_000):
         return _is_kept(lock, caller)
 
-    if lease.renewed or lease.left() * 1000 > lease_ms:  # an outer hold may have a longer lease
+    # Only check ownership if the lease is renewed automatically, or if an outer reentrant acquire set a
+    # longer lease.
+    if lease.renewed or lease.left() * 1000 > lease_ms:
         return (yield from is_owner(lock, engine, caller))
     try:
         return (yield from reacquire(lock, engine, caller))

@@ -45,7 +45,8 @@ Pairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
 """A sequence of (lock, lease) pairs."""
 
 _LEASE_SETTINGS = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
-# Packed GETRANGE key 0 255. The range covers any token, and avoids reading all of a large unrelated value.
+# The encoded command ``GETRANGE key 0 255``. The range covers any token, and avoids reading all of a large
+# unrelated value.
 _READ_TOKEN = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
 _sharded: set[weakref.ref[Engine]] = set()  # engines that are connected to a sharding proxy
 
@@ -118,14 +119,14 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
 
 
 def _is_alike(profile: Profile, plain: Profile) -> bool:
-    """Whether locks with these two profiles can be acquired with a single command."""
+    """Return whether locks with these two profiles can be acquired with a single command."""
     if not profile.is_plain or profile.options.fence:
         return False
     return _LEASE_SETTINGS(profile.spec) == _LEASE_SETTINGS(plain.spec)
 
 
 def _is_awaited(lock: LockBase, lease: Lease) -> bool:
-    """Whether the lock has waiters, in this process or in the server-side queue."""
+    """Return whether the lock has waiters, in this process or in the server-side queue."""
     queue = lock._lock_steps.queue_of(lease)
     return queue is not None and bool(queue.waiters or queue.is_hot(now_ns()))
 
@@ -158,7 +159,7 @@ def hold_all(pairs: Pairs, votes: Votes) -> bool:
 
 
 def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
-    """Delete the keys of a grant that `hold_all` rejected."""
+    """Delete the keys of a successful attempt that `hold_all` found to be unusable."""
     votes, key, _, settings, others = attempt
     arguments = (votes.token, *others)
     yield Request(

@@ -29,7 +29,8 @@ __all__ = ["PermitLock", "check_permits", "count_permits"]
 
 _PERMITS_LIMIT = 1 << 31
 _TOTAL_SCRIPT = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
-# Names that differ only in an id share one check of the permit total, to avoid a query for each name.
+# Matches an id in a semaphore name. Names that differ only in their ids share one check of the server's
+# permit total, which avoids a query for each name.
 _ID = re.compile(rb"\d[0-9a-f-]*")
 _log = logging.getLogger("redbolt")
 
@@ -49,7 +50,9 @@ def _totals_seen(host: str, port: int, db: int, key: bytes, permits: int) -> set
 
 
 class _CheckedLayout(PermitLayout):
-    """Compares ``permits`` with the server's total at the first grant, and lets an idle counter expire."""
+    """A semaphore layout that warns on the first acquire if ``permits`` differs from the server's total. With
+    ``expire_idle``, it also lets an unused counter expire.
+    """
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int, expire_idle: bool) -> None:
         super().__init__(key, nodes, permits)
@@ -110,7 +113,8 @@ class PermitLock(LockBase):
     _base_init = __init__
 
     def _init_arguments(self) -> dict[str, Any]:
-        optional = {"expire_idle": True} if self._expire_idle else {}  # omit the default, for old versions
+        # Omit the default value, so that versions without this option can load the pickle.
+        optional = {"expire_idle": True} if self._expire_idle else {}
         return {**super()._init_arguments(), "permits": self.permits, **optional}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:

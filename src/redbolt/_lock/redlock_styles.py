@@ -1,4 +1,6 @@
-"""Warnings for `RedLock` options that apply only to the manager style, or only to a named lock."""
+"""Warnings for options that apply to only one of `RedLock`'s two APIs: ``lock()`` and ``unlock()`` (the
+manager style), or ``acquire()`` and ``release()`` on a named lock.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ MANAGER_DEFAULTS: Final[Mapping[str, Any]] = {
     "retry_count": DefaultCount(3),
     "retry_delay": DefaultDelay(0.2),
 }
-"""Defaults of the options that apply only to the manager style."""
+"""Defaults of the options that apply only to `RedLock.lock`."""
 
 _ATTEMPTS: Final = "replace it with retry_count= and retry_delay="
 _WITH_NAME: Final = "give the RedLock a name, and use a with statement or acquire()"
@@ -27,7 +29,7 @@ _ADVICE: Final = {
 
 
 def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
-    """Return the options that are set in the profile but ignored by the manager style.
+    """Return the options that are set in the profile but ignored by `RedLock.lock`.
 
     ``timeout`` is not included, since each call overrides it with ``ttl_ms``.
     """
@@ -52,10 +54,10 @@ def warn_in_manager_style(names: Iterable[str]) -> None:
 
 
 def warn_in_named_style(profile: Profile) -> None:
-    """Warn about manager-style options that were passed to a named lock."""
+    """Warn if a named lock was given options that apply only to `RedLock.lock`."""
     for name, default in MANAGER_DEFAULTS.items():
         if profile.given[name] is not default:
             warn_once(
-                f"{name} is for RedLock.lock(), and has no effect on acquire() or a with statement: set their"
-                " attempts with retry=redbolt.Retry(count=..., delay=...)"
+                f"{name} applies only to RedLock.lock(), and has no effect on acquire() or a with statement:"
+                " configure their retries with retry=redbolt.Retry(count=..., delay=...)"
             )

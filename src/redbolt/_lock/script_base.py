@@ -21,14 +21,16 @@ class ScriptBase(GuardsOptions):
     """
 
     _lock_type: ClassVar[type[LockBase]]
-    _is_name_private: ClassVar[bool] = False  # see `redbolt._base.events.Span`
+    # True if the name may contain private data; see `redbolt._base.events.Span`.
+    _is_name_private: ClassVar[bool] = False
     _lock: LockBase
     _set_up_mark = "_lock"
 
     def _follow_option(self, name: str, value: Any) -> bool:
         is_changeable = name in ("blocking", "blocking_timeout") and name in options_of(type(self))
         if is_changeable:
-            self._lock = copy(self._lock)  # a shallow copy of this object shares the lock
+            # Copy the lock before changing it, because shallow copies of this object share the same lock.
+            self._lock = copy(self._lock)
             setattr(self._lock, name, value)
         return is_changeable
 

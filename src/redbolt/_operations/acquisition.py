@@ -24,7 +24,7 @@ class Acquisition:
         options: the options of this acquire. None for the lock's defaults.
         pipelined: a transaction's reads, which are pipelined with the request that acquires the lock.
         started_ns: when the caller began to wait. 0 for the time of the first attempt.
-        spec: the arguments of the attempts. None for the lock's defaults.
+        spec: the request parameters for the acquire attempts. None for the lock's defaults.
     """
 
     lock: RedisLock

@@ -1,4 +1,4 @@
-"""Forced unlocks. On several servers, they also delete the keys that the holder restores in the meantime."""
+"""Forcibly releases a lock. With several servers, also deletes any key that the holder restores meanwhile."""
 
 from __future__ import annotations
 
@@ -45,10 +45,11 @@ def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[b
 
 
 def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[None]:
-    """Delete a token until no server that answers has it. The keys of the next holder stay.
+    """Repeat the delete until no reachable server has the token. A new holder's keys are not affected.
 
     Raises:
-        NodesUnavailable, SetupError: the servers that do not answer could be a quorum.
+        NodesUnavailable, SetupError: so many servers are unavailable that a quorum could still have the
+            token.
         LockError: the holder keeps restoring the token.
     """
     has_waited = False
@@ -62,7 +63,8 @@ def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[
         elif unknown >= spec.quorum:
             raise unavailable_error(engine, votes, spec, "cannot free")
         elif unknown and not has_waited:
-            # A restore that is still in flight could form a quorum with the servers that do not answer.
+            # The holder may still be restoring its key on one server, which could complete a quorum together
+            # with the unreachable servers. Wait, and check again.
             yield Sleep(now_ns() + longest_ns(spec.node_timeout_ns))
             has_waited = True
         else:

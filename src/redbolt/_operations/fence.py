@@ -8,8 +8,8 @@ Each attempt first raises the counter to the server's Unix time in microseconds.
 counter to outrun the clock, so the numbers keep increasing even if a counter is lost or stale, as after a
 failover or a restart from a snapshot. Lua numbers are exact up to 2^53, which is enough until the year 2255.
 
-Only the clock step uses a script. If a server rejects the script, the plain commands that follow still
-increment the counter, and a new counter starts at the client's time.
+Only raising the counter to the server's time needs a script. If a server rejects the script, the plain
+commands that follow still increment the counter, and a new counter starts at the client's time.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from redbolt.lease import Lease
 
 __all__ = ["agree", "count_again", "counting", "number_of"]
 
-_LEAST: Final = 10**15  # a counter starts with 16 digits, even if the clock is not set
+# The minimum initial value of a counter. It ensures 16 digits even if the client's clock is not set.
+_LEAST: Final = 10**15
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # a counter's TTL, reset on each use
 # Use EVAL, because a command that is pipelined with an attempt cannot be retried after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
@@ -42,7 +43,9 @@ _TIME: Final = b"<time>"
 
 
 def _format_of(last: tuple[bytes, ...]) -> bytes:
-    """The packed commands of `counting`, with ``%b`` in place of each packed key and of the packed time."""
+    """Return the encoded commands for `counting` as a template, with ``%b`` placeholders for the key and the
+    time.
+    """
     packed = pack_command(
         (b"EVAL", _ADVANCE, b"1", _KEY), (b"SET", _KEY, _TIME, b"NX"), (b"INCR", _KEY), last
     )
@@ -52,17 +55,18 @@ def _format_of(last: tuple[bytes, ...]) -> bytes:
     return packed
 
 
-# Packing the commands on each call would cost a sixth of the instructions in the "Lock, fence" benchmark.
+# Encode the commands once. Encoding them on each call would account for a sixth of the instructions in the
+# "Lock, fence" benchmark.
 _EXPIRING: Final = _format_of((b"PEXPIRE", _KEY, _LIFE_MS))
 _LASTING: Final = _format_of((b"PERSIST", _KEY))
 
 
 def counting(key: bytes, forever: bool) -> bytes:
-    """Pack the `FENCE_COMMANDS` commands that increment a fence counter. The first reply is 1 if the server's
-    time was used. The third reply is the new value.
+    """Encode the pipelined commands that increment a fencing counter; `FENCE_COMMANDS` is their number. The
+    first reply is 1 if the server's time was used. The third reply is the new value.
 
     Args:
-        key: the counter.
+        key: the counter's key.
         forever: whether the counter never expires, as in Redisson.
     """
     now_us = time.time_ns() // 1_000
@@ -79,7 +83,7 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     by_node = votes.replies()
     first = by_node[0]
     uses_fast_path = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
-    # See the "Lock, fence" instruction-count benchmark.
+    # Fast path for a single server; see the "Lock, fence" instruction-count benchmark.
     if uses_fast_path and isinstance(number := first[2], int):
         return number, True
 
@@ -89,8 +93,8 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
             numbers.append(replies[2])
             if replies[0] != 1:
                 warn_once(
-                    "a server refuses TIME in a script, so fences can go backwards after a failover or a"
-                    " restart from a snapshot. Allow the user TIME and EVAL in the server's ACL"
+                    "a server refuses TIME in a script, so fencing numbers can go backwards after a failover"
+                    " or a restart from a snapshot. Allow the TIME and EVAL commands in the user's ACL"
                 )
 
     highest = max(numbers, default=0)
@@ -110,9 +114,9 @@ def count_again(
     if not lease.held:  # the lease has ended, so a later holder may already have a lower fence
         return
     if votes.verdict == UNDECIDED:
-        raise unavailable_error(engine, votes, spec, "cannot get a fence for")
+        raise unavailable_error(engine, votes, spec, "cannot get a fencing number for")
     if votes.verdict != GRANTED:
-        message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it had a fence")
+        message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it got a fencing number")
         raise spec.errors.LockLost(message, spec.key)
 
     lease._note_fence(*number_of(votes, 1))
@@ -122,12 +126,12 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
     """Write a fencing number back to the nodes, so that the counters of a quorum are at least that high.
 
     Raises:
-        NodesUnavailable, SetupError: no quorum has confirmed it.
+        NodesUnavailable, SetupError: no quorum confirmed the write.
     """
     if not number:
         raise spec.errors.SetupError(
             f"cannot agree on a fence for {quoted(spec.key)}: the servers refuse to increment"
-            f" {quoted(spec.fence)}. Allow the user INCR, or delete the key if it holds no number",
+            f" {quoted(spec.fence)}. Allow INCR in the user's ACL, or delete that key if it is not a number",
             spec.key,
         )
 

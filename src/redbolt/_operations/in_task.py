@@ -24,7 +24,7 @@ __all__ = ["acquire_lease", "release_lease", "try_first"]
 async def try_first(
     lock: RedisLock, engine: LoopEngine, lease: Lease, pipelined: PipelinedCommands | None = None
 ) -> bool:
-    """Make the first attempt. Return False if `redbolt._operations.acquire` has to continue."""
+    """Send the first acquire attempt. Return False if `redbolt._operations.acquire` has to take over."""
     arguments = lock._lock_steps.first_attempt(lock, lease, engine, pipelined)
     if arguments is None:
         return False

@@ -17,13 +17,14 @@ __all__ = ["give_up", "hold_if_valid", "is_late"]
 
 
 def is_late(votes: Votes) -> bool:
-    """Whether an attempt was granted but has since expired."""
+    """Return whether an attempt was granted but has since expired."""
     return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
 
 
 def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
-    """Record a grant with `leases.hold`. An expired grant is only stored in the lease, for `give_up`: it is
-    not renewed or reported as lost, and it does not displace a later holder in this process.
+    """Register a granted lock as held, using `leases.hold`. If the grant has already expired, only store it
+    in the lease, so that `give_up` can delete its token. An expired grant is not renewed or reported as lost,
+    and does not displace a later holder in this process.
     """
     if now_ns() < grant.valid_until_ns:
         lock._lock_steps.hold(lock, lease, grant)

@@ -1,4 +1,4 @@
-"""The protocols through which the layers below the API classes use a lock object."""
+"""Protocols that describe what the internal operations need from a lock object."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ class RedisLock(Owned, Protocol):
     """A lock on Redis, for threads or for tasks.
 
     Attributes:
-        _lease_terms: the profile's lease length and renewal settings. Reentrant holds use this object's
-            identity to distinguish lock objects, so a lock with ``on_lost`` has its own copy.
+        _lease_terms: the lease length and renewal settings, normally shared through the profile. A reentrant
+            lease tells lock objects apart by this value's identity, so a lock with ``on_lost`` has its own
+            copy.
         _token_label: a label that replaces the caller's name and line of code in tokens; empty for none.
     """
 

@@ -1,4 +1,4 @@
-"""The protocol of the functions that acquire and release a lease, in Python and in the native engine."""
+"""The interface shared by the Python and Cython functions that acquire and release a lease."""
 
 from __future__ import annotations
 

@@ -24,9 +24,9 @@ T = TypeVar("T")
 
 
 def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
-    """Return the lease of a caller. A lease of another request's ``with`` block in the same thread is
-    excluded. With thread_local=False, a caller that has not released its lost lease gets that lease, not the
-    lease of the next holder.
+    """Return the caller's lease, or None. Ignore a lease that belongs to another request's ``with`` block in
+    the same thread. With thread_local=False, a caller that lost its lease but has not released it still gets
+    its own lease, not the next holder's.
     """
     lease = lock._lock_steps.lease_of(lock, caller)
     if not lock._is_per_caller:
@@ -48,8 +48,8 @@ def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
 
 
 def is_held_by(caller: Caller, lease: Lease) -> bool:
-    """Whether a lease is valid and belongs to the caller."""
-    # Read `held` last, because another thread may be ending the lease's block.
+    """Return whether a lease is valid and belongs to the caller."""
+    # Read `held` last, because another thread may be exiting the lease's ``with`` block.
     return lease.owner == caller.owner and (not lease.blocks or caller.is_inside(lease)) and lease.held
 
 
@@ -68,14 +68,14 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
 
 
 def is_held_by_anybody(lock: RedisLock) -> bool:
-    """Whether this object has a lease that was not released."""
+    """Return whether this object has a lease that was not released."""
     caller = lock._current_caller()
     mine = lease_of(lock, caller)
     return (mine is not None and mine.is_claimed()) or lease_of_others(lock, caller) is not None
 
 
 def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
-    """Return the lease, which the operation ``what`` requires.
+    """Check that the caller has a lease, and return it. ``what`` names the operation for error messages.
 
     Raises:
         LockNotOwned: the caller has no lease, or a parent process holds it.
@@ -107,7 +107,9 @@ def _why_not_held(lock: RedisLock) -> str:
 
 
 def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
-    """Whether the holder has acquired this reentrant lock through another engine for the same servers."""
+    """Return whether the holder has acquired this reentrant lock through another engine for the
+    same servers.
+    """
     return lease._engine is not lock._lock_engine and sender is not lease._caller.sender(lease._engine)
 
 

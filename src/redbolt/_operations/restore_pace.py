@@ -1,4 +1,6 @@
-"""Decides which extensions look for lost keys; `redbolt._operations.restore` then restores them."""
+"""Limits how often a lease extension checks for servers that lost the key. `redbolt._operations.restore` then
+rewrites the key.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,14 @@ _INTERVAL_NS: Final = 1_000_000_000
 
 @lru_cache(maxsize=4096)
 def _next_restore_ns(key: bytes, token: bytes) -> list[int]:
-    """A cell with the earliest time of a token's next restore. `Locker` has no lease to store it in."""
+    """Return a mutable one-item list with the earliest time at which the token may be restored again. The
+    time is cached here because `Locker` has no lease object to store it in.
+    """
     return [0]
 
 
 def claim_restore(key: bytes, token: bytes) -> bool:
-    """Return True at most once a second for each token."""
+    """Return whether the token may be restored now. The result is True at most once a second per token."""
     now = now_ns()
     cell = _next_restore_ns(key, token)
     if now < cell[0]:
@@ -33,11 +37,12 @@ def claim_restore(key: bytes, token: bytes) -> bool:
 
 
 def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
-    """Whether a lease's next extension should ask every server for the token, and restore it."""
+    """Return whether a lease's next extension should ask every server for the token, and restore it."""
     if spec.quorum == len(engine.nodes):
         return False
     available = ~engine.unavailable() & ((1 << len(engine.nodes)) - 1)
-    if available.bit_count() <= spec.quorum:  # the extension then needs the token on every available node
+    # If only a quorum is available, a successful extension means that no available node lacks the token.
+    if available.bit_count() <= spec.quorum:
         return False
 
     was_just_written = now_ns() < lease.acquired_ns + _INTERVAL_NS and not available & ~lease.maybe_written
@@ -45,7 +50,9 @@ def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
 
 
 def can_await_all(spec: LockSpec, validity_ns: int) -> bool:
-    """Whether a request may wait for all servers: one server's timeout must not use up the validity."""
+    """Return whether a request can afford to wait for all servers, that is, whether the node timeout is at
+    most half of the remaining validity.
+    """
     return longest_ns(spec.node_timeout_ns) <= validity_ns // 2
 
 

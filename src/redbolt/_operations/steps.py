@@ -1,12 +1,12 @@
 """`acquire_lease` and `release_lease`, which begin and end every lease of a thread.
 
-The first attempt and the delete are sent inline. After a refusal or a fault, the generators `acquire` and
-`release` continue with the same lease and the same votes. `redbolt._operations.in_task` has the versions for
-tasks.
+The first acquire attempt and the delete are sent directly. If such a request is refused or fails, the
+generator `acquire` or `release` continues with the same lease and votes. `redbolt._operations.in_task` has
+the asyncio versions.
 
 A lock calls these functions through its ``_lock_steps``, which is this module or its Cython implementation,
-``_core/steps.pxi``. Both fulfil `redbolt._operations.lock_steps.LockSteps` and work on the same objects, so a
-function of one may follow a function of the other.
+``_core/steps.pxi``. Both implement `redbolt._operations.lock_steps.LockSteps` and work on the same objects,
+so calls to the two implementations can be mixed.
 """
 
 from __future__ import annotations
@@ -88,8 +88,8 @@ def is_held(lease: Lease) -> bool:
 
 # Cython implementation: `enter` in _core/steps.pxi.
 def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> bool:
-    """Acquire a lock for a ``with`` statement, and open its block. If the lock's ``acquire`` is not the
-    ``original`` method, call that instead.
+    """Acquire a lock for a ``with`` statement, and register the block. If the lock's ``acquire`` has been
+    overridden, so that it differs from ``original``, call the override.
     """
     bound = exit_of_statement(lock)
     if getattr(lock.acquire, "__func__", None) is not original:
@@ -107,8 +107,8 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
 
 # Cython implementation: `leave` in _core/steps.pxi.
 def leave(lock: BlockingLock, original: object) -> bool:
-    """End a ``with`` block and release its lease. Return False, and change nothing, if the lock's ``release``
-    is not the ``original`` method, or if `end_sole_block` declines.
+    """Exit a ``with`` block and release its lease. Return False, and change nothing, if the lock's
+    ``release`` has been overridden, or if `end_sole_block` cannot handle the block.
     """
     if getattr(lock.release, "__func__", None) is not original:
         return False
@@ -152,11 +152,12 @@ def acquire_lease(
 
 # Cython implementation: `try_first` in _core/steps.pxi.
 def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
-    """Make the first attempt. Return False if `acquire` has to continue."""
+    """Send the first acquire attempt. Return False if the general `acquire` has to take over."""
     arguments = first_attempt(lock, lease, lock._lock_engine, pipelined)
     if arguments is None:
         return False
-    votes, key, token, settings, extra = arguments  # faster than a call with *arguments
+    # Unpacking the tuple here is faster than calling with *arguments.
+    votes, key, token, settings, extra = arguments
     lock._lock_engine.attempt(votes, key, token, settings, extra)
     return after_attempt(lock, lease, pipelined)
 
@@ -201,7 +202,8 @@ def delete(lock: RedisLock, lease: Lease) -> None:
         if arguments is None:
             continue_release(lock, lease, None)
             return
-        votes, command, key, words, quorum, node_timeout_ns, written = arguments  # faster than *arguments
+        # Unpacking the tuple here is faster than calling with *arguments.
+        votes, command, key, words, quorum, node_timeout_ns, written = arguments
         engine.request(votes, command, key, words, quorum, node_timeout_ns, written)
         if not lock._lock_steps.after_release(lock, lease, engine, votes):
             continue_release(lock, lease, votes)

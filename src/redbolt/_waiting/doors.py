@@ -24,11 +24,13 @@ __all__ = ["Doors", "doors_for"]
 
 _MS: Final = 1_000_000
 _POP_SECONDS: Final = b"0.05"
-# An idle server times out the pop at its next tick: within 150 ms by default, or 1.05 s with ``hz 1``.
+# Extra time to wait for the blocking pop. An idle server only times out the pop at its next timer tick:
+# within 150 ms by default, or 1.05 s with ``hz 1``.
 _ALLOWANCE_NS: Final = 250 * _MS
 _MIN_NODE_TIMEOUT_NS: Final = 1000 * _MS
 _MIN_LEASE_MS: Final = 3000
-_PAUSES_MS: Final = 250, 1000, 4000, 15_000, 60_000  # backoff after each consecutive refusal
+# The backoff after the first, second, and later consecutive refusals of a pipelined acquire.
+_PAUSES_MS: Final = 250, 1000, 4000, 15_000, 60_000
 
 
 class Doors:
@@ -36,7 +38,7 @@ class Doors:
     is held for long periods, or that the server or the user's permissions do not allow the blocking pop.
 
     Attributes:
-        pops: the packed blocking pop for each wake-up key, by the key's number in a notification.
+        pops: maps the number of a wake-up key, as sent in a notification, to the encoded BZPOPMIN command.
         exchanging: the settings for the token exchange that follows the pop.
         refusals: the number of consecutive pipelined acquires that were refused.
     """
@@ -53,7 +55,7 @@ class Doors:
         self._paused_until_ns = 0
 
     def are_usable(self, now: int, until_ns: int) -> bool:
-        """Whether a waiter with the deadline ``until_ns`` may send a pipelined acquire now."""
+        """Return whether a waiter with the deadline ``until_ns`` may send a pipelined acquire now."""
         return self._paused_until_ns <= now < until_ns - self._longest_ns
 
     def note_refusal(self, now: int) -> None:

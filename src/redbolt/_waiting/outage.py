@@ -17,7 +17,8 @@ __all__ = ["Outage", "one_line", "outage_of"]
 
 _QUIET_NS: Final = 1_000_000_000  # shorter outages are not logged
 _REMINDER_NS: Final = 60_000_000_000  # minimum time between two warnings
-_APART_NS: Final = 5_000_000_000  # a fault this long after the last one begins a new outage
+# A failure that comes this long after the previous failure starts a new outage.
+_APART_NS: Final = 5_000_000_000
 
 
 class Outage:
@@ -26,15 +27,17 @@ class Outage:
     Attributes:
         since_ns: the start time of the first request that failed to reach a quorum.
         tried_ns: the start time of the latest such request.
-        causes: why each node could not answer; always replaced as a whole.
+        causes: the error of each unavailable node. The dictionary is replaced, never modified in place.
     """
 
     def __init__(self) -> None:
         self.since_ns = self.tried_ns = 0
         self.causes: dict[str, str] = {}
         self._ended = True
-        self._faulty_ns = -(1 << 62)  # when the last fault was reported
-        self._warned = False  # whether this outage was logged
+        # The time at which the latest failure was reported.
+        self._faulty_ns = -(1 << 62)
+        # True once a warning has been logged for this outage.
+        self._warned = False
         self._warned_ns = -(1 << 62)
 
     def fault(self, began_ns: int, now: int) -> bool:
@@ -62,16 +65,17 @@ class Outage:
             return tells
 
     def is_forgotten(self, now: int) -> bool:
-        """Whether the outage is so old that its record can be deleted."""
+        """Return whether the outage is so old that its record can be deleted."""
         return now > max(self._faulty_ns, self._warned_ns) + _REMINDER_NS
 
 
-_lock = threading.RLock()  # reentrant: a signal handler may wait for a lock, too
+# The mutex is reentrant, because a signal handler may also wait for a Redis lock.
+_lock = threading.RLock()
 _outages: dict[tuple[tuple[Node, ...], bytes], Outage] = {}
 
 
 def outage_of(nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
-    """The outage record of a lock in this process; created if there is none."""
+    """Return this process's outage record for a lock, creating the record if necessary."""
     with _lock:
         found = _outages.get((nodes, key))
         if found is None:

@@ -14,7 +14,8 @@ from redbolt._waiting.waiter import Waiter
 
 __all__ = ["ReaderQueue", "WriterQueue"]
 
-_LEAD_MS = b"1200"  # longer than a writer's retry interval
+# How long a waiting writer's attempt blocks new readers. Must exceed the writer's retry interval.
+_LEAD_MS = b"1200"
 
 
 class WriterQueue(Queue):
@@ -33,9 +34,11 @@ class ReaderQueue(SharedQueue):
 
     def reset(self) -> None:
         super().reset()
-        self._group = b""  # the group's name, while it may be registered on the server
+        # The name of the current reader group. Empty if no group can be registered on the server.
+        self._group = b""
         self._left = 0  # the number of readers in the admitted group that are still waiting
-        self._behind = 0  # the next value of `_left`, if the current attempt is granted
+        # The value that `_left` takes if the current attempt is granted.
+        self._behind = 0
 
     def for_attempt(self, spec: LockSpec) -> LockSpec:
         group = self._group = self._group or fresh_token()

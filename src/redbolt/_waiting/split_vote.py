@@ -24,11 +24,12 @@ __all__ = ["has_holder", "is_split", "settle_split"]
 _MAX_RETRIES: Final = 5
 _SLOTS: Final = 4
 _MS: Final = 1_000_000
-_MARGIN_NS: Final = 20 * _MS  # so that a retry does not time out on healthy servers
+# Part of the timeout is kept in reserve, so that a retry does not time out on healthy servers.
+_MARGIN_NS: Final = 20 * _MS
 
 
 def is_split(votes: Votes, quorum: int) -> bool:
-    """Whether an attempt won some servers but missed the quorum because other servers refused it."""
+    """Return whether an attempt won some servers but missed the quorum because other servers refused it."""
     return 0 < votes.yes < quorum and (votes.verdict == REFUSED or votes.yes + votes.no >= quorum)
 
 
@@ -61,15 +62,21 @@ def settle_split(
 
         slot = int(jitter(_SLOTS))
         backoff_from_ns = now_ns()
-        if retries == 0 or slot >= 2:  # later queries fit into the backoff, and so cost no time
+        # Check for a real holder before the first retry. Check again only if the backoff is long enough that
+        # the query adds no delay.
+        if retries == 0 or slot >= 2:
             if (yield from has_holder(engine, remaining())):
                 break
-            if retries == 0:  # the attempt's duration may include connection setup
+            # The first attempt may have included connection setup, so use the query to correct the round-trip
+            # estimate.
+            if retries == 0:
                 round_trip_ns = min(round_trip_ns, now_ns() - backoff_from_ns)
                 backoff_from_ns = now_ns()
 
         while token is not None and engine.pending(token) and time_to_spare_ns() > 0:
-            yield Sleep(now_ns() + _MS)  # the pending undo could delete the key that the retry writes
+            # Wait until the failed attempt is rolled back. A late rollback could delete the key that the
+            # retry writes.
+            yield Sleep(now_ns() + _MS)
             backoff_from_ns = now_ns()
 
         # With a head start of over half a round trip, a caller reaches a distant server before a contender
@@ -78,7 +85,8 @@ def settle_split(
         if (spare_ns := time_to_spare_ns()) <= 0:
             break
         yield Sleep(min(backoff_from_ns + slot * slot_ns, now_ns() + spare_ns))
-        if time_to_spare_ns() < -_MARGIN_NS:  # the process was paused
+        # Give up if the sleep overran the timeout, which happens if the process was suspended.
+        if time_to_spare_ns() < -_MARGIN_NS:
             break
 
         votes = (yield from attempt(remaining())) or votes
@@ -86,8 +94,8 @@ def settle_split(
 
 
 def has_holder(engine: Sender, spec: LockSpec, awaits_all: bool = False) -> Operation[bool]:
-    """Whether a quorum of servers has the same token. Without ``awaits_all``, a contender's token can cause a
-    false negative.
+    """Return whether a quorum of servers has the same token. Without ``awaits_all``, a contender's token can
+    cause a false negative.
     """
     words = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
     votes = engine.votes(pack_command(words), 1)

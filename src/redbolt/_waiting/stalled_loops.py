@@ -46,8 +46,8 @@ class _Monitor:
 
 
 class LoopMonitors:
-    """The monitors of one queue, by sender. A sender is an event loop's engine or the threads'
-    shared engine.
+    """Tracks which waiters of a queue check for stalled event loops. There is one such monitor per sender,
+    which is either an event loop's engine or the engine that all threads share.
     """
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class LoopMonitors:
         self._successor: weakref.ref[Waiter] | None = None
 
     def note_sender(self, sender: Sender) -> None:
-        """Record the sender of a waiter that is about to join the queue."""
+        """Record the engine of a waiter that is about to join the queue."""
         if (known := weakref.ref(sender)) not in self.senders:
             self.senders.difference_update([each for each in self.senders.copy() if each() is None])
             self.senders.add(known)
@@ -66,8 +66,8 @@ class LoopMonitors:
         self._successor = weakref.ref(waiter)
 
     def check(self, queue: Queue, waiter: Waiter, sender: Sender, now: int) -> int:
-        """If this waiter is its sender's monitor, check that the loop at the front of the queue still runs.
-        Return the time of the waiter's next check.
+        """Check that the first waiter's event loop is still running, if ``waiter`` is the monitor for its
+        engine. Return the time of the next check.
         """
         if len(self.senders) < 2:
             return NEVER
@@ -84,7 +84,8 @@ class LoopMonitors:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
                 monitor.probe = _Probe(weakref.ref(other), now)
                 loop = cast("LoopEngine", other).loop
-                if loop.ref() is not running_loop():  # otherwise this call is what blocks the loop
+                # Do not probe the current thread's own event loop, because this very call is blocking it.
+                if loop.ref() is not running_loop():
                     loop.soon(monitor.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)

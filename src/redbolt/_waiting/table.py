@@ -20,31 +20,34 @@ __all__ = ["MAX_STREAKS", "STREAK_NS", "STREAK_TURNS", "QueueKey", "Table", "all
 QueueKey: TypeAlias = tuple[bytes, Engine]
 """The key of a queue in a table: the lock's key and its engine."""
 
-STREAK_TURNS: Final = 16  # minimum number of turns before a process yields
-STREAK_NS: Final = 16_000_000  # minimum total hold time before a process yields
+# A process lets other processes go first once it has held a lock at least `STREAK_TURNS` times in a row, for
+# at least `STREAK_NS` in total. Such a series of acquisitions is called a streak.
+STREAK_TURNS: Final = 16
+STREAK_NS: Final = 16_000_000
 MAX_STREAKS: Final = 256
 _FEW: Final = 64
-# Reentrant: a signal handler may create a lock while its thread is creating another.
+# The mutex is reentrant, because a signal handler may create a lock while its thread is creating another.
 _lock = threading.RLock()
 
 
 class Table:
-    """The keys of one lock type on one set of servers, regardless of client credentials and settings.
+    """This process's leases and wait queues for one lock type on one set of servers. Clients with different
+    credentials or settings share the same table.
 
     Attributes:
         leases: the latest lease of each exclusive lock, by key.
         queues: the waiter queues, by key and engine, because a hand-off works only within one engine.
-        name: its servers, and the index of the command that acquires its locks.
-        streaks: by key, the number of turns and the hold time in nanoseconds since the process last yielded,
-            and the end time of the last turn.
-        sweep_threshold: with more leases than this, `sweep` is due.
+        name: identifies the table by its servers and the index of the lock type's acquire command.
+        streaks: for each key, the number of acquisitions and the total hold time in nanoseconds since the
+            process last let other processes go first, and the time of the last release.
+        sweep_threshold: the number of leases above which `sweep` should be called to remove dead entries.
     """
 
     def __init__(self, servers: Servers, command: Command) -> None:
         self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}
         self._queues: weakref.WeakValueDictionary[QueueKey, Queue] = weakref.WeakValueDictionary()
-        # The underlying dictionary, for lookups that run no Python code.
+        # Expose the underlying dictionary, because a WeakValueDictionary lookup runs slow Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.sweep_threshold = _FEW
         self.streaks: dict[bytes, tuple[int, int, int]] = {}
@@ -74,8 +77,9 @@ class Table:
         return found
 
     def note_streak(self, key: bytes, streak: tuple[int, int, int]) -> None:
-        """Store a streak. If the table is full, keep only the streaks of held locks, because all the other
-        locks may be nested inside their ``with`` blocks.
+        """Store the counters for this process's consecutive acquisitions of a key. If the table is full, keep
+        only the counters of locks that are currently held, because all the other locks may have been acquired
+        inside their ``with`` blocks.
         """
         if len(self.streaks) >= MAX_STREAKS:
             held = {name: self.streaks.get(name, (0, 0, 0)) for name in list(self.leases)[: MAX_STREAKS // 2]}
@@ -95,9 +99,9 @@ _tables: weakref.WeakValueDictionary[tuple[Servers, int], Table] = weakref.WeakV
 
 
 def table_for(servers: Servers, command: Command) -> Table:
-    """Return the table for locks that this command acquires. Unlike the re-entry name of a reentrant lock,
-    the table is also shared by clients with custom connection code. This is safe because finding a lease here
-    never grants the lock.
+    """Return the table for the locks that ``command`` acquires on these servers. Clients with custom
+    connection code share the table too, although they do not share reentrant leases. This is safe because
+    finding a lease in the table never grants the lock.
     """
     with _lock:
         table = _tables.setdefault((addresses_of(servers), command.index), Table(servers, command))

@@ -19,16 +19,17 @@ _ROUND_TRIPS_PER_TURN: Final = 14
 
 
 def turn_limit_ns(is_contended: bool, handoffs: int, round_trip_ns: int) -> int:
-    """Return the age at which a turn allows no more hand-offs. The limit grows with the round-trip time,
-    because passing the lock to another process takes more round trips than a hand-off.
+    """Return how long a process may keep passing a lock between its own waiters. The limit grows with the
+    round-trip time, because passing the lock to another process takes more round trips than a hand-off.
     """
-    # The first hand-off gets twice the time, because it saves as much per sale as all later ones together.
+    # The time limit is doubled for the first hand-off, because that hand-off reduces the average cost per
+    # acquisition as much as all later hand-offs combined.
     contended_ns = _CONTENDED_TURN_NS if handoffs else 2 * _CONTENDED_TURN_NS
     return max(contended_ns if is_contended else LONG_TURN_NS, _ROUND_TRIPS_PER_TURN * round_trip_ns)
 
 
 def updated_round_trip_ns(estimate_ns: int, sample_ns: int) -> int:
-    """Update an estimate of the round-trip time, which is 0 before the first sample. The estimate rises
-    slowly, so that one late reply does not lengthen a turn.
+    """Update the round-trip time estimate, which is 0 before the first sample. The estimate rises slowly, so
+    that a single late reply does not let the process keep the lock for longer.
     """
     return min(sample_ns, estimate_ns + estimate_ns // 8) if estimate_ns > 0 else sample_ns

@@ -27,7 +27,8 @@ class PipelinedCommands:
     Attributes:
         commands, count: the packed commands and their number.
         token, votes: the token that the request wrote, and its votes. The pipelined replies come last.
-        run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
+        run: set if the lock holder has run the waiter's ``update`` function on its behalf. The waiter may
+            then no longer need the lock.
     """
 
     token = b""
@@ -39,7 +40,7 @@ class PipelinedCommands:
         self.count = count
 
     def receive(self, token: bytes, votes: Votes) -> None:
-        """Store the votes of the request that wrote this token."""
+        """Store the token that the request wrote, and the servers' replies."""
         self.token = token
         self.votes = votes
 
@@ -50,15 +51,15 @@ class Waiter:
     Attributes:
         spec: the lock that the waiter waits for.
         engine_ref: a weak reference to the engine that acquires and releases the lock.
-        generation: the process generation in which the waiter waits.
-        wake_event: the event on which it sleeps.
+        generation: the value of ``process.generation`` when the wait began, used to detect a fork.
+        wake_event: the event that wakes the waiter.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
         pipelined: the reads of its transaction, if it has one.
         new_token: returns a token for one attempt or hand-off.
         dismissed: whether the waiter must leave the queue before its timeout.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
-        gone: whether it has left the queue; a lease handed to it after that is undone.
+        gone: whether the waiter has left the queue. A lease that is handed to it afterwards is released.
         listener: the listener on which it currently waits for the servers.
         reserved_ns: when the waiter noticed that it is `reserved`.
         first_since_ns: when it noticed that it is the first waiter.
@@ -134,7 +135,7 @@ class Waiter:
         self._lease_open = [True]
 
     def reopen(self) -> None:
-        """Undo `claim`."""
+        """Reverse `claim`, so that the waiter can be claimed again."""
         self.reserved_ns = 0
         if not self._open:
             self._open.append(True)
@@ -145,8 +146,8 @@ class Waiter:
         return not self._open
 
     def note_holder(self, engine: Sender) -> None:
-        """Wake the waiter if the holder that has reserved it uses another engine. That holder's event loop
-        may stop for good, so the waiter has to limit its wait.
+        """Wake the waiter if the holder that is about to hand it the lock uses a different engine. That
+        holder's event loop could stop permanently, so the waiter needs to set a timeout for the hand-off.
         """
         if engine is not self.engine_ref():
             self.wake()

@@ -13,7 +13,9 @@ __all__ = ["new_waiter_list"]
 
 
 class _WaiterList(OrderedDict[Any, None]):
-    """The methods of a deque that a queue needs. `remove` raises KeyError for an item that is absent."""
+    """An ordered set with the deque methods that the wait queue uses. `remove` raises KeyError for a missing
+    item.
+    """
 
     append = OrderedDict.setdefault
     remove = OrderedDict.__delitem__
@@ -22,7 +24,7 @@ class _WaiterList(OrderedDict[Any, None]):
         return repr(list(self))
 
     def __getitem__(self, end: int) -> Any:
-        """The first item (0) or the last (-1)."""
+        """Return the first item for index 0, or the last item for index -1."""
         while True:
             try:
                 for item in reversed(self) if end else self:

@@ -27,14 +27,17 @@ __all__ = ["METHODS", "STALE_NS", "Watch", "growing_pause_ns"]
 METHODS: Final = tuple(Method)
 _BY_NAME: Final = {method.value: method for method in Method}
 _WITHOUT_CHANNEL: Final = Method.QUEUE, Method.TRACKING, Method.POLLING
-_NO_TTL: Final = -1  # the TTL of a key that does not expire
-_NO_KEY: Final = -2  # the TTL of a key that does not exist
+# PTTL returns these values for a key without an expiry, and for a missing key.
+_NO_TTL: Final = -1
+_NO_KEY: Final = -2
 _MS: Final = 1_000_000
 _ASK_NS: Final = 1000 * _MS
-# Query interval if the key does not show whether the lock is free; periodic attempts are used instead.
+# The TTL query interval for lock types whose key does not show whether the lock is free. Their waiters rely
+# on periodic acquire attempts instead.
 _RARELY_NS: Final = 30_000 * _MS
-STALE_NS: Final = 5000 * _MS  # check a notification channel that has been silent for this long
-# A key that stays locked and changes at longer intervals is probably being renewed.
+# A notification channel is checked again after the server has been silent for this long.
+STALE_NS: Final = 5000 * _MS
+# If a lock stays held, and its key changes less often than this, the changes are probably lease renewals.
 _RENEWAL_NS: Final = 100 * _MS
 
 
@@ -50,7 +53,8 @@ class _NodeState:
     """The state of the key on one node, as far as the node has reported it."""
 
     ask_ns: int = 0  # the time of the next query
-    free_ns: int = NEVER  # when the key expires, or the node's reply is overdue
+    # The time at which the key expires or the node's reply becomes overdue.
+    free_ns: int = NEVER
     changed_ns: int = 0  # when the node last reported a change
     has_changed: bool = False  # whether the key changed since the last attempt
     is_tracked: bool = False  # whether the node will report the next change
@@ -83,10 +87,13 @@ class Watch:
         self._joins = joins
 
         self.listener: Listener | None = None
-        self._nodes: Sequence[_NodeState] = ()  # empty until tracking starts
+        # The per-node state is created when tracking starts.
+        self._nodes: Sequence[_NodeState] = ()
         self._has_missed = False  # whether the key may have changed while it was not tracked
-        self._was_refused_after_change = False  # whether the last attempt was refused after a change
-        self._best_again_ns = NEVER  # when the methods that were dropped are tried again
+        # True if the last attempt was refused although a node had reported a key change.
+        self._was_refused_after_change = False
+        # The time at which to retry the preferred waiting method after a fallback.
+        self._best_again_ns = NEVER
         self._use(self._forced or self._best[0])
 
     def _use(self, method: Method, reason: str = "") -> None:
@@ -100,7 +107,8 @@ class Watch:
             reason = f"there is no queue on the server: {why}"
         self.method = method
         self._reason = reason
-        if method is Method.POLLING:  # other methods are reported on first use
+        # Polling is recorded immediately. The other methods are recorded when `listen` first uses them.
+        if method is Method.POLLING:
             self._report()
 
     def _report(self) -> None:
@@ -110,7 +118,7 @@ class Watch:
             SetupError: the requested method is not available.
         """
         default_reason = "it was asked for" if self._forced else "the best that there is"
-        # QUEUE is reported only once other processes are ahead.
+        # Show the method as "tracking" until other processes are known to be ahead in the server-side queue.
         method = Method.TRACKING if self.method is Method.QUEUE else self.method
         self._queue.method = Waiting(method, self._reason or default_reason)
 
@@ -134,8 +142,8 @@ class Watch:
         self._has_missed = True
 
     def restore(self, when_ns: int) -> None:
-        """Retry the preferred method after the first refusal from ``when_ns`` on, because the servers may
-        have changed.
+        """Schedule a return to the preferred waiting method, because the servers may support it by then. The
+        switch happens at the first refused attempt from ``when_ns`` on.
         """
         self._best_again_ns = when_ns
 
@@ -164,7 +172,7 @@ class Watch:
     # ---- estimating when the key is free ----
 
     def free_ns(self) -> int:
-        """When the key may be free on a quorum of nodes."""
+        """Return the earliest time at which the key may be free on a quorum of nodes."""
         if self._has_missed:
             return 0
         if not self._nodes:
@@ -173,7 +181,9 @@ class Watch:
         times = sorted(
             [0 if node.has_changed else node.free_ns for node in self._nodes if not node.lacks_method]
         )
-        unsupported = len(self._nodes) - len(times)  # the key may be free on these nodes at any time
+        # Nodes that do not support the waiting method report nothing, so assume that the key may be free
+        # there.
+        unsupported = len(self._nodes) - len(times)
         return times[max(self._spec.quorum - unsupported, 1) - 1]
 
     def refused(self, now: int) -> None:
@@ -193,8 +203,9 @@ class Watch:
                 self._use(self._best[0])
 
     def listen(self, ticket: Ticket | None, now: int, until_ns: int) -> Wait:
-        """Query the nodes that are due, and return the step that waits for their events; see `handle_event`.
-        A ticket that is behind others needs only its notification channel.
+        """Send the TTL queries that are due, and return a step that waits for the nodes' events; see
+        `handle_event`. A waiter that is queued behind other processes listens only to the node that stores
+        the queue.
         """
         is_behind = ticket is not None and ticket.state is TicketState.BEHIND
         spec = self._spec
@@ -211,7 +222,8 @@ class Watch:
             if now >= node.ask_ns:
                 due |= 1 << index
                 node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
-                node.free_ns = min(node.free_ns, node.ask_ns)  # the fallback time if the node does not reply
+                # If the node does not reply before the next query is due, assume that the key may be free.
+                node.free_ns = min(node.free_ns, node.ask_ns)
             until_ns = min(until_ns, node.ask_ns)
 
         if due and not is_behind:
@@ -223,7 +235,9 @@ class Watch:
 
     def handle_event(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
         """Update the state of a node from one event of the listener."""
-        if not self._nodes:  # only the notification channel was in use, and `listen` rechecks it
+        if not self._nodes:
+            # No node is being tracked, so the event concerns the notification channel, which `listen`
+            # rechecks.
             return
 
         node = self._nodes[index]
@@ -231,7 +245,9 @@ class Watch:
             self._note_change(node, now)
         elif what == TTL_REPORTED:
             if not node.is_tracked and ticket is not None and ticket.state is TicketState.BEHIND:
-                ticket.confirm_now()  # the script may have presumed the waiter dead before it subscribed
+                # Refresh the queue entry: the queue script may have treated this waiter as dead before it
+                # subscribed.
+                ticket.confirm_now()
             self._note_ttl(node, value, now)
         elif what == NODE_READY:
             node.is_tracked = False
@@ -247,7 +263,8 @@ class Watch:
         """Record a change of the key. If the change looks like a renewal, query the TTL instead of making an
         attempt.
         """
-        key_shows_state = not self._spec.retry_ns  # true if the key shows whether the lock is free
+        # Only lock types whose key does not show whether the lock is free have a retry interval.
+        key_shows_state = not self._spec.retry_ns
         if self._was_refused_after_change and key_shows_state and now > node.changed_ns + _RENEWAL_NS:
             node.ask_ns = 0
         else:
@@ -259,8 +276,9 @@ class Watch:
         """Record the TTL that a node has reported, in milliseconds. The node will report the next change of
         the key.
         """
-        key_shows_state = not self._spec.retry_ns  # true if the key shows whether the lock is free
-        # An earlier reply may have been for a waiter on another channel, before this waiter subscribed.
+        key_shows_state = not self._spec.retry_ns
+        # A change may have been missed if the key was not tracked yet. With channels, that is possible even
+        # after a TTL reply, because the reply may have been for another waiter and predate this subscription.
         may_have_missed = not node.is_tracked or (self.method is Method.CHANNEL and value == _NO_KEY)
         node.has_changed |= may_have_missed and not key_shows_state
 

@@ -1,9 +1,10 @@
-"""Yielding to other processes, for callers that skip the server-side queue because they wait only briefly or
-not at all.
+"""Keeps non-blocking acquires, and those with short timeouts, from starving other processes. Such acquires do
+not join the server-side queue.
 
-After a streak of turns, a blocking caller leaves the lock free briefly, then joins the back of the queue. A
-non-blocking caller pauses in the same way, then checks the queue for other waiters. The pause lasts half a
-turn, up to 110 ms. For a non-blocking caller, the pause is shortened to fit within the node timeout.
+After a process has held a lock many times in a row, it yields: a blocking caller leaves the lock free
+briefly, then joins the back of the queue. A non-blocking caller sleeps in the same way, then checks the queue
+for other waiters. The sleep lasts half the average hold time, up to 110 ms. For a non-blocking caller, the
+sleep is shortened to fit within the node timeout.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ __all__ = ["has_yielded", "let_others_go_first"]
 
 
 def has_yielded(queue: Queue, now: int) -> bool:
-    """Whether this process has just ended a streak of turns, and other processes may still be waiting."""
+    """Return whether this process recently began to let other processes go first, and they may still be
+    waiting.
+    """
     return queue.yields_until_ns != 0 and now < queue.yields_until_ns + HOT_NS and queue.is_hot(now)
 
 
 def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None) -> Operation[bool]:
-    """Sleep for the rest of the yield period, then make the server-side queue serve its first waiter.
+    """Sleep until this process may compete for the lock again, then make the server-side queue notify its
+    first waiter.
 
     This call and the following attempt may have to share one node timeout. The sleep therefore takes at most
     an eighth of the timeout. With several nodes, the sleep and the query together take at most half.
@@ -39,7 +43,8 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
         yield Sleep(min(queue.yields_until_ns, began_ns + limit_ns // 8))
 
     spared_ns = limit_ns // 2 if len(engine.nodes) > 1 else 0
-    paused_ns = min(now_ns() - began_ns, limit_ns // 4)  # any excess is scheduler delay
+    # Deduct at most a quarter of the timeout for the sleep. Anything longer was caused by scheduler delay.
+    paused_ns = min(now_ns() - began_ns, limit_ns // 4)
     timeout_ns = shortened_ns(spec.node_timeout_ns, paused_ns + spared_ns)
     has_queue = (
         spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
