@@ -35,7 +35,7 @@ class LoopAdapter:
         self._flush = connections.flush
 
     def listen(self, index: int, fd: int, events: int) -> None:
-        """Call the connections when the descriptor is ready for ``events``."""
+        """Watch ``fd`` for ``events``, and call the connections' ``read`` or ``write`` when it is ready."""
         known, before = self._registered.get(index, (-1, 0))
         connections = self._connections
         if connections is None:
@@ -53,7 +53,7 @@ class LoopAdapter:
             self._registered[index] = fd, events
 
     def flush_soon(self) -> None:
-        """Send the requests of this loop iteration at its end."""
+        """Schedule the queued commands to be sent at the end of this loop iteration."""
         self._loop.after_turn(self._flush)
 
     def run_timers_by(self, due_ns: int) -> None:
@@ -66,7 +66,7 @@ class LoopAdapter:
         self._alarm = self._loop.at(due_ns, self.run_timers)
 
     def wake(self) -> bool:
-        """Run the connections' timers soon; False if the loop does not run."""
+        """Run the connections' timers soon. Return False if the event loop is not running."""
         self._loop.soon(self.run_timers)
         loop = self._loop.loop
         return loop is not None and loop.is_running()
@@ -77,7 +77,7 @@ class LoopAdapter:
             self._connections.run_timers()
 
     def end(self) -> None:
-        """Make no further calls to the connections."""
+        """Detach the adapter from its connections, and cancel its timer."""
         self._connections = None
         self._flush = _nothing
         if self._alarm.callback is not None:

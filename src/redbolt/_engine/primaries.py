@@ -13,7 +13,9 @@ __all__ = ["expect_switches"]
 
 
 def expect_switches(nodes: tuple[Node, ...]) -> None:
-    """Arrange to subscribe to these nodes' sentinels when they are first queried. Sends nothing."""
+    """Subscribe to failover events as soon as these nodes' sentinels are first queried. This call
+    itself sends nothing.
+    """
     for node in nodes:
         if isinstance(node.discovery, SentinelPrimary):
             on_find(node.discovery, partial(_watch, node))

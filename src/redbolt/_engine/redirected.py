@@ -1,4 +1,4 @@
-"""Pipelined commands of a request that a cluster has redirected.
+"""Retries the pipelined commands of a request when Redis Cluster redirects them.
 
 ``ASKING`` does not help these commands: on the new server, data that has not migrated yet reads as missing.
 They are retried while the lock is held, until one server has all of their keys. At the latest, that happens
@@ -25,7 +25,7 @@ _PAUSE_NS: Final = 20_000_000
 
 
 def redirection(votes: Votes) -> str:
-    """The first redirection among the replies to the pipelined commands; empty if there is none."""
+    """Return the first redirection error among the pipelined commands' replies, or an empty string."""
     for reply in votes.replies()[0]:
         if isinstance(reply, str) and re.match(REDIRECTION, reply):
             return reply

@@ -33,8 +33,8 @@ __all__ = ["needs_parts", "parts_of"]
 
 
 def _renew_reader(request: Request) -> Iterator[Request]:
-    """Renew the reader's own key first, because another reader's release cuts the lock's TTL to that
-    key's.
+    """Renew a read lock in two steps. The reader's timeout key goes first, because another reader's release
+    would reduce the lock's TTL to the TTL of that key.
     """
     owner, length_ms = request.args
     own_key = b"%b:%b:rwlock_timeout:1" % (tagged(request.key), owner)
@@ -66,7 +66,8 @@ def _release_each(request: Request) -> Iterator[Request]:
         yield (release := request._replace(command=RELEASE, key=key, args=(token,)))
         if not request.votes.deleted:
             lost.append(release)
-    yield from lost[:1]  # resend a release that found no token, because the caller sees only the last votes
+    # The caller sees only the last result. If any key had lost its token, repeat that release to report it.
+    yield from lost[:1]
 
 
 _PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
@@ -91,7 +92,7 @@ def needs_parts(request: Request) -> bool:
 
 
 def parts_of(request: Request) -> Iterator[Request]:
-    """Yield the parts of a request, stopping if one is not granted. All parts use the request's votes."""
+    """Yield a request's single-key commands until one fails. They all store their result in its ``votes``."""
     for part in _PARTS[request.command.index](request):
         request.votes.asking = False  # type: ignore[attr-defined]
         yield part

@@ -1,4 +1,4 @@
-"""The renewal of a lease in a cluster, which follows its slot to another server."""
+"""Renews a lease in a Redis Cluster, and switches servers when the key's slot moves."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class SlotRenewal:
         self._failures = 0
 
     def follow(self) -> None:
-        """Switch to another server, which has the key by now."""
+        """Move the renewal to the server that now owns the key's slot."""
         before = self._inner
         if self.is_stopped or before.lost:
             return
@@ -72,7 +72,9 @@ class SlotRenewal:
     def renew_here(self) -> None:
         """Renew the lease in the calling thread, with the TTL that the engine would have used."""
         lease_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
-        started_ns = now_ns()  # if the request is split, the votes have only the last part's start time
+        # Take the start time here: if the request is split by key, `votes` only has the last part's
+        # start time.
+        started_ns = now_ns()
         length_ms = renewed_life_ms(started_ns, lease_ms, drift_ns, self._until_ns)
         if command is None or length_ms <= 0:
             return

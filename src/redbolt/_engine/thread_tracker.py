@@ -1,4 +1,6 @@
-"""A key tracker for threads. The waiting thread acts as the event loop for the tracker's connections."""
+"""Receives key change notifications for threads. The waiting thread polls the connections, in place
+of an event loop.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +43,11 @@ class ThreadTracker:
         """
         self._engine, self._tracking = engine, tracking
         self._inbox: list[Event] = []  # the events that `wait` has not returned yet
-        self._dues: list[int] = []  # sorted; the timers run at the first of these times
+        self._dues: list[int] = []  # the sorted deadlines for calling `run_timers`
         self._listened: dict[int, tuple[int, int]] = {}  # maps a descriptor to its node index and events
         self._pipe = Pipe()
-        self._pipe_lock = threading.RLock()  # so that no thread writes to a descriptor that was just closed
+        # This mutex prevents a thread from writing to the pipe while another thread closes it.
+        self._pipe_lock = threading.RLock()
         self._busy = False  # a call of `track` or `wait` is under way
         self._sound = False  # the last `track` or `wait` call returned normally
         self._woken = self._closed = self._forked = self._flush_is_due = False
@@ -81,7 +84,8 @@ class ThreadTracker:
 
             is_over = False
             while not is_over:
-                now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns  # `now_ns` without a Python call
+                # This is `now_ns`, inlined to save a Python call.
+                now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns
                 end_ns = now + _SLICE_NS
                 end_ns = end_ns if end_ns < until_ns else until_ns
                 if self._dues and self._dues[0] <= end_ns:
@@ -118,13 +122,13 @@ class ThreadTracker:
                 self.close()
 
     def wake(self) -> None:
-        """Make the `wait` that is under way, or else the next one, return at once."""
+        """Make the current `wait` call return immediately, or the next call if no thread is waiting."""
         self._woken = True
         self._end_poll()
 
     def close(self) -> None:
-        """Retire the connections. If a call is in progress, wake it and let it retire them. This method is
-        idempotent and safe to call from a finalizer.
+        """Close the connections. If a `track` or `wait` call is in progress, wake it and let it close them.
+        This method is idempotent and safe to call from a finalizer.
         """
         self._closed = True
         if self._busy:
@@ -144,7 +148,7 @@ class ThreadTracker:
     def _start(self) -> None:
         """Create the connections, for the first use or after an exception."""
         if self._forked:
-            raise RuntimeError("the key tracker belongs to the parent of this process")
+            raise RuntimeError("the key tracker belongs to the parent process, so a child cannot use it")
         if self._closed:
             raise RuntimeError("the key tracker is closed")
         if hasattr(self, "_connections"):
@@ -155,7 +159,7 @@ class ThreadTracker:
         self._poll = greenlets.poll()
         self._open_pipe()
         adapter = SimpleNamespace(
-            future=None,  # a key tracker has no requests
+            future=None,  # a key tracker sends no requests, so it needs no futures
             listen=self._listen,
             flush_soon=self._flush_soon,
             run_timers_by=partial(insort, self._dues),
@@ -166,7 +170,7 @@ class ThreadTracker:
         self._connections = self._engine.loop_connections(adapter, self._tracking)
 
     def _run_due_timers(self, now: int, end_ns: int) -> int:
-        """Run the timers that are due. Returns when the next is due, or ``end_ns`` if that is earlier."""
+        """Run the timers that are due. Return the next timer's deadline, or ``end_ns`` if that is earlier."""
         if self._dues[0] <= now:
             self._dues.clear()
             self._connections.run_timers()
@@ -205,7 +209,8 @@ class ThreadTracker:
     def _run_timers_soon(self) -> bool:
         self._dues.insert(0, 0)
         self._end_poll()
-        return False  # this makes the thread that calls `close` close the connections itself
+        # Report that no loop is running, so that the thread that calls `close` closes the connections itself.
+        return False
 
 
 _trackers: weakref.WeakSet[ThreadTracker] = weakref.WeakSet()

@@ -33,7 +33,7 @@ class Job(Protocol):
     due_ns: int
     """When `do_work` has to run next; NEVER if nothing is outstanding."""
     surplus_ns: int
-    """When to close unused connections; NEVER if there are none. A fork or `hurry` does so at once."""
+    """When to close unused connections, or NEVER if there are none. A fork or `hurry` closes them at once."""
     descriptors: dict[int, int]
     """The descriptors and poll events that trigger `do_work` before `due_ns`."""
 
@@ -41,13 +41,13 @@ class Job(Protocol):
         """Do the work that is ready, then update `due_ns` and `descriptors`."""
 
     def is_idle(self) -> bool:
-        """Whether nothing is left to do except closing unused connections."""
+        """Return whether nothing is left to do except closing unused connections."""
 
     def close_unused(self) -> None:
         """Close unused connections, because the watchdog is about to exit."""
 
     def drop_stolen(self) -> None:
-        """Drop the connections whose descriptors the program has closed."""
+        """Discard the connections whose file descriptors the application has closed."""
 
 
 class Agent:
@@ -55,22 +55,22 @@ class Agent:
 
     def __init__(self) -> None:
         self._on_offset_set = False
-        self.refusal = ""  # why no lock can be acquired in this process
+        self.refusal = ""  # if set, every acquire attempt raises a SetupError with this message
         self.reset()
 
     def reset(self) -> None:
-        """Reset to the state without a thread."""
+        """Reset the watchdog to its initial state, in which no thread is running."""
         self.wake_ns = NEVER  # the thread's next scheduled wake-up; 0 while it is working
-        self.missing = ""  # why no thread could be started
+        self.missing = ""  # the error message if the watchdog thread could not be started
         self._pipe = Pipe()
         self._survivor = Survivor("the watchdog")
         self._only_one = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
-        self.ident = 0  # id of the thread, once it runs
+        self.ident = 0  # the watchdog thread's id, or 0 while it is not running
         # The most recently started thread; if two start concurrently, one of them exits.
         self._started: RealThread | None = None
         self._thread: RealThread | None = None  # the last thread that acquired `_only_one`
-        self._ready: set[int] = set()  # descriptors with events
+        self._ready: set[int] = set()  # the descriptors that the last poll reported as ready
         self._called = False  # work was scheduled since the thread last checked whether to exit
         self._hurried = False  # the thread exits as soon as it runs out of work
         self._rest_ns = NEVER  # when the thread exits unless new work arrives
@@ -81,8 +81,8 @@ class Agent:
         self.reset()
 
     def after_patch(self) -> None:
-        """Refuse further attempts if the thread predates monkey patching: it cannot synchronize with
-        greenlets.
+        """Make further acquires fail if the watchdog thread was started before monkey patching, because such
+        a thread cannot synchronize with greenlets.
         """
         if (library := process.patched_by()) and self._only_one.locked():
             self.refusal = (
@@ -111,7 +111,7 @@ class Agent:
             self.wake()
 
     def wake(self) -> None:
-        """Wake the thread. Start it if it does not run."""
+        """Wake the watchdog thread, starting it if necessary."""
         if self._only_one.locked() or self._start():
             self._pipe.wake()
 
@@ -183,9 +183,11 @@ class Agent:
             return False
         for job in list(self._jobs):
             job.close_unused()
-        if not self._all_rest():  # the retired connections must be drained first
+        # Connections that are being closed must be read to EOF before the thread exits.
+        if not self._all_rest():
             return False
-        for job in list(self._jobs):  # the watchdog must not keep jobs alive
+        # Drop the references to idle jobs, so that they can be garbage collected.
+        for job in list(self._jobs):
             self._jobs.pop(job, None)
             if not (job.is_idle() and job.surplus_ns == NEVER):  # another thread has added work meanwhile
                 self._jobs[job] = None
@@ -245,13 +247,14 @@ class Agent:
                 except BaseException as error:
                     self._survivor.note(error)
                     job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
-            if _is_quiet(job):  # a job may have nothing scheduled even before its first run
+            # Drop a job that has nothing scheduled, even if it has never run.
+            if _is_quiet(job):
                 self._jobs.pop(job, None)
                 if not _is_quiet(job):  # another thread has added work meanwhile
                     self._jobs[job] = None
 
     def stand_in(self) -> None:
-        """Do the due work in the calling thread, if no thread can be started."""
+        """Run the due jobs in the calling thread, if the watchdog thread could not be started."""
         if self.missing and self._only_one.acquire(blocking=False):
             try:
                 self._ready.clear()

@@ -30,11 +30,11 @@ from redbolt.node import Node
 
 __all__ = ["Dial", "Dialing"]
 
-_MAX_AT_ONCE = 4  # threads per node
+_MAX_AT_ONCE = 4  # the maximum number of connecting threads per node
 _LONGEST = 10.0  # the client's own timeouts are capped at this many seconds
 _MAX_TEXT = 200
-_OPEN = {"OSError", "RedisError", "ValkeyError"}  # errors whose text may be shown
-# Errors that HELLO cannot have caused.
+_OPEN = {"OSError", "RedisError", "ValkeyError"}  # exception classes whose messages contain no secrets
+# Errors that cannot be caused by HELLO, so retrying without HELLO would not help.
 _ELSEWHERE = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}
 
 _UNREADABLE = errno.ENOENT, errno.EACCES  # the errors for an unreadable certificate file
@@ -44,13 +44,15 @@ _inherited: list[socket.socket] = []
 
 
 class Dial:
-    """One connection that is being made. Once it is ``done``, it has a ``socket``, or else a ``cause``."""
+    """One connection attempt. Once it is ``done``, it has either a ``socket`` or an error text
+    in ``cause``.
+    """
 
     def __init__(self, address: tuple[str, int] | None) -> None:
-        self.address = address  # None means the client's own address
+        self.address = address  # None means the address that the client was configured with
         self.done = False
         self.cause = ""
-        self.connection: Any = None  # kept as long as its socket is used
+        self.connection: Any = None  # the client's connection object, kept alive while its socket is in use
         self.socket: Any = None
         self.thread = 0  # the id of the connecting thread
         self._unwanted = False
@@ -67,8 +69,9 @@ class Dial:
             self.drop()
 
     def drop(self, ours: bool = True) -> None:
-        """Close the connection, or have it closed once it is made. If its descriptor is not ours any more,
-        detach the socket without closing it. The dial's thread and its owner may call this at the same time.
+        """Close the connection now, or as soon as it is established. If ``ours`` is false, the application
+        has closed the descriptor, so only detach the socket. The connecting thread and the connection's owner
+        may call this concurrently.
         """
         self._unwanted = True
         if self.socket is not None:
@@ -97,7 +100,7 @@ class Dialing:
         """Forget threads that do not exist in the child process."""
         self._queue: deque[Dial] = deque()
         self.workers: dict[object, Dial | None] = {}
-        """The running threads, each with the dial that it is making."""
+        """Maps each running thread to its current connection attempt."""
 
     def begin(self, address: tuple[str, int] | None = None) -> Dial:
         """Open a connection as soon as fewer than four others are being opened."""
@@ -123,7 +126,8 @@ class Dialing:
                 dial = queue.popleft()
             except IndexError:
                 workers.pop(me, None)
-                if not queue:  # check again, because a dial queued just before the pop relies on this thread
+                # Check again: `begin` may just have queued an attempt, expecting this thread to handle it.
+                if not queue:
                     return
                 continue
             if not dial.unwanted:
@@ -207,7 +211,8 @@ class _Unfit(Exception):
 
 
 def _is_socket(value: object) -> TypeGuard[socket.socket]:
-    return isinstance(value, (socket.socket, ssl.SSLSocket))  # under eventlet, the two are unrelated
+    # Under eventlet, SSLSocket is not a subclass of socket.socket.
+    return isinstance(value, (socket.socket, ssl.SSLSocket))
 
 
 def _names(error: BaseException) -> set[str]:
@@ -234,7 +239,9 @@ def _hang_up(connection: Any) -> None:
 
 
 def _before_fork() -> None:
-    """Find the sockets that dials have opened and not handed over: only their threads refer to them."""
+    """Collect the sockets that helper threads are still connecting, so that a forked child can close them.
+    They are reachable only through those threads' stack frames.
+    """
     dialings = copy_members(_all)
     dials = [dial for dialing in dialings for dial in list(dialing.workers.values()) if dial is not None]
     frames = current_frames() if dials else {}

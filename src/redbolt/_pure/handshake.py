@@ -1,5 +1,5 @@
-"""The handshake of a connection: the commands that are sent before it is used, and the effects of their
-replies. Also the PING that checks whether an idle connection still works.
+"""Sends a new connection's handshake commands and processes their replies. This module also sends the PING
+that checks whether an idle connection still works.
 """
 
 from __future__ import annotations
@@ -30,19 +30,21 @@ class _Greeting(Request):
         super().__init__(PreparedCommand(TYPE), (b"",), 0, 0, 0)
 
 
-_LOGIN = _Greeting()  # an error ends the connection
-_HELLO = _Greeting()  # an error ends the connection, and the next connection omits HELLO
-_NAME = _Greeting()  # an error is recorded for the node
-_PING = _Greeting()  # any reply is accepted, except a full node's rejection of the connection
+_LOGIN = _Greeting()  # a required command, such as AUTH or SELECT; an error ends the connection
+_HELLO = _Greeting()  # if HELLO is unsupported, the connection ends and the next one omits HELLO
+_NAME = _Greeting()  # CLIENT SETNAME; after an error, later connections to the node omit it
+_PING = _Greeting()  # any reply to PING counts as success, unless it rejects the connection
 _PUSHES = _Greeting()  # a key tracker's HELLO; an error disables key trackers for the node
-_TRACKING = _Greeting()  # an error disables CLIENT TRACKING for the node
-_UPTIME = _Greeting()  # the reply gives the server's age; any other reply ends the connection
+_TRACKING = _Greeting()  # CLIENT TRACKING; an error disables this command for the node
+_UPTIME = _Greeting()  # the script that reads the server's uptime; an invalid reply ends the connection
 _OPTIONAL = {b"HELLO": _HELLO, b"SETNAME": _NAME, b"EVAL": _UPTIME}
 _OF_TRACKER = {b"HELLO": _PUSHES, b"SETNAME": _NAME, b"TRACKING": _TRACKING, b"EVAL": _UPTIME}
 
 
 def greet(conn: Connection) -> bool:
-    """Send the handshake of a new connection. Return False if it is empty. The lock is held."""
+    """Send a new connection's handshake. Return False if no commands are needed. The caller holds
+    the connection's mutex.
+    """
     node, tracking = conn.node, conn.conn_set.tracking
     watches = tracking is not None
     stand_ins = _OF_TRACKER if watches else _OPTIONAL
@@ -98,9 +100,9 @@ def take_reply(conn: Connection, request: Request, reply: Reply) -> bool:
 
 
 def conclude(conn: Connection, request: Request) -> bool | None:
-    """The server has closed the connection instead of answering. Return whether the next connection will work
-    better, because it omits the command that proxies reject. Return None if the request is not part of the
-    handshake.
+    """Handle a server that disconnected instead of answering a handshake command, as proxies do for unknown
+    commands. Return whether the next connection may succeed by omitting that command, or None if the request
+    is not part of the handshake.
     """
     if not isinstance(request, _Greeting):
         return None
@@ -119,7 +121,7 @@ def conclude(conn: Connection, request: Request) -> bool | None:
 
 
 def _miss(conn: Connection, request: Request) -> None:
-    """Record that the node does not know or permit a part of the handshake that a key tracker needs."""
+    """Record that the server does not support or permit CLIENT TRACKING or RESP3, which key trackers need."""
     if request is _TRACKING:
         conn.node.no_tracking = True
     else:

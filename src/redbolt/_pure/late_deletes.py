@@ -13,7 +13,8 @@ from redbolt._base.snapshots import snapshot
 
 __all__ = ["has_late_delete", "note_late_delete"]
 
-_latest: Final[deque[tuple[int, int]]] = deque(maxlen=1024)  # the hash of key and token, and the time
+# Each entry is (hash of the key and token, time of the delete).
+_latest: Final[deque[tuple[int, int]]] = deque(maxlen=1024)
 
 
 def note_late_delete(key: bytes, token: bytes) -> None:

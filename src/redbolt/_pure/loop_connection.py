@@ -15,13 +15,15 @@ if TYPE_CHECKING:
 
 __all__ = ["LoopConnection"]
 
-_MAX_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
+# The limit on unanswered commands, in bytes. It is high because all tasks of a loop share the connection.
+_MAX_OF_ALL = 4_194_304
 _REQUEST_WEIGHT = 1024  # added to the backlog per request, because even short requests take server time
 _REPLY_WEIGHT = 8192  # added to the backlog for the replies to pipelined commands, which may be long
 
 
 class LoopConnection(Connection):
-    """A connection of an event loop. Commands are sent at the end of the loop iteration, undos at once.
+    """An event loop's connection. Commands are batched until the end of the loop iteration, except for
+    cleanup deletes, which are sent immediately.
 
     WAIT and WAITAOF block the connection, and cover all earlier writes on it. So the writes that are sent
     together are followed by one such command per distinct replica count and timeout.
@@ -74,7 +76,8 @@ class LoopConnection(Connection):
         data = pipelined.data
         count = pipelined.count
         if pipelined.least:
-            start = data.rindex(b"*")  # a WAIT has an asterisk only as its first byte
+            # Find the start of the final WAIT command, whose only "*" is its RESP array header.
+            start = data.rindex(b"*")
             self._unconfirmed.setdefault(data[start:], []).append(pipelined_command)
             data = data[:start]
             count -= 1
@@ -95,7 +98,7 @@ class LoopConnection(Connection):
             self.out += command
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:
-        """Queue a command that is sent with the next one, or when the loop runs its timers."""
+        """Queue a command to be sent with the next command, or when the loop next runs its timers."""
         if request.command.writes and request.command.proofs[variant] & ~self.proven:
             self.has_unproven = True
         self.unanswered.append((request, variant, len(data)))
@@ -116,7 +119,7 @@ class LoopConnection(Connection):
         """Send queued data until the socket takes no more."""
         sock = self.sock
         if sock is None:
-            return  # this is another thread, and the loop's thread has closed the socket meanwhile
+            return  # the loop's thread closed the socket while another thread was about to flush
         if self._unconfirmed:
             self._put_confirmations()
         stuck = False

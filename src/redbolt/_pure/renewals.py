@@ -60,7 +60,9 @@ class RenewalScheduler:
         self.reset()
 
     def reset(self) -> None:
-        """Reset the state, as in a forked child: the parent's leases do not belong to the child."""
+        """Initialize the state. A forked child also calls this, because it must not renew its
+        parent's leases.
+        """
         self.conn_set: ConnectionSet | None = None
         self.answered: deque[RenewalRequest] = deque()
         self._due_ns = self.surplus_ns = NEVER
@@ -68,20 +70,22 @@ class RenewalScheduler:
         self._woken = False
         self._closing = False
         self._kept: set[weakref.ref[Renewal]] = set()
-        self.on_gone = self._kept.discard  # a C function: no signal handler can interrupt it in a finalizer
+        # The weakref callback for freed leases. It is a C function, so no signal handler can interrupt it.
+        self.on_gone = self._kept.discard
         self._heap: list[_Entry] = []
-        self._requests: list[tuple[int, int, RenewalRequest]] = []  # ordered by deadline
+        self._requests: list[tuple[int, int, RenewalRequest]] = []  # a heap of requests, by deadline
         self._open = 0  # number of requests that some node has not answered yet
         # For each node, the requests that are waiting for its connection to become ready.
         self._for_ready: list[list[RenewalRequest]] = [[] for _ in self._pool.nodes]
         self._in_hand: list[Renewal] = []
-        self._unsent: dict[Connection, None] = {}  # connections with queued commands, sent in one write
+        # The connections whose batched commands have yet to be flushed.
+        self._unsent: dict[Connection, None] = {}
         self._crowded = False
         self._used_ns = 0
         self.begun_ns = 0  # when the scheduler last began to process due leases
 
     def tokens_of(self, key: bytes) -> list[bytes]:
-        """The tokens of the current leases on a key."""
+        """Return the tokens of the current leases on a key."""
         renewals = filter(None, [ref() for ref in {*list(self._changed), *self._kept.copy()}])
         return [each.token for each in renewals if each.key == key and not (each.stopped or each.lost)]
 
@@ -129,7 +133,7 @@ class RenewalScheduler:
             self._put_down()
 
     def is_idle(self) -> bool:
-        """Whether nothing is left to do except closing the renewal connections."""
+        """Return whether nothing is left to do except closing the renewal connections."""
         return not (self.keeps() or self._open or self._woken)
 
     def close_unused(self) -> None:
@@ -142,7 +146,7 @@ class RenewalScheduler:
                 self.conn_set = None
 
     def drop_stolen(self) -> None:
-        """Drop the connections whose descriptors the program has closed."""
+        """Discard the connections whose file descriptors the application has closed."""
         conn_set, now = self.conn_set, now_ns()
         for conn in () if conn_set is None else list(conn_set.conns):
             if conn_set is not None and conn is not None and conn.has_lost_its_socket():
@@ -150,10 +154,10 @@ class RenewalScheduler:
                 self._follow_up(conn_set, conn, now)
         self._woken = True
 
-    # ---- for any thread ----
+    # ---- methods that any thread may call ----
 
     def keep(self, renewal: Renewal) -> None:
-        """Add a lease."""
+        """Register a lease for the watchdog to renew or monitor."""
         # Reopen the pool here, because doing so in the watchdog could override a concurrent `close`.
         self._pool.closed_ns = 0
         self._closing = False
@@ -162,20 +166,22 @@ class RenewalScheduler:
         life_ns = until_ns - started_ns
         if life_ns > length_ms * _MS:
             life_ns = length_ms * _MS
-        # Use a cheap, early estimate of `Renewal.due_ns`. Most leases are released before it is needed.
+        # Wake the watchdog at a cheap, conservative estimate of `Renewal.due_ns`. Most leases are released
+        # before then, so the exact time is never computed.
         AGENT.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
-        # The watchdog has overslept, because poll timeouts exclude system suspend time.
+        # Wake the watchdog if it is overdue, which happens because poll timeouts exclude system suspend time.
         if 0 < AGENT.wake_ns < started_ns:
             AGENT.wake()
         if AGENT.missing:
             raise RuntimeError(f"no thread can be started to renew the lease: {AGENT.missing}")
         for node in self._pool.nodes:
             if node.unresponsive:
-                self._pool.wake()  # while there are leases, maintenance checks whether the node answers again
+                # Make the maintenance job probe the node, which it does while leases are held.
+                self._pool.wake()
                 break
 
     def drop(self, renewal: Renewal) -> None:
-        """Remove a stopped lease. Most leases are stopped before their first check."""
+        """Unregister a stopped lease. Most leases are stopped before the watchdog has scheduled them."""
         self._changed.pop(renewal.ref, None)
         self._kept.discard(renewal.ref)
 
@@ -217,7 +223,7 @@ class RenewalScheduler:
         return not renewal.stopped and not renewal.lost
 
     def _put_down(self) -> None:
-        """Send what is queued, and clear the marks that `_take` has set."""
+        """Flush the batched commands, and mark their leases as no longer in use by the watchdog."""
         try:
             for conn in self._unsent:
                 if conn.state == READY:
@@ -230,7 +236,7 @@ class RenewalScheduler:
             self._in_hand.clear()
 
     def _hold(self, conn: Connection, request: Request, variant: int, data: bytes, now: int) -> None:
-        """Queue a command, after any undos and deletes that must precede it."""
+        """Add a command to the connection's batch, after any deletes that must precede it."""
         with conn.lock:
             conn.conn_set.unfinished = True
             conn.send_pending_undos(now)
@@ -244,7 +250,9 @@ class RenewalScheduler:
     def repeat(
         self, request: RenewalRequest | RestoreRequest, conn: Connection, variant: int, over_ns: int
     ) -> bool:
-        """Send a command again as ``variant``, if it may still be sent. Return whether it was sent."""
+        """Resend a command as ``variant``, unless its lease or deadline has ended. Return whether
+        it was sent.
+        """
         renewal = request.ref()
         if renewal is None or conn.state != READY:
             return False
@@ -443,7 +451,7 @@ class RenewalScheduler:
             self._hold(conn, request, variant, data, now)
 
     def _send_to_ready(self, conn: Connection) -> None:
-        """The connection is ready: send the requests that wait for it."""
+        """Send the renewals that were waiting for this connection to become ready."""
         index = conn.node.index
         requests = self._for_ready[index]
         for request in requests[:_BATCH]:
@@ -505,7 +513,7 @@ class RenewalScheduler:
                     self._restore(renewal, renewal.restore, request, node.index)
 
     def _prolong(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
-        """A quorum has accepted the renewal: extend the validity."""
+        """Extend the lease's validity after a quorum has accepted the renewal."""
         started_ns, _, until_ns = renewal.validity
         begun_ns = request.started_ns
         end_ns = min(
@@ -514,14 +522,15 @@ class RenewalScheduler:
         if now >= until_ns or now >= end_ns:
             self._lose(renewal, UNANSWERED)
             return
-        if begun_ns >= started_ns:  # otherwise the holder has set the TTL more recently
+        # Keep the current validity if the holder has set the TTL itself since this renewal began.
+        if begun_ns >= started_ns:
             renewal.validity = (begun_ns, request.length_ms, end_ns)
         renewal.renewed += 1
         renewal.failures = 0
         self._schedule(renewal)
 
     def _fail(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
-        """Too few nodes have voted: schedule the next try."""
+        """Schedule a retry of a renewal that too few nodes answered."""
         if request.sent:  # a node may still execute this renewal, even after later ones
             renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
         for node, answer in zip(self._pool.nodes, request.answers, strict=True):
@@ -542,14 +551,14 @@ class RenewalScheduler:
         return min(unreachable) if unreachable and len(nodes) - len(unreachable) < quorum else when_ns
 
     def _recall(self, request: RenewalRequest) -> None:
-        """The renewal was not granted: do not send it to further nodes."""
+        """Cancel a failed renewal on the nodes that it has not been sent to yet."""
         for index, requests in enumerate(self._for_ready):
             if request in requests:
                 requests.remove(request)
                 request.count_vote(index, DROPPED)
 
     def _clear(self, renewal: Renewal, request: RenewalRequest) -> None:
-        """So many nodes lack the token that no quorum is possible: delete it on the others."""
+        """Delete the token from the remaining nodes, after too many nodes have lost it to form a quorum."""
         if renewal.restore is None:
             return
         left = renewal.maybe_written
@@ -640,7 +649,7 @@ class RenewalScheduler:
                     request.count_vote(index, cause)
             self._pool.clean_up_after(conn)
             if conn.degraded and not conn.useless and self._for_ready[index]:
-                # Reconnect at once: the next connection avoids the cause.
+                # Reconnect immediately, because a new connection is not expected to fail in the same way.
                 self._follow_up(
                     conn_set, self._pool.open(conn_set, conn.node, now, conn.node_timeout_ns), now
                 )
@@ -678,7 +687,7 @@ class RenewalScheduler:
         self._closing = False
 
     def _check_silence(self) -> None:
-        """Mark nodes with an overdue reply as unresponsive. After a longer time, give the connection up."""
+        """Mark nodes with an overdue reply as unresponsive, and abandon connections that stay silent."""
         conn_set, now = self.conn_set, now_ns()
         if conn_set is None:
             return

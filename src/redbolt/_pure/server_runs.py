@@ -1,5 +1,5 @@
-"""The age of a server, checked against the local clock. If the clock of the server's machine is set just
-after the start, the server reports an uptime of hours.
+"""Tracks each server's uptime on the local clock. The reported uptime alone is unreliable: it can be off by
+hours if the server's system clock is set just after startup.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ _S = 1_000_000_000
 
 
 class Run:
-    """One run of a server, from its start to its end. It started at ``born_ns`` at the latest, and last
-    answered at ``seen_ns``.
+    """One server process, from startup to shutdown. It started no later than ``born_ns``, and last
+    replied at ``seen_ns``.
     """
 
     def __init__(self, born_ns: int, now: int) -> None:
@@ -33,11 +33,11 @@ class Run:
 
 
 _runs: dict[Hashable, dict[bytes, Run]] = {}
-"""The runs by server and run ID, for the whole process."""
+"""All server runs that this process has seen, keyed by server and then by Redis ``run_id``."""
 
 
 def learn(server: Hashable, answer: bytes | int, now: int) -> Run | None:
-    """Return the run of a server that gives this ``answer`` to `ASK`; None if the answer is invalid.
+    """Return the `Run` that a server's reply to the `ASK` script describes, or None if the reply is invalid.
 
     The uptime is in whole seconds, so the server may have started up to one second later than it says. It
     cannot have started before another run last answered. Whatever uptime it reports later, its age follows

@@ -20,7 +20,7 @@ __all__ = ["Sharing"]
 
 
 class Sharing:
-    """The sockets for requests to one node, and the connections that wait for one.
+    """Tracks the sockets to one node that requests share, and the connections that are waiting for a socket.
 
     Attributes:
         full_ns: when the node started rejecting all new connections; 0 if it accepts them.
@@ -50,7 +50,9 @@ class Sharing:
         return bool(self.users or self.spares)
 
     def has_just_refused(self, now: int) -> bool:
-        """Return whether the node rejected a connection so recently that a key tracker should not try."""
+        """Return whether the node rejected a connection so recently that a key tracker should not
+        connect yet.
+        """
         return self.full_ns != 0 and self.has_sockets() and now < self.retry_ns
 
     def waiters_ahead(self, conn: Opening | None, now: int) -> int:
@@ -73,7 +75,9 @@ class Sharing:
         return True
 
     def take(self, conn: Opening, ahead: int) -> Connection | None:
-        """Take a working spare socket, if there are more spares than waiters ``ahead`` of ``conn``."""
+        """Return a working spare socket for ``conn``, or None if the ``ahead`` earlier waiters
+        need them all.
+        """
         while len(self.spares) > ahead:
             self.users.add(conn)
             try:

@@ -11,7 +11,7 @@ __all__ = ["WakeEvent"]
 
 
 class WakeEvent:
-    """See `redbolt._engine.WakeEvent`. The lock stays acquired until `wake` is called."""
+    """Implements `redbolt._engine.WakeEvent` with a mutex that stays locked until `wake` releases it."""
 
     def __init__(self) -> None:
         self._closed = threading.Lock()
