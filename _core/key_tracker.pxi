@@ -120,5 +120,5 @@ cdef void track_key(
 cdef Bytes read_name(bytes name) except *:
     """Check the length of a key or channel name, and return a view of its bytes."""
     if len(name) > longest:
-        raise ValueError(f"a key or channel has at most {longest} bytes")
+        raise ValueError(f"a key or channel must be at most {longest} bytes")
     return Bytes(bytes=PyBytes_AS_STRING(name), length=len(name))

@@ -204,7 +204,7 @@ def test_names_cannot_control_the_terminal(call, valkey, form):
         (["set", "chair", "1", "--yes", "--lock", "lock:{item}"], "{article}"),
         (["set", "chair", "1", "--yes", "--log", ""], "log must not be empty"),
         (["show", "x" * 5000], "longer than 4096 bytes"),
-        (["show", "caf\udce9"], "an article"),
+        (["show", "caf\udce9"], "an item name"),
     ],
 )
 def test_bad_input_changes_nothing(call, stock, words, message):

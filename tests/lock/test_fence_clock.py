@@ -73,7 +73,7 @@ def test_a_user_without_time_counts_and_is_warned_once(next_fence, lock_type, va
         for node in valkeys:
             raw(node, "ACL", "DELUSER", "clerk")
     assert seen == sorted(set(seen))
-    assert caplog.text.count("Allow the user TIME") == 1
+    assert caplog.text.count("Allow the TIME and EVAL commands") == 1
 
 
 @pytest.mark.slow

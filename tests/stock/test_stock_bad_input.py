@@ -93,8 +93,8 @@ def test_a_bad_article_is_named(calls, stock, valkey):
 def test_a_bad_cart_changes_nothing(calls, valkey):
     before = data(valkey)
     carts = [
-        ({}, ValueError, "from 1 to 1000 articles"),
-        (dict.fromkeys(range(1001), 1), ValueError, "from 1 to 1000 articles"),
+        ({}, ValueError, "from 1 to 1000 items"),
+        (dict.fromkeys(range(1001), 1), ValueError, "from 1 to 1000 items"),
         ({f"{number:200}": 1 for number in range(1000)}, ValueError, "too long"),
         ({7: 1, "7": 1}, ValueError, "'7' is in the cart twice"),
         (["chair"], TypeError, "such as"),

@@ -25,7 +25,7 @@ async def test_other_types_than_strings(data: Data) -> None:
             raise AssertionError("the block does not begin")
     assert data.is_free()
     for others in ((), ("more",)):
-        with pytest.raises(TransactionError, match=r"nothing of .*'list': WRONGTYPE it holds a list"):
+        with pytest.raises(TransactionError, match=r"wrote nothing.*'list': WRONGTYPE it holds a list"):
             async with data.block("key") as tx:
                 tx["list"] = tx["key"] = "x"
                 for other in others:
@@ -43,7 +43,7 @@ async def test_a_later_command_that_fails_undoes_all(data: Data) -> None:
     data.ask("EXPIRE", "list", 200)
     data.ask("SET", "gone", "x")
     data.ask("SET", "soon", "x", "PX", 900_000)
-    with pytest.raises(TransactionError, match=r"nothing of .* was written: 'text': .*not an integer"):
+    with pytest.raises(TransactionError, match=r"failed and wrote nothing: 'text': .*not an integer"):
         async with data.block("gone") as tx:
             tx["text"] = "after"
             tx["new"] = 1
@@ -73,7 +73,7 @@ async def test_commands_that_cannot_be_part(data: Data) -> None:
             with pytest.raises(ValueError, match="cannot be part of a transaction: it is not a data command"):
                 tx.run(*words)
         for words in (("ZUNION", 1, "x"), ("XREAD", "STREAMS", "x", 0)):
-            with pytest.raises(ValueError, match="its keys are not at a fixed place"):
+            with pytest.raises(ValueError, match="its keys are not at fixed positions"):
                 tx.run(*words)
         with pytest.raises(ValueError, match="needs a key"):
             tx.run("GET")
@@ -98,13 +98,13 @@ async def test_wrong_arguments(data: Data) -> None:
         (("a", 1), TypeError, "a key must be str or bytes, not int"),
         ((None,), TypeError, "a key must be str or bytes, not NoneType"),
         ((["a"], "b"), TypeError, "a key must be str or bytes, not list"),
-        (("",), ValueError, "a key must have from 1 to"),
+        (("",), ValueError, "a key must be 1 to"),
         (("the lock",), ValueError, "the key of the lock itself"),
         (([f"key {i}" for i in range(1001)],), ValueError, "at most 1000 keys, not 1001"),
         (
             ([f"{i:0>1000}" for i in range(200)],),
             ValueError,
-            "the keys of a transaction have at most 200,000",
+            "the key names in a transaction must total at most 200,000",
         ),
     ]
     for keys, error, text in wrong:
@@ -228,7 +228,7 @@ async def test_no_memory(data: Data) -> None:
     lock = data.lock()
     try:
         for commands in (False, True):
-            with pytest.raises(TransactionError, match=r"nothing of .*'key'.*OOM"):
+            with pytest.raises(TransactionError, match=r"wrote nothing.*'key'.*OOM"):
                 async with data.block("key", lock=lock) as tx:
                     tx["key"] = "after"
                     tx["other"] = "x"

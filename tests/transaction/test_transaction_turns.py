@@ -264,7 +264,7 @@ def test_nobody_sees_the_data_of_a_refused_commit(queue: Queued) -> None:
     with queue.first("a") as tx:
         refused, later = queue.add(block_of(wrong)), queue.add(add("a"))
         tx["a"] = 1
-    with pytest.raises(TransactionError, match=r"nothing of the transaction.*'list': WRONGTYPE"):
+    with pytest.raises(TransactionError, match=r"the transaction.*wrote nothing.*'list': WRONGTYPE"):
         refused.result()
     later.result()
     assert raw(server, "GET", "a") == b"2"

@@ -284,7 +284,9 @@ def test_a_login(people: People) -> None:
     for login in ("", "shop:wrong@"):
         stranger = people.module.Lock(f"zk://{login}{place}", "name", SESSION)
         for call in (stranger.acquire, stranger.locked):
-            with pytest.raises(SetupError, match=r"refuses /guarded.* to this login: NoAuthError"):
+            with pytest.raises(
+                SetupError, match=r"denied permission for /guarded.* with these credentials: NoAuthError"
+            ):
                 other.do(call)
     one.do(lock.release)
     assert "word" not in repr(r) + repr(lock)

@@ -44,7 +44,7 @@ def test_sasl(server):
     with zookeeper.Lock(f"zk://shop:secret@{place}?sasl=DIGEST-MD5", "job"):
         assert zookeeper.Lock(client, "job").locked()
         for url in f"zk://{place}", f"zk://shop:wrong@{place}?sasl=DIGEST-MD5":
-            with pytest.raises(SetupError, match="this login"):
+            with pytest.raises(SetupError, match="these credentials"):
                 zookeeper.Lock(url, "job").acquire(blocking_timeout=10)
 
 

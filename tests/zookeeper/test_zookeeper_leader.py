@@ -18,7 +18,7 @@ def server(zookeepers):
 def test_wait_reports_a_wrong_password(election, zookeepers):
     async def scenario(stand):
         me = await stand(client=zookeepers.url.replace("//", "//shop:wrong@") + "?sasl=DIGEST-MD5")
-        with pytest.raises(SetupError, match="this login"):
+        with pytest.raises(SetupError, match="these credentials"):
             await call(me.wait, LIMIT)
 
     election(scenario)

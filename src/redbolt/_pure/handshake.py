@@ -141,6 +141,6 @@ def _learn_age(conn: Connection, reply: Reply) -> None:
     if run is not None:
         conn.grants_ns = node.grants_ns = run.born_ns + int((node.config.restart_grace or 0) * 1e9)
     else:
-        hidden = "it does not tell its uptime"
+        hidden = "the server does not tell its uptime, which restart_grace requires"
         cause = text_of(value) if kind == ERROR and isinstance(value, bytes) else hidden
         conn.end(conn.node.config.scrubbed(cause), BROKEN)
