@@ -170,6 +170,15 @@ def test_clients_of_a_cluster(engine_kind: str, cluster: LocalCluster) -> None:
         client.close()
 
 
+def test_subclass_of_valkey_cluster_gets_valkey_errors(engine_kind, cluster):
+    class TracedCluster(valkey.ValkeyCluster):
+        pass
+
+    with TracedCluster(cluster[0].host, cluster[0].port) as client:
+        with pytest.raises(valkey.exceptions.LockError):
+            Lock(client, "name", engine=engine_kind).release()
+
+
 def test_one_round_trip_for_each_slot(engine_kind: str, cluster: LocalCluster) -> None:
     r = redbolt.connect(cluster.url, engine=engine_kind)
     names = ("{one}a", "{two}a", "{one}b", "{two}b", "{one}c")
