@@ -253,3 +253,17 @@ def test_release_during_interpreter_shutdown_reconnects_to_a_host_name(engine_ki
             process.kill()
     assert process.returncode == 0
     assert not raw(valkey, "EXISTS", "name")
+
+
+EXITS_WITH_CLEARED_GLOBALS = """
+import sys, redbolt
+lock = redbolt.Lock(sys.argv[1], "name", engine=sys.argv[2])
+assert lock.acquire()
+sys.kept = [*sys.modules.values()], lock.lease  # the interpreter clears the globals of modules that survive
+"""
+
+
+def test_exit_with_a_held_lock_prints_no_ignored_exception(engine_kind, valkey):
+    command = [sys.executable, "-c", EXITS_WITH_CLEARED_GLOBALS, valkey.url, engine_kind]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30)
+    assert (done.returncode, done.stderr) == (0, "")
