@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import resource
@@ -197,8 +198,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         parser.error("--unix applies only to embedded servers; with --nodes, use unix:// URLs")
     if args.types + args.zookeeper + args.sql + args.ways + (args.asyncio is not None) > 1:
         parser.error("--types, --zookeeper, --sql, --ways and --asyncio are mutually exclusive")
-    if any(value is not None and value <= 0 for value in (args.passes, args.seconds, args.cycles)):
-        parser.error("--passes, --seconds and --cycles must be above 0")
+    if any(
+        value is not None and not 0 < value < math.inf for value in (args.passes, args.seconds, args.cycles)
+    ):
+        parser.error("--passes, --seconds and --cycles must be above 0 and finite")
     if args.plot and (why := unfit(args.plot)):
         parser.error(f"--plot {args.plot}: {why}")
     return args

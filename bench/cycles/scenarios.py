@@ -299,7 +299,7 @@ class OneStopped(Scenario):
                         done = attempt(row, plan.seconds, plan.limit)
                     (into if plan is self.plan else settled)[row.name].append(done)
                     if into is stopped:
-                        worst_ns[row.name] = max(worst_ns[row.name], *done.took_ns)
+                        worst_ns[row.name] = max([worst_ns[row.name], *done.took_ns])
                     step()
 
         for number in range(self.plan.passes):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -36,8 +37,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--json", type=json_file, metavar="FILE", help="write results as JSON; - for stdout")
     args = parser.parse_args(argv)
-    if args.passes <= 0 or args.seconds <= 0:
-        parser.error("--passes and --seconds must be above 0")
+    if args.passes <= 0 or not 0 < args.seconds < math.inf:
+        parser.error("--passes and --seconds must be above 0 and finite")
     return args
 
 

@@ -1,4 +1,4 @@
-"""The tables of ``python -m bench workers`` in which threaded workers want more than one lock can serve."""
+"""The tables of ``python -m bench workers`` in which threaded workers saturate a single lock."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain, pairwise
 from operator import methodcaller
-from statistics import median
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
 from bench.harness.delay import delayed
 from bench.harness.names import is_selected
-from bench.harness.runner import summary
 from bench.workers.pools import start
+from bench.workers.results import failed_row, measured_row
 from bench.workers.shop import PEER, REDIS_PY, Hold, Shop
 
 __all__ = ["LOADS", "Saturated"]
@@ -106,24 +105,14 @@ class Saturated(Scenario):
                         figures = measured([*chain(*replies)], processes * threads, begin, end)
                         self.passes.setdefault(name, []).append(figures)
                     except RuntimeError as error:
-                        failed[name] = {
-                            "row": name,
-                            "missing": f"failed: {error}",
-                            "targets": [],
-                            "wrong": True,
-                        }
+                        failed[name] = failed_row(name, error)
                     step()
         rows = [failed.get(name) or self.figures(name) for name in self.names]
         return {"title": self.title, "rows": rows + self.missing}
 
     def figures(self, name: str) -> Result:
         """Return the result of one row, with its targets."""
-        mine = self.passes[name]
-        row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
-        for peer, key in SPEEDS.items():
-            pairs = zip(mine, self.passes.get(peer, ()), strict=False)
-            if speeds := [one.sales / theirs.sales for one, theirs in pairs if theirs.sales]:
-                row[key] = summary(speeds)
+        row = measured_row(name, self.passes, {key: peer for peer, key in SPEEDS.items()})
         has_targets = name in OURS and "native" in self.setup.engines
         return row | {"targets": [*self._targets(row)] if has_targets else []}
 

@@ -20,9 +20,9 @@ from bench.cycles.scenarios import Result, Scenario, Setup, at_least
 from bench.harness import environments
 from bench.harness.delay import delayed
 from bench.harness.names import is_selected
-from bench.harness.runner import summary
 from bench.usage.sales import STOCK, audit
 from bench.workers.pools import Sell, gunicorn, processes
+from bench.workers.results import failed_row, measured_row
 from bench.workers.saturated import LOADS, Saturated
 from bench.workers.shop import LUA, LUA_WITH_ID, OURS, PEER, REDIS_PY, RESERVE, TAKE, Sale, Shop
 
@@ -116,12 +116,7 @@ class Workers(Scenario):
                         if name not in failed:
                             self.passes.setdefault(name, []).append(self._slice(sell, name, servers))
                     except RuntimeError as error:
-                        failed[name] = {
-                            "row": name,
-                            "missing": f"failed: {error}",
-                            "targets": [],
-                            "wrong": True,
-                        }
+                        failed[name] = failed_row(name, error)
                         self.passes.pop(name, None)
                     step()
         rows = [failed.get(name) or self.figures(name) for name in self.names]
@@ -151,17 +146,12 @@ class Workers(Scenario):
 
     def figures(self, name: str) -> Result:
         """Return the result of one row, with its targets."""
-        mine = self.passes[name]
-        row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
         others = {"speed_peer": PEER, "speed_redis_py": REDIS_PY, "speed_script": LUA}
         if name == TAKE:
             others["speed_script_with_id"] = LUA_WITH_ID
         if name == RESERVE:
             others["speed_transaction"] = "transaction"
-        for key, other in others.items():
-            pairs = zip(mine, self.passes.get(other, ()), strict=False)
-            if speeds := [one.sales / theirs.sales for one, theirs in pairs if theirs.sales]:
-                row[key] = summary(speeds)
+        row = measured_row(name, self.passes, others)
         if self.few and self.few.rate(name):
             row["of_few"] = row["sales"] / self.few.rate(name)
         has_targets = name in OURS and not self.http and "native" in self.setup.engines
