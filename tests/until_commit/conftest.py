@@ -17,7 +17,7 @@ def database(request):
 def shop(api, forced_engine, valkey, tmp_path):
     from tests.until_commit.sessions import Shop  # the tests on Windows have no SQLAlchemy
 
-    made = Shop(api, valkey, tmp_path / "shop")
+    made = Shop(api, valkey, f"sqlite:///{tmp_path}/shop")
     with made.runner:
         yield made
         made.run(made.session.close())

@@ -28,17 +28,18 @@ class Order(Base):
 class Shop:
     """A session of either kind. Each awaited call runs in a task of its own."""
 
-    def __init__(self, api, valkey, path):
+    def __init__(self, api, valkey, url, pooled=False, **options):
         self.url, self.runner = valkey.url, asyncio.Runner()
-        self.engine = sa.create_engine(f"sqlite:///{path}", poolclass=sa.NullPool)
+        self.engine = sa.create_engine(url, poolclass=sa.NullPool)
         Base.metadata.create_all(self.engine)
         self.api = redbolt if api == "threads" else redbolt.asyncio
+        pool = {} if pooled else {"poolclass": sa.NullPool}
         if api == "threads":
-            self.session = self.sync_session = Session(self.engine)
+            engine = sa.create_engine(url) if pooled else self.engine
+            self.session = self.sync_session = Session(engine, **options)
         else:
-            self.session = AsyncSession(
-                create_async_engine(f"sqlite+aiosqlite:///{path}", poolclass=sa.NullPool)
-            )
+            engine = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"), **pool)
+            self.session = AsyncSession(engine, **options)
             self.sync_session = self.session.sync_session
 
     def run(self, result):

@@ -10,11 +10,13 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 import redbolt
+from redbolt._until_commit import pools
 from redbolt._until_commit.commits import await_result
 from redbolt.sqlalchemy import hold_until_commit
 from tests.support.clients import eventually, raw
+from tests.support.databases import PgBouncer, PostgreSQL
 from tests.support.proxy import FaultProxy
-from tests.until_commit.sessions import only_tasks
+from tests.until_commit.sessions import Shop, only_tasks
 from tests.until_commit.settings import sqlalchemy_url
 
 
@@ -139,3 +141,35 @@ def test_read_timeout_during_the_commit_keeps_the_lock(valkey, mariadb):
             with pytest.raises(sa.exc.OperationalError):
                 session.commit()
     assert raw(valkey, "EXISTS", "item")
+
+
+@pytest.fixture(scope="module")
+def pooled_url():
+    """PostgreSQL with prepared transactions, behind PgBouncer in transaction mode."""
+    with PostgreSQL(options=["--max_prepared_transactions=8"]) as server, PgBouncer(server) as pooler:
+        yield pooler.url
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.gate
+@pytest.mark.parametrize("twophase", [False, True])
+def test_commit_on_a_reserved_connection_behind_pgbouncer(api, forced_engine, valkey, pooled_url, twophase):
+    shop = Shop(api, valkey, sqlalchemy_url(pooled_url), pooled=True, twophase=twophase)
+    pool = shop.sync_session.bind.pool
+    pools._state_of(pool).connects_first = True
+    before = shop.orders()
+    with shop.runner:
+        shop.buy()
+        assert (pool.checkedout(), shop.is_locked()) == (1, True)
+        shop.commit()
+        assert (pool.checkedout(), shop.is_locked(), shop.orders()) == (0, False, before + 1)
+
+        shop.buy()
+        error = shop.sync_session.bind.dialect.loaded_dbapi.OperationalError("rejected")
+        with driver(shop, "do_commit_twophase" if twophase else "do_commit", error):
+            with pytest.raises(sa.exc.OperationalError):
+                shop.commit()
+        assert shop.is_locked() == twophase  # a prepared transaction can still be committed
+        shop.run(shop.session.invalidate())
+        shop.run(shop.session.bind.dispose())
