@@ -48,7 +48,8 @@ class Peer:
         disable_nagle(connection)
         self.node = node
         self.number = number
-        self.open = True
+        self.open = True  # False only after the hang-up or reset has been sent
+        self._is_ending = False
         self._socket = connection
         self._buffer = bytearray()
 
@@ -59,8 +60,9 @@ class Peer:
 
     def hang_up(self) -> None:
         """Close the connection; the client reads the end of the stream."""
-        self.open = False
+        self._is_ending = True
         self._shut(socket.SHUT_RDWR)
+        self.open = False
 
     def half_close(self) -> None:
         """End the stream to the client, but continue to read from it."""
@@ -68,7 +70,7 @@ class Peer:
 
     def reset(self) -> None:
         """Reset the connection."""
-        self.open = False
+        self._is_ending = True
         reset_on_close(self._socket)
         self._shut(socket.SHUT_RD)  # wakes its thread; only that thread may close the socket
 
@@ -79,8 +81,8 @@ class Peer:
             pass  # the client has already closed the connection
 
     def _close(self) -> None:
-        self.open = False
         self._socket.close()
+        self.open = False
 
     def read_command(self, timeout: float | None) -> tuple[Argv, bytes] | None:
         """Return the next command that ``background`` does not handle, parsed and raw; None at the end."""
@@ -110,7 +112,7 @@ class Peer:
             self.send(answer)
 
     def _fill(self, timeout: float | None) -> bool:
-        if not self.open:
+        if self._is_ending or not self.open:
             return False
         self._socket.settimeout(timeout)
         data = self._socket.recv(65536)
