@@ -2,6 +2,7 @@
 
 import gc
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from redis.exceptions import LockNotOwnedError
 
@@ -169,5 +170,11 @@ def test_memory_does_not_grow_with_names(scene, monkeypatch):
                 return
         raise AssertionError(f"memory grows with each name: {visit}, {sizes} blocks")
 
-    for way in scene.ways:
-        scene.run(visits(way))
+    # Keep waking the main thread. The shortened pause restarts the monitor thread for each name, and once
+    # gevent is imported, each ended thread leaves greenlet state that only the main thread can free.
+    with ThreadPoolExecutor(1) as thread:
+        for way in scene.ways:
+            run = thread.submit(scene.run, visits(way))
+            while wait([run], 0.005).not_done:
+                pass
+            run.result()
