@@ -20,7 +20,7 @@ enum {
 };
 enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 
-#define RB_NO_TLS "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: its URL begins with redis://, not rediss://"
+#define RB_NO_TLS "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: use a redis:// URL instead of rediss://"
 
 typedef struct rb_tls rb_tls;
 typedef struct {

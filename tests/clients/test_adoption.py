@@ -213,7 +213,7 @@ def own_client(node: Any, connection_class: Any = Own, **settings: Any) -> redis
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_an_own_connection_class_is_used_by_the_pure_engine(node: LocalNode, protocol: int) -> None:
     lock = Lock(guard(own_client(node, db=4, protocol=protocol)), "name")
-    reason = "the client's connection class Own is honoured by the pure engine only"
+    reason = "the client's connection class Own is supported only by the pure engine"
     assert redbolt.engine(lock) == ("pure", reason)
     with lock:
         mine = [one for one in client_list(node) if one["name"] == "own-redis"]
@@ -264,7 +264,7 @@ def test_a_connect_function_runs_on_the_pure_engine(node: LocalNode, client_clas
     option = f"{library}_connect_func"
     client = guard(client_class(node.host, node.port, **{option: introduce}))
     with Lock(as_node(client), "name") as lock:
-        assert redbolt.engine(lock).reason == f"the client's {option} is honoured by the pure engine only"
+        assert redbolt.engine(lock).reason == f"the client's {option} is supported only by the pure engine"
         assert [one["name"] for one in client_list(node) if one["name"]] == ["by-function"]
 
 
@@ -354,7 +354,7 @@ def demanding() -> list[tuple[str, Any]]:
 def test_a_forced_native_engine_refuses(why: str, client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     choice = redbolt.engine(Lock(as_node(client), "name"))
     assert choice.name == "pure"
-    assert choice.reason.endswith(f"{why} is honoured by the pure engine only")
+    assert choice.reason.endswith(f"{why} is supported only by the pure engine")
     assert redbolt.engine(Lock(as_node(client), "name", engine="pure")) == ("pure", "forced by engine=")
     with pytest.raises(ValueError, match=f"forced by engine=, but .*{why}"):
         Lock(as_node(client), "name", engine="native")

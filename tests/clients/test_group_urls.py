@@ -65,7 +65,7 @@ def test_options_for_sentinels_are_no_texts() -> None:
         ("sentinel://a/3", "needs the name of the primary"),
         ("sentinel://a/main/two", "needs the name of the primary"),
         ("sentinel://a,,b/main", "addresses cannot be read"),
-        ("sentinel://a/main?sentinel_passwort=word", "its sentinels cannot honour: passwort$"),
+        ("sentinel://a/main?sentinel_passwort=word", "its sentinels do not support: passwort$"),
         ("sentinel://a/main?sentinel_socket_timeout=word", "the value of socket_timeout cannot be used"),
         ("sentinel://a:99999/main", "addresses cannot be read"),
         ("cluster://a:0", "addresses cannot be read"),

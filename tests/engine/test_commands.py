@@ -198,7 +198,7 @@ def test_every_acquire_command_can_generate_a_new_token(engine_of) -> None:
 WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 WRAPPED = f"{WRONGTYPE} script: fd758d1589d044dd850a6f05d52f2eefd27f033f, on @user_script:1."
 HIDDEN = f"ERR Error running script (call to f_fd758d15): @user_script:1: {WRONGTYPE}"
-BELONGS = "a reply that does not belong to the command"
+BELONGS = "the server's reply does not match the command"
 FLAGS = (
     ADD_TIME,
     SET_TIME,

@@ -323,7 +323,7 @@ class Greedy(redis.connection.Connection):
 
 
 def test_what_was_read_and_not_used_is_noticed(valkey: LocalNode) -> None:
-    with pytest.raises(NodesUnavailable, match="Greedy has left something unread"):
+    with pytest.raises(NodesUnavailable, match="Greedy left unread data on the socket"):
         Lock(own(valkey, Greedy), "name").acquire(blocking=False)
 
 

@@ -71,7 +71,7 @@ def test_an_invalid_ttl_reply_ends_the_connection(engine_of, watching, told: byt
     with listening(PTTL=told) as node:
         engine, watch = watching(node.url)
         votes = ask(engine, TTL)
-        assert (said(votes), causes(votes)) == ([FAULT], ["a reply that does not belong to the command"])
+        assert (said(votes), causes(votes)) == ([FAULT], ["the server's reply does not match the command"])
         watch.track(KEY, 1, LIMIT)
         if heard(watch)[0][0] == TRACKING_LOST:  # the node is backing off
             time.sleep(0.6)

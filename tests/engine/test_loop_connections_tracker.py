@@ -123,7 +123,7 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
 @on_loop
 async def test_track_raises_an_error_on_connections_without_a_key_tracker(engine_of, valkey) -> None:
     asker = Asker(engine_of(valkey.url))
-    with pytest.raises((RuntimeError, ValueError), match="not a key tracker"):
+    with pytest.raises((RuntimeError, ValueError), match="not opened as a key tracker"):
         asker.track()
     assert (await asker.attempt()).verdict == GRANTED
     assert asker.host.events == []

@@ -23,7 +23,7 @@ from tests.support.time_checks import check_of_time
 
 PAUSE = 0.0003  # seconds between two pieces
 RESP3_NIL = b"_\r\n"
-BELONGS = "a reply that does not belong to the command"
+BELONGS = "the server's reply does not match the command"
 
 ARGUMENTS: dict[Command, tuple[bytes, ...]] = {
     RELEASE: (TOKEN,),

@@ -144,7 +144,7 @@ def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, told: bytes) -
         post(engine)
         votes = attempt(engine)
         assert said(votes) == [FAULT]
-        assert causes(votes) == ["a reply that does not belong to the command"]
+        assert causes(votes) == ["the server's reply does not match the command"]
         eventually(lambda: not engine.pending(TOKEN), what="the try is undone")
         assert said(eventually(lambda: _granted(engine))) == [YES]
 

@@ -217,7 +217,7 @@ def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real
 def test_the_engine_is_native_unless_a_setting_needs_the_pure_one(real: TlsNode) -> None:
     assert str(redbolt.engine(Lock(real.url(), "name"))) == "native (the default)"
     checked = redis.Redis(host="localhost", port=real.port, ssl=True, ssl_validate_ocsp=True)
-    reason = "this TLS configuration is honoured by the pure engine only"
+    reason = "this TLS configuration is supported only by the pure engine"
     assert redbolt.engine(Lock(checked, "name")).reason == reason
 
 

@@ -23,13 +23,13 @@ def dialled(url: str) -> Any:
 @pytest.mark.slow
 def test_a_plain_port_for_a_url_with_tls(valkey: LocalNode) -> None:
     url = valkey.url.replace("redis://", "rediss://")
-    with pytest.raises(redis.ConnectionError, match="no TLS: its URL begins with redis://, not rediss://"):
+    with pytest.raises(redis.ConnectionError, match="no TLS: use a redis:// URL instead of rediss://"):
         dialled(url).connect()
 
     def told() -> bool:
         with pytest.raises((SetupError, NodesUnavailable)) as caught:
             Lock(url, "name").acquire(blocking=False)
-        return caught.type is SetupError and "begins with redis://" in str(caught.value)
+        return caught.type is SetupError and "use a redis:// URL" in str(caught.value)
 
     eventually(told, 10, "the cause is known, and that waiting does not help")
 

@@ -135,7 +135,7 @@ def test_documents_and_groups(lock_losses, engine_kind: str, valkey: LocalNode) 
 
 
 def test_code_without_a_lock(lock_losses) -> None:
-    with pytest.raises(AssertionError, match="no line has run while a lock was held"):
+    with pytest.raises(AssertionError, match="no line of code ran while a lock was held"):
         lock_losses(lambda: None)
 
 

@@ -319,7 +319,7 @@ def test_an_observer_that_fails_is_no_harm(
         pass
     stop()
     assert len(events) == 2
-    assert "an observer of locks has failed" in caplog.text
+    assert "a redbolt.monitoring observer raised an exception" in caplog.text
     with pytest.raises(TypeError, match="must be callable"):
         observe("everything")  # type: ignore[arg-type]
 

@@ -215,7 +215,7 @@ async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
     lock = data.lock(fence=True)
     for _ in range(2):
-        with pytest.raises(LockError, match="cannot agree on a fence"):
+        with pytest.raises(LockError, match="cannot store the fencing number"):
             async with data.block("key", lock=lock):
                 raise AssertionError("the block does not begin")
         eventually(data.is_free, what="the undo, which the caller does not wait for, has arrived")

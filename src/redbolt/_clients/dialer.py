@@ -86,7 +86,7 @@ class Dialer:
     def why(self) -> str:
         """Why a node with this dialer needs the pure engine, as reported by `redbolt.engine`."""
         what = "this TLS configuration" if self.what == "TLS" else self.what
-        return f"{what} is honoured by the pure engine only"
+        return f"{what} is supported only by the pure engine"
 
     @property
     def reads(self) -> bool:

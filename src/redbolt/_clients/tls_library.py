@@ -65,6 +65,6 @@ def load_openssl(load: Callable[[bytes, bool], str]) -> str:
             return ""
         causes.append(cause)
     return (
-        f"this Python hides its OpenSSL, and the system's cannot be used ({'; '.join(causes)});"
+        f"neither this Python's OpenSSL nor the system's can be loaded ({'; '.join(causes)});"
         " install OpenSSL 3, or use another build of Python"
     )

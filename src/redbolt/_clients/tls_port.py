@@ -47,7 +47,7 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
         connection.socket_timeout, connection.socket_connect_timeout = limits
     if plain:  # use OpenSSL's error code, so that this is classified as a configuration error
         raise ConnectionError(
-            "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: its URL begins with redis://, not rediss://"
+            "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: use a redis:// URL instead of rediss://"
         )
     connection.connect()
     _speaks_tls.add(address)

@@ -46,7 +46,7 @@ def warn(lease: object, why: str) -> None:
 
 
 def on_freed(
-    details: tuple[Any, ...], known: object, why: str = "nothing refers to the lock any more"
+    details: tuple[Any, ...], known: object, why: str = "the lock object was garbage-collected"
 ) -> None:
     """Log the warning for a lease that was not released. It is the callback of the weak references in
     `expected`.

@@ -97,7 +97,7 @@ class Losses:
                 try:
                     on_lost(lease, reason)
                 except BaseException:
-                    _log.exception("on_lost of lock %s has failed", quoted(lease.key))
+                    _log.exception("the on_lost callback of lock %s has failed", quoted(lease.key))
             explain_loss(lease, f"lock {quoted(lease.key)} was lost: {reason}")
 
     def end(self) -> None:

@@ -87,7 +87,7 @@ def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
     """Set the count unless it is already set. Return whether this call set it."""
     count = whole(count, "count")
     if not 0 < count < 1 << 63:
-        raise ValueError(f"count must be above 0, not {count}")
+        raise ValueError(f"count must be above 0 and below 2**63, not {count}")
     return bool((yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"set", b"%d" % count)))
 
 

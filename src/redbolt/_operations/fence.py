@@ -130,7 +130,7 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
     """
     if not number:
         raise spec.errors.SetupError(
-            f"cannot agree on a fence for {quoted(spec.key)}: the servers refuse to increment"
+            f"cannot store the fencing number of {quoted(spec.key)}: the servers refuse to increment"
             f" {quoted(spec.fence)}. Allow INCR in the user's ACL, or delete that key if it is not a number",
             spec.key,
         )
@@ -139,4 +139,4 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
     arguments = b"%d" % number, _LIFE_MS
     yield Request(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
-        raise unavailable_error(engine, votes, spec, "cannot agree on a fence for")
+        raise unavailable_error(engine, votes, spec, "cannot store the fencing number of")

@@ -178,7 +178,7 @@ class Dialing:
             if not _is_socket(sock):
                 raise _Unfit(f"{self._dialer.name} has no socket that a lock can use")
             if _has_unread(connection):
-                raise _Unfit(f"{self._dialer.name} has left something unread after connecting")
+                raise _Unfit(f"{self._dialer.name} left unread data on the socket after connecting")
             if sock.family != AF_UNIX:
                 if is_to_itself(sock):
                     raise ConnectionRefusedError(errno.ECONNREFUSED, strerror(errno.ECONNREFUSED))

@@ -122,7 +122,7 @@ async def test_an_on_lost_that_fails_is_logged(
     await asyncio.sleep(0.02)
     (record,) = [one for one in caplog.records if one.name == "redbolt"]
     assert record.levelno == logging.ERROR
-    assert record.getMessage() == f"on_lost of lock '{NAME}' has failed"
+    assert record.getMessage() == f"the on_lost callback of lock '{NAME}' has failed"
     assert record.exc_info is not None
     assert record.exc_info[0] is ZeroDivisionError
     with pytest.raises(LockLost):

@@ -268,7 +268,7 @@ def test_one_that_raises_is_logged_and_the_others_are_called(
         eventually(lambda: len(told.calls) == 4)
         eventually(lambda: len(caplog.records) == 2 and "ZeroDivisionError" in caplog.text)
     assert {id(lease) for lease, _ in told.calls} == {id(lease) for lease in leases}
-    eventually(lambda: "on_lost of lock 'name 0' has failed" in caplog.text)
+    eventually(lambda: "the on_lost callback of lock 'name 0' has failed" in caplog.text)
     for lock in locks:
         with pytest.raises(LockLost):
             lock.release()
