@@ -51,7 +51,7 @@ def test_other_verify_flags_are_left_to_the_pure_engine():
 @pytest.mark.parametrize("start", ["redis://a", "rediss://a", "cluster://a", "sentinels://a/name"])
 @pytest.mark.parametrize("option", ["ssl_verify=false", "prefix=shop", "node_timeout=1", "database=3"])
 def test_an_unknown_option_is_refused(start, option):
-    with pytest.raises(ValueError, match="options that (a lock does|its sentinels do) not support"):
+    with pytest.raises(ValueError, match=r"options that (a lock does|its sentinels do) not support"):
         Node.from_url(f"{start}?{option}")
 
 
