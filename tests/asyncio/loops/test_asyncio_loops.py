@@ -15,7 +15,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._engine import event_loop
 from tests.asyncio.loops.helpers import connections, keys, lock_at, no_key_is_left, run
-from tests.support.clients import eventually, fd_count, thread_count
+from tests.support.clients import client_list, eventually, fd_count, thread_count
 from tests.support.event_loops import soon
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
@@ -77,17 +77,28 @@ def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str
 
 def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     """Also if neither `redbolt.close` nor `redbolt.asyncio.close` is called."""
+    opened = set()
 
-    async def use(count: int) -> None:
-        async with lock_at(urls, engine_kind):
-            assert connections(urls) > before
+    def last_commands():
+        return {(url, client["id"]): client["cmd"] for url in urls for client in client_list(url)}
+
+    def acquirers():
+        return {client for client, command in last_commands().items() if command == "set"} - opened
+
+    async def use(name: str) -> None:
+        async with lock_at(urls, engine_kind, name):
+            found = acquirers()
+            assert len(found) > len(urls) // 2
+            opened.update(found)
 
     redbolt.close()
     before = settled(lambda: connections(urls))
     for number in range(3):
-        run(use(number), loop_kind)
+        run(use(f"name {number}"), loop_kind)
     gc.collect()
-    eventually(lambda: connections(urls) <= before + len(urls) // 2 + 1, what="they are closed")
+    eventually(lambda: opened.isdisjoint(last_commands()), what="all connections of the loops are closed")
+    # If a loop ends before a server answers the release, the watchdog opens its own connection to resend it.
+    eventually(lambda: connections(urls) <= before + len(urls), what="at most the watchdog is connected")
 
 
 @pytest.mark.slow
