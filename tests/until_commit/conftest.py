@@ -15,9 +15,10 @@ def database(request):
 
 @pytest.fixture
 def shop(api, forced_engine, valkey, tmp_path):
-    from tests.until_commit.sessions import Shop  # the tests on Windows have no SQLAlchemy
+    from tests.until_commit.sessions import Shop, end_stranded_closes  # Windows tests have no SQLAlchemy
 
     made = Shop(api, valkey, f"sqlite:///{tmp_path}/shop")
     with made.runner:
         yield made
         made.run(made.session.close())
+        made.run(end_stranded_closes())

@@ -66,3 +66,13 @@ class Shop:
     def orders(self):
         with self.engine.connect() as connection:
             return connection.scalar(sa.text("SELECT count(*) FROM orders"))
+
+
+async def end_stranded_closes():
+    """If SQLAlchemy is cancelled while it closes a connection, it stops aiosqlite's thread. Its closing task
+    may then wait for that thread forever, and survive the single cancellation at the loop's shutdown.
+    """
+    for task in asyncio.all_tasks():
+        if "_terminate_graceful_close" in repr(task.get_coro()):
+            while not (await asyncio.wait([task], timeout=1))[0]:
+                task.cancel()
