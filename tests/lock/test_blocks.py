@@ -15,6 +15,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
+from redbolt._waiting.turns import LONG_TURN_NS
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.python_calls import python_calls
@@ -452,11 +453,15 @@ async def lock_for(lock: redbolt.asyncio.Lock) -> bool:
     return await lock.acquire()
 
 
-def test_the_cost_of_a_block_does_not_grow_with_those_around_it(engine_kind: str, valkey: LocalNode) -> None:
+def test_the_cost_of_a_block_does_not_grow_with_those_around_it(engine_kind, valkey, clock):
+    url = valkey.url
+
     def calls_for(count: int) -> int:
         with python_calls() as calls, ExitStack() as stack:
             for number in range(count):
-                stack.enter_context(redbolt.Lock(valkey.url, f"n{number}", max_hold=600, engine=engine_kind))
+                stack.enter_context(redbolt.Lock(url, f"{count}:{number}", max_hold=600, engine=engine_kind))
+            # A release takes more calls after a long hold. Make all holds long, even on a fast machine.
+            clock(LONG_TURN_NS / 1e9)
         return len(calls)
 
     assert calls_for(600) < 1.3 * 6 * calls_for(100)
