@@ -179,6 +179,19 @@ def test_subclass_of_valkey_cluster_gets_valkey_errors(engine_kind, cluster):
             Lock(client, "name", engine=engine_kind).release()
 
 
+def test_class_name_does_not_decide_a_cluster_clients_library(engine_kind, cluster):
+    class ValkeyTracing:
+        pass
+
+    class TracedCluster(ValkeyTracing, redis.RedisCluster):
+        pass
+
+    with TracedCluster(cluster[0].host, cluster[0].port) as client:
+        with pytest.raises(redis.exceptions.LockError) as caught:
+            Lock(client, "name", engine=engine_kind).release()
+    assert not isinstance(caught.value, valkey.exceptions.LockError)
+
+
 def test_one_round_trip_for_each_slot(engine_kind: str, cluster: LocalCluster) -> None:
     r = redbolt.connect(cluster.url, engine=engine_kind)
     names = ("{one}a", "{two}a", "{one}b", "{two}b", "{one}c")
