@@ -184,6 +184,8 @@ def test_a_server_that_does_not_answer_is_named_without_its_password(capsys):
     ("options", "why"),
     [
         ("--passes 0", "must be above 0"),
+        ("--seconds inf", "finite"),
+        ("switch --seconds inf", "finite"),
         ("--rows x", "--rows is for"),
         ("usage --rows (", "not a regular expression"),
         ("sales --types", "takes none of"),
