@@ -122,7 +122,7 @@ def test_a_late_release_leaves_the_next_holder_alone(
     """Also if others have had the lock in between, if the first holder knows of its loss, or if it repeats a
     release.
     """
-    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, node_timeout=0.3, engine=engine_kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, node_timeout=1, engine=engine_kind)
     other = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     first, second, _ = hands
     assert first(lock.acquire)

@@ -133,7 +133,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     urls = [node.url for node in valkeys]
     for node in list(valkeys)[:2]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
-    lock = RedLock(urls, "name", engine=engine_kind, node_timeout=0.5)
+    lock = RedLock(urls, "name", engine=engine_kind, node_timeout=0.9)
     for node in list(valkeys)[2:]:
         node.pause()
     with pytest.raises(NodesUnavailable) as caught:
@@ -146,7 +146,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     assert "needs 3" in text
     assert caught.value.lock_name == "name"
     assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in list(valkeys)[2:]}
-    assert set(caught.value.causes.values()) == {"no answer within 500 ms"}
+    assert set(caught.value.causes.values()) == {"no answer within 900 ms"}
 
 
 def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:

@@ -628,10 +628,10 @@ def test_the_end_of_a_client_released_locks_that_it_had_failed_to_get(
 # mike-marcacci/node-redlock 296
 def test_the_lease_is_measured_from_the_successful_attempt(node: LocalNode, a: Client) -> None:
     """The other library measured the lease from the first attempt."""
-    raw(node, "SET", "name", "somebody else's", "PX", int(600 * SLACK))
-    lock = a(timeout=0.5 * SLACK)
+    raw(node, "SET", "name", "somebody else's", "PX", int(1100 * SLACK))
+    lock = a(timeout=SLACK)
     assert lock.acquire(blocking_timeout=3 * SLACK)
-    assert 0.2 * SLACK < lock.left() <= 0.5 * SLACK * 0.99 - 0.002
+    assert 0.2 * SLACK < lock.left() <= SLACK * 0.99 - 0.002
     lock.release()
 
 

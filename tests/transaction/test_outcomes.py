@@ -1,5 +1,6 @@
 """Whether a commit has happened: only the script's status says so, or a refusal by the server itself."""
 
+import itertools
 import threading
 from contextlib import closing
 from types import SimpleNamespace
@@ -7,7 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from redbolt import ReleaseUnconfirmed, SetupError
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import Sleep
 from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._transaction import commit
 from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
 from redbolt.lease import State
 from tests.support.clients import eventually
@@ -84,30 +88,32 @@ async def test_an_error_of_a_proxy_does_not_lose_the_replies(data, proxy):
     assert (tx.results, proxy.replies_lost, data.ask("LLEN", "jobs")) == ([b"first job"], 1, 1)
 
 
+@pytest.fixture
+def fast_resends(monkeypatch):
+    """Add a second to each reading of a commit's clock, so that it gives up after a few resends."""
+    offsets_ns = itertools.count(step=1_000_000_000)
+    monkeypatch.setattr(commit, "now_ns", lambda: now_ns() + next(offsets_ns))
+    monkeypatch.setattr(commit, "Sleep", lambda until_ns: Sleep(0))
+
+
 @pytest.mark.parametrize("holder_writes", [False, True])
-def test_an_unknown_outcome_concerns_those_who_have_written(data, proxy, monkeypatch, holder_writes):
+def test_an_unknown_outcome_concerns_those_who_have_written(data, proxy, fast_resends, holder_writes):
     def holder(tx):
         for _ in range(100):
             proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
         if holder_writes:
             tx["stock"] = tx["stock"]
 
-    def buyer(tx):
-        return sell(tx)
-
-    holder.lock = buyer.lock = {"node_timeout": 0.5}
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
     data.ask("SET", "stock", 1)
     with closing(Queued(data)) as queue:
-        found = outcomes(queue, holder, buyer, buyer)
+        found = outcomes(queue, holder, sell, sell)
     assert found == [ReleaseUnconfirmed if holder_writes else None, ReleaseUnconfirmed, SoldOut]
 
 
 @in_both
-async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, monkeypatch):
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
+async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, fast_resends):
     with pytest.raises(ReleaseUnconfirmed, match=r"is not known.*the backend is gone"):
-        async with data.block(lock=data.lock(node_timeout=0.3)) as tx:
+        async with data.block() as tx:
             tx["key"] = 1
             for _ in range(50):
                 proxy.replace_reply("ERR the backend is gone", containing=b"DONE")

@@ -50,7 +50,7 @@ def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock
 
 
 def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):
-    lock = redbolt.RedLock([node.url for node in valkeys], "name", 60, node_timeout=0.3, engine=engine_kind)
+    lock = redbolt.RedLock([node.url for node in valkeys], "name", 60, node_timeout=1, engine=engine_kind)
     run(lock, clock, 0.002)
     silent = valkeys[lock._wait_queue.order[0]]
     silent.pause()

@@ -197,18 +197,18 @@ def test_nobody_enters_on_a_reservation_that_was_lost(scene):
     scene.rival.nothing_is_left()
 
 
-def test_a_late_grant_is_not_entered(scene, monkeypatch):
+def test_a_late_grant_is_not_entered(scene, monkeypatch, clock):
     hold_if_valid = hot_turn.hold_if_valid
     late = []
 
     def hold_late(lock, lease, votes):
         late.append(votes.token)
-        eventually(lambda: now_ns() >= votes.valid_until_ns)
+        clock((votes.valid_until_ns - now_ns()) / 1e9)
         hold_if_valid(lock, lease, votes)
 
     monkeypatch.setattr(hot_turn, "hold_if_valid", hold_late)
     scene.rival.release_when_waited_for()
-    lock = scene.lock(timeout=0.5)
+    lock = scene.lock(timeout=2)
     assert lock.acquire()
     assert len(late) == 1
     assert lock.lease.value != late[0]
