@@ -4,6 +4,7 @@ many more seeds.
 
 from __future__ import annotations
 
+import itertools
 import subprocess
 import sys
 from collections import Counter
@@ -52,6 +53,13 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
     assert [scene(3) for scene in scenes] == outcomes
     with simulate("--first", "3", "--seeds", "1", "--processes", "1") as process:
         assert f" {sum(one.events for one in outcomes)} events" in finish(process, 150)
+
+
+@pytest.mark.slow
+def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
+    outcome = play_hot_lock(3)
+    monkeypatch.setattr("redbolt._operations.hot_turn.time", itertools.count().__next__)
+    assert play_hot_lock(3) == outcome
 
 
 FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scene in which nothing else wakes a waiter

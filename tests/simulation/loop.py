@@ -21,12 +21,14 @@ from redbolt._base import clock as _clock
 from redbolt._base import greenlets
 from redbolt._base import process as _process
 from redbolt._engine import event_loop, loop_state, registry
+from redbolt._operations import hot_turn
 from redbolt._pure import (
     agent,
     connection,
     connection_set,
     descriptors,
     engine,
+    late_deletes,
     loop_connection,
     loop_connections,
     maintenance,
@@ -245,6 +247,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(random.setstate, state)
         stack.callback(gc.enable)
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
+        stack.enter_context(mock.patch.object(hot_turn, "time", loop.time))
         stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
         stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
         stack.enter_context(mock.patch.object(agent.AGENT, "wake", mine.wake))
@@ -269,6 +272,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(lifecycle._receipt_names.clear)
         outage._outages.clear()  # their times are those of another clock
         stack.callback(outage._outages.clear)
+        late_deletes._latest.clear()  # every run uses the same tokens and times
         world.wake_agent = mine.wake
         try:
             yield loop
