@@ -271,7 +271,7 @@ def wait_for_turn_of_agent(engine_kind: str) -> None:
 @pytest.mark.slow
 @pytest.mark.gate
 def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engine_of, clock) -> None:
-    AGENT._hurried = False  # after an earlier test's close(), the agent would close idle connections early
+    AGENT.before_fork()  # its request to exit must not apply to a watchdog that starts later
     meeting = Meeting()
     with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
         engine = engine_of(node.url)

@@ -129,6 +129,7 @@ class Agent:
             # is started before then.
             if is_beside_greenlets and not self._only_one.acquire(blocking=False):
                 return True
+            self._hurried = False  # `hurry` may have been called while no thread was running
             background = Background(self._work if is_beside_greenlets else self._run, "redbolt-agent")
             background.start()
         except RuntimeError as error:  # the interpreter is shutting down, or the thread limit is reached
