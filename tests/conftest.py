@@ -292,6 +292,18 @@ def quick_switches() -> Iterator[None]:
 
 
 @pytest.fixture
+def manual_gc() -> Iterator[None]:
+    """Disable automatic garbage collection, for tests that destroy a pending task.
+
+    A collection while the task starts can make CPython finalize an inner coroutine before the outer one. That
+    fails with "coroutine already executing", or crashes, even in a program that uses only asyncio.
+    """
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def background() -> Iterator[ThreadPoolExecutor]:
     """Threads for calls that run at the same time as the test."""
     with ThreadPoolExecutor(4) as pool:

@@ -4,8 +4,12 @@ import asyncio
 import gc
 import weakref
 
+import pytest
+
 from tests.conformance.cases import rule
 from tests.support.clients import eventually
+
+pytestmark = pytest.mark.usefixtures("manual_gc")
 
 
 def destroy_a_task_inside(manager):

@@ -9,6 +9,8 @@ import pytest
 import redbolt.asyncio
 from tests.support.clients import eventually, raw
 
+pytestmark = pytest.mark.usefixtures("manual_gc")
+
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def loop(request):

@@ -132,6 +132,7 @@ def test_one_lock_object_for_all_threads(engine_kind: str, valkey: LocalNode) ->
 
 
 @pytest.mark.parametrize("where", ["before its block", "at its end"])
+@pytest.mark.usefixtures("manual_gc")
 def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
     engine_kind: str, lock_type: str, valkey: LocalNode, where: str
 ) -> None:
@@ -176,6 +177,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("manual_gc")
 def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_type, valkey) -> None:
     """Its task waits for ever for the reply. The thread that it has reserved goes back into the queue."""
     data, threads = (

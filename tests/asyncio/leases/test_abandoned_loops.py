@@ -12,6 +12,8 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import new_loop
 from tests.support.proxy import FaultProxy
 
+pytestmark = pytest.mark.usefixtures("manual_gc")
+
 LEASE = 30
 
 

@@ -27,6 +27,8 @@ from tests.support.event_loops import new_loop, soon
 from tests.support.programs import expect, finish, program
 from tests.support.requests import InBackground
 
+pytestmark = pytest.mark.usefixtures("manual_gc")
+
 # ---- a loop that is closed in the middle ----
 
 
