@@ -46,10 +46,11 @@ def await_release(valkey):
 
 
 @each_way
-def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middlebox, valkey):
-    lock = actors.lock_on(middlebox.url, timeout=60, node_timeout=1, confirm_release=False)
+def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middlebox, valkey, clock):
+    lock = actors.lock_on(middlebox.url, timeout=60, node_timeout=10, confirm_release=False)
     with lock:
         middlebox.forget()
+    clock(11)
     await_release(valkey)
 
 

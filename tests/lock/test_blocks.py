@@ -19,6 +19,7 @@ from redbolt._waiting.turns import LONG_TURN_NS
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.python_calls import python_calls
+from tests.support.requests import fast_forward
 from tests.support.tasks import in_tasks
 
 NAME = "name"
@@ -117,19 +118,19 @@ def test_a_release_after_the_lease_leaves_the_next_holder_alone(
 
 @pytest.mark.parametrize("way", ["another object", "a known loss", "an unanswered release"])
 def test_a_late_release_leaves_the_next_holder_alone(
-    engine_kind: str, valkey: LocalNode, hands: Any, way: str
+    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any, way: str
 ) -> None:
     """Also if others have had the lock in between, if the first holder knows of its loss, or if it repeats a
     release.
     """
-    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, node_timeout=1, engine=engine_kind)
+    lock = redbolt.Lock(valkey.url, NAME, 600, thread_local=False, node_timeout=5, engine=engine_kind)
     other = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     first, second, _ = hands
     assert first(lock.acquire)
     if way == "an unanswered release":
         valkey.pause()
         with pytest.raises(ReleaseUnconfirmed):
-            first(lock.release)
+            fast_forward(clock, partial(first, lock.release))
         valkey.resume()
         eventually(lambda: not is_there(valkey))
     else:

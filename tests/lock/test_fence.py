@@ -119,7 +119,7 @@ def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalN
     """A quorum is far ahead of the others. One of these nodes is away when the next holder comes."""
     for number, server in enumerate(valkeys[:3]):
         raw(server, "SET", COUNTER, 5 * 10**15 + number)
-    options: dict[str, Any] = {"timeout": 10, "engine": engine_kind, "fence": True, "node_timeout": 1}
+    options: dict[str, Any] = {"timeout": 10, "engine": engine_kind, "fence": True, "node_timeout": 5}
     with redbolt.RedLock(urls_of(valkeys), "lock", **options) as lock:
         first = lock.fence
     assert first > 5 * 10**15

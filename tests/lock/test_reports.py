@@ -40,7 +40,7 @@ from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, reset
 from tests.support.time_checks import check_of_time
-from tests.support.waiting import let_go
+from tests.support.waiting import calls, let_go
 
 E = 0.15 * SLACK
 
@@ -626,12 +626,16 @@ def test_the_end_of_a_client_released_locks_that_it_had_failed_to_get(
 
 
 # mike-marcacci/node-redlock 296
-def test_the_lease_is_measured_from_the_successful_attempt(node: LocalNode, a: Client) -> None:
+def test_the_lease_is_measured_from_the_successful_attempt(node, a, background, clock) -> None:
     """The other library measured the lease from the first attempt."""
-    raw(node, "SET", "name", "somebody else's", "PX", int(1100 * SLACK))
-    lock = a(timeout=SLACK)
-    assert lock.acquire(blocking_timeout=3 * SLACK)
-    assert 0.2 * SLACK < lock.left() <= SLACK * 0.99 - 0.002
+    raw(node, "SET", "name", "somebody else's")
+    lock = a(timeout=100, node_timeout=90, thread_local=False)
+    acquired = background.submit(lock.acquire, blocking_timeout=80)
+    eventually(lambda: calls(node, "SET") > 1, what="the first attempt has failed")
+    clock(50)
+    raw(node, "DEL", "name")
+    assert acquired.result(10 * SLACK)
+    assert 90 < lock.left() <= 100 * 0.99 - 0.002
     lock.release()
 
 

@@ -133,6 +133,17 @@ class InBackground(threading.Thread, Generic[T]):
         return result
 
 
+def fast_forward(clock: Callable[[float], None], call: Callable[[], T]) -> T:
+    """Run a call that waits for a timeout in another thread, and move the clock until it ends."""
+    running = InBackground(call)
+    for _ in range(200):
+        running.join(0.02)
+        if not running.is_alive():
+            break
+        clock(1)
+    return running.result()
+
+
 def elsewhere(call: Callable[[], T]) -> T:
     """Run the call in another thread."""
     with ThreadPoolExecutor(1) as pool:

@@ -90,7 +90,10 @@ async def test_an_error_of_a_proxy_does_not_lose_the_replies(data, proxy):
 
 @pytest.fixture
 def fast_resends(monkeypatch):
-    """Add a second to each reading of a commit's clock, so that it gives up after a few resends."""
+    """Add a second to each reading of a commit's clock, so that it gives up after a few resends.
+
+    Moving the library's clock instead would also time out the requests of other callers.
+    """
     offsets_ns = itertools.count(step=1_000_000_000)
     monkeypatch.setattr(commit, "now_ns", lambda: now_ns() + next(offsets_ns))
     monkeypatch.setattr(commit, "Sleep", lambda until_ns: Sleep(0))

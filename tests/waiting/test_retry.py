@@ -385,10 +385,10 @@ def test_a_split_vote_is_retried_sooner_than_a_held_lock(virtual: Virtual, draws
     assert pauses == pytest.approx([0.04, 0.09, 0.17, 1, 1, 1], rel=0.2)
 
 
-def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str) -> None:
+def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str, pauses: list[float]) -> None:
     with split(yes=2, no=3, times=2) as nodes:
         urls = [node.url for node in nodes]
-        lock = RedLock(urls, "name", sleep=60, node_timeout=1, engine=engine_kind, waiting="polling")
+        lock = RedLock(urls, "name", sleep=60, node_timeout=5, engine=engine_kind, waiting="polling")
         assert lock.acquire(blocking_timeout=50) is True
         eventually(lambda: all(len(tries(node)) == 3 for node in nodes))
         for node in nodes[:2]:

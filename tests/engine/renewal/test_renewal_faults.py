@@ -118,7 +118,7 @@ def test_a_missing_token_is_not_restored_without_a_restore_command(
 def test_a_minority_that_fails_costs_nothing(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
-    kept = keep(engine, limit=0.3)
+    kept = keep(engine)
     clock(DUE)
     kept.renewed(1)
     bad = valkeys[1], valkeys[4]
@@ -191,6 +191,7 @@ def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: Loca
         release.result()
 
 
+@pytest.mark.timing
 def test_a_recovered_node_is_detected_without_new_requests(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
@@ -253,7 +254,7 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
 ) -> None:
     """Two of five nodes have the token, two are unreachable: that is no quorum, and nothing is restored."""
     engine = engine_of(*[proxy.url for proxy in proxies])
-    kept = keep(engine, limit=0.5)
+    kept = keep(engine)
     clock(DUE)
     kept.renewed(1)
     raw(valkeys[0], "DEL", KEY)
