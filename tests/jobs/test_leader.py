@@ -17,8 +17,10 @@ import redbolt.asyncio
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run, soon
+from tests.support.leases import DUE, LEASE
 
-OPTIONS: dict[str, Any] = {"timeout": 0.6 * SLACK, "renew": True}
+# The node timeout is longer than DUE, so that moving the clock does not fail a request in flight.
+OPTIONS: dict[str, Any] = {"timeout": LEASE, "node_timeout": DUE + 5, "renew": True}
 
 
 def no_thread_is_left() -> bool:
@@ -53,19 +55,21 @@ def test_one_leads_and_the_next_one_follows(engine_kind: str, valkey: LocalNode)
     eventually(lambda: raw(valkey, "EXISTS", "worker") == 0)
 
 
-def test_a_lost_lead_is_reported_and_won_again(engine_kind: str, valkey: LocalNode) -> None:
+def test_a_lost_lead_is_reported_and_won_again(engine_kind: str, valkey: LocalNode, clock) -> None:
     news: list[bool] = []
     with redbolt.leader(valkey.url, "worker", news.append, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
-        raw(valkey, "SET", "worker", "somebody else", "PX", round(500 * SLACK))
+        raw(valkey, "SET", "worker", "somebody else")
+        clock(DUE)
         eventually(lambda: news == [True, False])
         assert not me.leads
+        raw(valkey, "DEL", "worker")
         assert me.wait(5 * SLACK)
     assert news == [True, False, True, False]
     eventually(no_thread_is_left)
 
 
-def test_a_user_can_also_ask_for_losses_of_the_lock(engine_kind: str, valkey: LocalNode) -> None:
+def test_a_user_can_also_ask_for_losses_of_the_lock(engine_kind: str, valkey: LocalNode, clock) -> None:
     reasons: list[str] = []
 
     def on_lost(lease: redbolt.Lease, reason: str) -> None:
@@ -74,6 +78,7 @@ def test_a_user_can_also_ask_for_losses_of_the_lock(engine_kind: str, valkey: Lo
     with redbolt.leader(valkey.url, "worker", engine=engine_kind, on_lost=on_lost, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
+        clock(DUE)
         eventually(lambda: reasons)
 
 
@@ -103,7 +108,7 @@ def test_it_no_longer_leads_when_that_is_reported(engine_kind: str, valkey: Loca
     assert seen == [(True, True), (False, False)]
 
 
-def test_a_callback_that_would_end_its_thread(engine_kind: str, valkey: LocalNode) -> None:
+def test_a_callback_that_would_end_its_thread(engine_kind: str, valkey: LocalNode, clock) -> None:
     news: list[bool] = []
 
     def note(leads: bool) -> None:
@@ -114,10 +119,11 @@ def test_a_callback_that_would_end_its_thread(engine_kind: str, valkey: LocalNod
     with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
+        clock(DUE)
         eventually(lambda: news == [True, False, True])
 
 
-def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: LocalNode) -> None:
+def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: LocalNode, clock) -> None:
     """As one does that stops the work which it began."""
 
     async def main() -> None:
@@ -135,6 +141,7 @@ def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: Local
         async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
             assert await me.wait(5 * SLACK)
             raw(valkey, "DEL", "worker")
+            clock(DUE)
             await soon(lambda: news == [True, False, True])
         assert news == [True, False, True, False]
         assert raw(valkey, "EXISTS", "worker") == 0
@@ -199,7 +206,7 @@ def test_the_fence_of_the_lead(engine_kind: str, valkey: LocalNode) -> None:
 
 
 def test_a_pause_follows_a_fault(
-    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, valkey: LocalNode, clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also after a lead that was lost while `on_change` ran."""
     tries: list[float] = []
@@ -213,6 +220,7 @@ def test_a_pause_follows_a_fault(
         if leads:
             monkeypatch.setattr(redbolt.Lock, "acquire", refused)
             raw(valkey, "DEL", "worker")
+            clock(DUE)
             eventually(lambda: made and not made[0].leads)
 
     monkeypatch.setattr("redbolt.election._PAUSE", 0.2)
@@ -238,7 +246,7 @@ def test_a_child_process_does_not_wait_for_its_parents_lead(engine_kind: str, va
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
 
 
-def test_for_tasks(engine_kind: str, valkey: LocalNode) -> None:
+def test_for_tasks(engine_kind: str, valkey: LocalNode, clock) -> None:
     async def main() -> None:
         news: list[bool] = []
 
@@ -251,6 +259,7 @@ def test_for_tasks(engine_kind: str, valkey: LocalNode) -> None:
                 assert not await second.wait(0.05)
                 assert repr(second) == "<Leader 'worker', does not lead>"
                 raw(valkey, "DEL", "worker")
+                clock(DUE)
                 await soon(lambda: news[:2] == [True, False])
                 await first.close()
                 assert await second.wait(5 * SLACK)
@@ -277,7 +286,9 @@ def test_what_cannot_work(valkey: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(engine_kind: str, valkey: LocalNode) -> None:
+def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(
+    engine_kind: str, valkey: LocalNode, clock
+) -> None:
     news: list[object] = []
     stop = threading.Event()
 
@@ -293,12 +304,15 @@ def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(engine_kind: str
     with redbolt.leader(valkey.url, "worker", work, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
+        clock(DUE)
         eventually(lambda: len(news) >= 5)
     assert news == [True, False, "stopped with 0 key", False, True, False, "stopped with 1 key", False]
 
 
 @pytest.mark.slow
-def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(engine_kind: str, valkey: LocalNode) -> None:
+def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(
+    engine_kind: str, valkey: LocalNode, clock
+) -> None:
     news: list[object] = []
 
     async def main() -> None:
@@ -306,6 +320,7 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(engine_kind: st
             news.append(leads)
             if leads:
                 raw(valkey, "SET", "worker", "somebody else")
+                clock(DUE)
                 await soon(lambda: False in news)
                 news.append("started")
 

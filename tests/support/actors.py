@@ -134,8 +134,9 @@ class Actors:
     def lock(self, lock_type: str, timeout: float | None = 10, name: str = "name", **options: Any) -> Any:
         """A lock of one of the classes that `redbolt` and `redbolt.asyncio` have."""
         module: Any = redbolt if self.api == "threads" else redbolt.asyncio
+        options.setdefault("node_timeout", 2)
         return getattr(module, lock_type)(
-            self.server.url, name, timeout=timeout, engine=self.engine_kind, node_timeout=2, **options
+            self.server.url, name, timeout=timeout, engine=self.engine_kind, **options
         )
 
     def latch(self, lock_type: str = "CountDownLatch") -> Any:

@@ -59,12 +59,15 @@ def test_a_waiter_without_time_for_a_place_is_refused(actors: Actors, timeout: f
     actors.free()
 
 
-def test_a_waiter_that_gives_up_leaves_the_queue(actors: Actors) -> None:
-    lock, one, two, three = actors.lock("FairLock"), actors.new(), actors.new(), actors.new()
+def test_a_waiter_that_gives_up_leaves_the_queue(actors: Actors, clock) -> None:
+    lock = actors.lock("FairLock", timeout=60, node_timeout=30)
+    one, two, three = actors.new(), actors.new(), actors.new()
     one.do(lock.acquire)
-    giving_up = two.start(lambda: lock.acquire(blocking_timeout=0.3))
+    giving_up = two.start(lambda: lock.acquire(blocking_timeout=10))
     eventually(lambda: actors.ask("LLEN", QUEUE) == 1)
     waiting = three.start(lock.acquire)
+    eventually(lambda: actors.ask("LLEN", QUEUE) == 2)
+    clock(10)
     assert not giving_up.result(5 * SLACK)
     eventually(lambda: actors.ask("LLEN", QUEUE) == 1)
     one.do(lock.release)
