@@ -29,13 +29,15 @@ def proxies(valkeys):
 def new(actors, proxies, valkeys):
     """Makes a lock with default settings, whose engine has learned that its servers are near."""
 
-    def make(kind="RedLock", **options):
-        return getattr(actors.classes, kind)(urls_of(proxies), "name", engine=actors.engine_kind, **options)
+    def make(kind="RedLock", name="name", **options):
+        return getattr(actors.classes, kind)(urls_of(proxies), name, engine=actors.engine_kind, **options)
 
+    # Use another name: after many holds a lock yields, which takes part of its next acquire's timeout.
     for _ in range(40):
-        with make():
+        with make(name="warm-up"):
             pass
-    with make(quorum=3):  # reads the late replies, whose short timeout would otherwise expire in the test
+    # Read the late replies, whose short timeout would otherwise expire in the test.
+    with make(name="warm-up", quorum=3):
         pass
     wait_for_writes(list(valkeys)[:3])
     return make
