@@ -23,7 +23,16 @@ from redbolt._engine import engine_for
 from redbolt._pure.dial import Dialing
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import _QUIET, SLACK, OwnConnection, eventually, fd_count, open_sockets, raw
+from tests.support.clients import (
+    _QUIET,
+    SLACK,
+    OwnConnection,
+    duplicate_socket,
+    eventually,
+    fd_count,
+    open_sockets,
+    raw,
+)
 from tests.support.processes import no_asan
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error, push, reply
@@ -489,7 +498,7 @@ def ours(server: ScriptedNode, inodes: set[int]) -> set[int]:
     """The descriptors of those sockets that are connected to the server."""
     found = set()
     for fd in (fd for fd, inode in open_sockets().items() if inode in inodes):
-        with suppress(OSError), socket.socket(fileno=os.dup(fd)) as twin:
+        with suppress(OSError), duplicate_socket(fd) as twin:
             if twin.getpeername()[1] == server.port:
                 found.add(fd)
     return found
