@@ -18,6 +18,7 @@ COMMITS = {
     "0.4.0": "9eb689f",
     "0.5.0": "1dc7b4a",
     "0.6.0": "27c4436",
+    "0.7.0": "708caef",
 }
 """The commit of each release, oldest first. Four releases had the version 0.1.0, so a suffix numbers them."""
 RELEASES = tuple(COMMITS)[1:]
