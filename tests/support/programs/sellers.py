@@ -1,13 +1,15 @@
-"""Forked workers on one hot lock. It also runs on earlier releases."""
+"""Forked workers or threads on one hot lock. It also runs on earlier releases."""
 
 import gc
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import redis
 
 import redbolt
+from tests.support.clients import eventually
 from tests.support.programs import main
 
 
@@ -58,6 +60,32 @@ def sell(lock_type, urls, workers, sales=10**9):
                     break
             return
     assert not any(os.wait()[1] for _ in range(workers))
+
+
+def sell_in_threads(url, threads, hold, sales=10**9):
+    """Like `sell`, but in threads whose sales take ``hold`` seconds each. The lock must be taken at first:
+    the program writes "waiting" once all threads wait for it.
+    """
+    os.set_blocking(0, False)
+    until = time.monotonic() + 60
+    client = redis.Redis.from_url(url)
+    locks = [redbolt.Lock(url, "name", blocking_timeout=60, node_timeout=2) for _ in range(threads)]
+
+    def work(lock):
+        for _ in range(sales):
+            with lock:
+                sold = int(client.get("sold") or 0)
+                time.sleep(hold)  # the work under the lock
+                client.set("sold", sold + 1)
+                client.rpush("sellers", os.getpid())
+            if sys.stdin.buffer.read() == b"" or time.monotonic() > until:
+                break
+
+    with ThreadPoolExecutor(threads) as pool:
+        results = pool.map(work, locks)
+        eventually(lambda: len(locks[0]._wait_queue.waiters) == threads, 20, "all threads wait")
+        print("waiting", flush=True)
+        list(results)
 
 
 if __name__ == "__main__":
