@@ -5,9 +5,11 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import time
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,7 +19,7 @@ import redbolt
 import redbolt.sql
 from redbolt._cli import commands
 from redbolt.local import LocalNodes
-from tests.support.clients import PATIENT, eventually, raw
+from tests.support.clients import PATIENT, eventually, our_sockets, raw
 from tests.support.command_line import invoke
 from tests.support.databases import postgresql  # noqa: F401
 from tests.support.rivals import Rivals
@@ -195,12 +197,58 @@ def test_doctor_shows_the_crash_that_has_taken_jobs_and_goods(own_server):
     assert node["uptime_s"] <= time.monotonic() - crashed_at + 1
 
 
-def test_the_log_has_a_loss_in_a_failover(own_server, valkey, proxy, caplog):
+def has_seen_hang_up(connection):
+    try:
+        return connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == b""
+    except BlockingIOError:
+        return False
+
+
+def test_the_log_has_a_loss_in_a_failover(own_server, valkey, proxy, clock, caplog):
     with suppress(redbolt.LockLost), new_lock(proxy.url):
         proxy.redirect(own_server)  # the new primary has not got the lock
         raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
+        eventually(lambda: all(map(has_seen_hang_up, our_sockets(proxy.port))), what="the hang-up arrives")
+        clock(0.01)  # an engine looks for a hang-up only on a connection that has been idle
         assert "'name'" not in step(proxy.url, "ls '*PART*'")
     assert on_page("LockLost") in caplog.text
+
+
+@contextmanager
+def lock_with_unnoticed_failover(engine_kind, proxy, old_primary, new_primary):
+    """Hold a lock that the new primary has not got. The hang-up arrives only after the release was sent."""
+
+    def pass_on_hang_up(sent):
+        eventually(lambda: proxy.bytes_up > sent, what="the release is sent")
+        proxy.heal()
+
+    with ThreadPoolExecutor(1) as pool, new_lock(proxy.url, engine=engine_kind):
+        proxy.redirect(new_primary)
+        proxy.hold("down")
+        raw(old_primary, "CLIENT", "KILL", "TYPE", "normal")
+        yield
+        passed_on = pool.submit(pass_on_hang_up, proxy.bytes_up)
+    passed_on.result()
+
+
+def test_a_release_retried_after_a_failover_reports_no_loss_if_the_key_is_free(
+    engine_kind, own_server, valkey, proxy, caplog
+):
+    with lock_with_unnoticed_failover(engine_kind, proxy, valkey, own_server):
+        with new_lock(own_server.url, blocking=False):  # a second holder
+            pass
+    assert "cmdstat_exists" in raw(own_server, "INFO", "commandstats")  # the check that follows a retry
+    assert on_page("LockLost") not in caplog.text
+
+
+def test_a_release_retried_after_a_failover_is_unconfirmed_if_the_key_is_taken(
+    engine_kind, own_server, valkey, proxy
+):
+    with new_lock(own_server.url) as second:
+        with pytest.raises(getattr(redbolt, on_page("ReleaseUnconfirmed")), match="lost earlier"):
+            with lock_with_unnoticed_failover(engine_kind, proxy, valkey, own_server):
+                pass
+        assert second.owned()
 
 
 @pytest.mark.optional

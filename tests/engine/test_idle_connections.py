@@ -20,7 +20,7 @@ from redbolt import Lock, NodesUnavailable
 from redbolt._pure.agent import AGENT
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, agents, duplicate_socket, eventually, open_sockets, raw
+from tests.support.clients import SLACK, agents, eventually, our_sockets, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
@@ -303,15 +303,6 @@ def test_one_dropped_connection_has_the_others_checked(engine_of, clock, reset: 
 
 
 # ---- TCP keepalive ----
-
-
-def our_sockets(port: int) -> Iterator[socket.socket]:
-    """Copies of all sockets of this process that are connected to a port."""
-    for fd in open_sockets():
-        # The descriptor may have been closed since it was listed, or have no peer.
-        with suppress(OSError), duplicate_socket(fd) as one:
-            if one.getpeername() == ("127.0.0.1", port):
-                yield one
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has no TCP_KEEPIDLE option")
