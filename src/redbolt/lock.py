@@ -71,8 +71,9 @@ class Lock(SyncLock):
             second, or at up to 3 seconds for a new or high-latency TLS connection.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
         max_handoffs: maximum number of consecutive hand-offs between waiters in this process. The lock is
-            then released, so that other processes can acquire it. Default 16; 0 disables hand-offs. Hand-offs
-            also stop after about 16 ms if other processes are waiting; a value above 16 removes that limit.
+            then released, so that other processes can acquire it. Default 16; 0 disables hand-offs. If other
+            processes are waiting, a caller that arrives during this process's turn gets a hand-off only in
+            the turn's first 16 ms; a value above 16 removes that limit.
         local_queue: True (the default): waiters in this process share a queue, and only the first waiter
             contacts the servers. False: each waiter retries independently, and hand-offs are disabled.
         waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a waiting mechanism. None

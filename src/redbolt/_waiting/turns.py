@@ -1,7 +1,8 @@
 """Limits on how long one process keeps a lock before it lets other processes go first.
 
 A turn lasts from an acquire on the servers until the release to the servers, and includes all hand-offs in
-between. docs/internals/tuning.md gives the reasons for the values.
+between. It serves the callers that were waiting when it began, up to ``max_handoffs`` (gated service). Later
+arrivals share the turn only within a time limit. docs/internals/tuning.md gives the reasons for the values.
 """
 
 from __future__ import annotations
@@ -18,14 +19,11 @@ _CONTENDED_TURN_NS: Final = 16_000_000
 _ROUND_TRIPS_PER_TURN: Final = 14
 
 
-def turn_limit_ns(is_contended: bool, handoffs: int, round_trip_ns: int) -> int:
-    """Return how long a process may keep passing a lock between its own waiters. The limit grows with the
-    round-trip time, because passing the lock to another process takes more round trips than a hand-off.
+def turn_limit_ns(is_contended: bool, round_trip_ns: int) -> int:
+    """Return for how long later arrivals may share a turn. The limit grows with the round-trip time, because
+    passing the lock to another process takes more round trips than a hand-off.
     """
-    # The time limit is doubled for the first hand-off, because that hand-off reduces the average cost per
-    # acquisition as much as all later hand-offs combined.
-    contended_ns = _CONTENDED_TURN_NS if handoffs else 2 * _CONTENDED_TURN_NS
-    return max(contended_ns if is_contended else LONG_TURN_NS, _ROUND_TRIPS_PER_TURN * round_trip_ns)
+    return max(_CONTENDED_TURN_NS if is_contended else LONG_TURN_NS, _ROUND_TRIPS_PER_TURN * round_trip_ns)
 
 
 def updated_round_trip_ns(estimate_ns: int, sample_ns: int) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
-from redbolt._base.clock import NEVER
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, WakeEvent
@@ -61,6 +61,7 @@ class Waiter:
         accepted: whether it has accepted that lease.
         gone: whether the waiter has left the queue. A lease that is handed to it afterwards is released.
         listener: the listener on which it currently waits for the servers.
+        arrived_ns: when it began to wait; by default, when it was created.
         reserved_ns: when the waiter noticed that it is `reserved`.
         first_since_ns: when it noticed that it is the first waiter.
         endless_ns: the start time of an acquire that has no deadline or retry limit; otherwise None.
@@ -75,6 +76,7 @@ class Waiter:
         accepts_handoff: bool = True,
         pipelined: PipelinedCommands | None = None,
         new_token: Callable[[], bytes] | None = None,
+        arrived_ns: int = 0,
     ) -> None:
         self.spec = spec
         self.engine_ref = weakref.ref(engine)
@@ -89,6 +91,7 @@ class Waiter:
         self.gone = False
         self.endless_ns: int | None = None
         self.listener: weakref.ref[WakeEvent] | None = None
+        self.arrived_ns = arrived_ns or now_ns()
         self.reserved_ns = 0
         self.first_since_ns = 0
         self._open = [True]

@@ -260,12 +260,13 @@ class Watch:
             self._note_unsupported(ticket, index, value == HUNG_UP, now)
 
     def _note_change(self, node: _NodeState, now: int) -> None:
-        """Record a change of the key. If the change looks like a renewal, query the TTL instead of making an
-        attempt.
+        """Record a change of the key. If the change looks like a renewal or this process's own hand-off,
+        query the TTL instead of making an attempt, which could overtake other processes after the release.
         """
         # Only lock types whose key does not show whether the lock is free have a retry interval.
         key_shows_state = not self._spec.retry_ns
-        if self._was_refused_after_change and key_shows_state and now > node.changed_ns + _RENEWAL_NS:
+        is_renewal = self._was_refused_after_change and now > node.changed_ns + _RENEWAL_NS
+        if key_shows_state and (is_renewal or self._queue.is_held_here()):
             node.ask_ns = 0
         else:
             node.has_changed = True
