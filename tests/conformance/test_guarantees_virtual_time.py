@@ -10,6 +10,7 @@ import pytest
 import redbolt.asyncio
 from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
 from tests.simulation.data import Commands
+from tests.simulation.overtaking import play_overtaking
 from tests.simulation.scene import Simulation
 from tests.simulation.turns import Turns
 from tests.simulation.world import Server
@@ -174,6 +175,11 @@ def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
 
     for outcome in play_turns_with(is_calm, runs=2):
         assert outcome.seen["turns counted"] >= 60
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(seed):
+    assert play_overtaking(seed).grants >= 150
 
 
 @pytest.mark.gate

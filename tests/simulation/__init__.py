@@ -1,5 +1,5 @@
 """The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
-`hot_lock`, `turns`, `blocked_loop`, `recovery` and `restores` say what is run and checked.
+`hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores` say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -13,6 +13,7 @@ from .blocked_loop import play_blocked_loop
 from .hot_lock import play_hot_lock
 from .late_undos import play_late_undos
 from .mutants import MUTANTS
+from .overtaking import play_overtaking
 from .play import play
 from .recovery import play_recovery
 from .restores import play_restores
@@ -29,6 +30,7 @@ __all__ = [
     "play_blocked_loop",
     "play_hot_lock",
     "play_late_undos",
+    "play_overtaking",
     "play_recovery",
     "play_restores",
     "play_transactions",

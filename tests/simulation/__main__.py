@@ -26,6 +26,7 @@ from . import (
     play_blocked_loop,
     play_hot_lock,
     play_late_undos,
+    play_overtaking,
     play_recovery,
     play_restores,
     play_transactions,
@@ -34,6 +35,7 @@ from . import (
 from .mutants import (
     BLOCKED_LOOP_MUTANTS,
     LATE_UNDO_MUTANTS,
+    OVERTAKING_MUTANTS,
     QUEUE_MUTANTS,
     RECOVERY_MUTANTS,
     RESTORE_MUTANTS,
@@ -66,12 +68,15 @@ def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
             play_transactions,
             play_hot_lock,
             play_turns,
+            play_overtaking,
             play_blocked_loop,
             play_recovery,
             play_restores,
         ]
     if mutant in TURN_MUTANTS:
         return [play_turns]
+    if mutant in OVERTAKING_MUTANTS:
+        return [play_overtaking]
     if mutant in BLOCKED_LOOP_MUTANTS:
         return [play_blocked_loop]
     if mutant in RECOVERY_MUTANTS:
