@@ -19,6 +19,7 @@ from bench.harness import environments
 from bench.harness.report import draw
 from bench.overview import front_page
 from bench.switch.shapes import WAYS
+from bench.workers.saturated import LOADS
 from bench.workers.shop import LUA_WITH_ID
 
 ROOT = Path(__file__).parents[1]
@@ -169,13 +170,13 @@ def workers() -> str:
 
 def saturated() -> str:
     """Return the table of throughput and wait times for threaded workers on a saturated lock."""
-    holds = "2 ms holds", "20 ms holds"
-    columns = [rows("saturated", f"4 x 4 threads, {hold}") for hold in holds]
+    loads = [f"{load.buyers}, {load.hold * 1000:g} ms holds" for load in LOADS]
+    columns = [rows("saturated", load) for load in loads]
     body = (
-        (name, *("{sales:,.0f} ({tail:.1f})".format(**column[name]) for column in columns))
+        (name, *("{sales:,.0f} ({tail:.1f}; {share:.2f})".format(**column[name]) for column in columns))
         for name in columns[0]
     )
-    return markdown(("sales per second (p99 wait vs. a perfect queue)", *holds), body)
+    return markdown(("sales per second (p99 wait vs. a perfect queue; fairness)", *loads), body)
 
 
 def lock_types() -> str:

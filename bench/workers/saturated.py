@@ -24,46 +24,63 @@ OURS = "Lock", "ReentrantLock"
 WARM_UP = 0.7  # seconds of contention before each slice
 NOTE = """\
 Each thread sleeps while it holds the lock, and asks again 2 ms after its release. In a perfect queue, a buyer
-waits for one sale of every other thread. No two holds may overlap."""
+waits for one sale of every other thread. Least/most compares the sales of the threads.
+No two holds may overlap."""
 
 
 class Load(NamedTuple):
-    """The number of buyers, and the hold time and added round-trip time in seconds."""
+    """The number of threads in each process, and the hold time and added round-trip time in seconds."""
 
-    processes: int
-    threads: int
+    threads: tuple[int, ...]
     hold: float
     delay: float = 0.0005
 
+    @property
+    def buyers(self) -> str:
+        """The threads as a title shows them: "4 x 4 threads", or "16,1,1 threads" for an uneven load."""
+        if len(set(self.threads)) == 1:
+            return f"{len(self.threads)} x {self.threads[0]} threads"
+        return f"{','.join(map(str, self.threads))} threads"
+
 
 LOADS = {
-    Load(4, 4, 0.002): (2.2, 1.4, REDIS_PY),
-    Load(4, 4, 0.02): (1.3, 0.93, PEER),
+    Load((4, 4, 4, 4), 0.002): 1.9,
+    Load((4, 4, 4, 4), 0.02): 1.35,
+    Load((16, 1, 1, 1, 1), 0.02): 1.3,
+    Load((12, 6, 3, 1), 0.02): 1.3,
 }
-"""The targets of each load: the p99 wait relative to a perfect queue, and the sales relative to a peer."""
+"""The loads, each with its target for the p99 wait relative to a perfect queue."""
+LEAST_SPEED, LEAST_SHARE = 0.95, 0.8
 SPEEDS = {REDIS_PY: "speed_redis_py", PEER: "speed_peer"}
 
 
 class Measured(NamedTuple):
-    """The figures of one slice. ``tail`` is the p99 wait divided by the wait in a perfect queue."""
+    """The figures of one slice. ``tail`` is the p99 wait divided by the wait in a perfect queue, and
+    ``share`` is the slowest thread's sales divided by the fastest's.
+    """
 
     sales: float
     wait_p99_ms: float
     tail: float
+    share: float
 
 
-def measured(holds: Sequence[Hold], buyers: int, begin: float, end: float) -> Measured:
-    """Return the figures from ``begin`` to ``end``. Raise RuntimeError if two holds overlap."""
+def measured(buyers: Sequence[Sequence[Hold]], begin: float, end: float) -> Measured:
+    """Return the figures from ``begin`` to ``end``, given the holds of each buyer. Raise RuntimeError if two
+    holds overlap.
+    """
+    holds = [*chain(*buyers)]
     ordered = sorted(holds, key=lambda hold: hold.entered)
     if any(later.entered < earlier.left for earlier, later in pairwise(ordered)):
         raise RuntimeError("two buyers held the lock at once")
 
-    rate = sum(begin <= hold.entered < end for hold in holds) / (end - begin)
+    sales = [sum(begin <= hold.entered < end for hold in own) for own in buyers]
+    rate = sum(sales) / (end - begin)
     # With very short slices, no buyer may have arrived after the warm-up.
     counted = [hold for hold in holds if hold.asked >= begin] or holds
     waits = sorted(hold.entered - hold.asked for hold in counted)
     p99 = waits[len(waits) * 99 // 100]
-    return Measured(rate, p99 * 1000, p99 * rate / (buyers - 1))
+    return Measured(rate, p99 * 1000, p99 * rate / (len(buyers) - 1), min(sales) / max(*sales, 1))
 
 
 class Saturated(Scenario):
@@ -73,8 +90,9 @@ class Saturated(Scenario):
     fastest = "free"
 
     def __init__(self, setup: Setup, load: Load) -> None:
-        buyers = f"{load.processes} x {load.threads} threads"
-        super().__init__(setup, f"{buyers}, {load.hold * 1000:g} ms holds, +{load.delay * 1000:g} ms RTT")
+        super().__init__(
+            setup, f"{load.buyers}, {load.hold * 1000:g} ms holds, +{load.delay * 1000:g} ms RTT"
+        )
         self.load = load
         self.passes: dict[str, list[Measured]] = {}
         self.names = [name for name in OURS if is_selected(setup.rows, self.title, name)]
@@ -91,18 +109,18 @@ class Saturated(Scenario):
         return len(self.names) * self.plan.passes
 
     def run(self, step: Callable[[], None]) -> Result:
-        processes, threads, hold, delay = self.load
+        threads, hold, delay = self.load
         failed: dict[str, Result] = {}
         with ExitStack() as stack:
             urls = delayed(stack, delay, [str(urlsplit(self._shop.urls[0]).port)])
-            ask = start(stack, [replace(self._shop, urls=urls)] * processes)
+            ask = start(stack, [replace(self._shop, urls=urls, threads=count) for count in threads])
             for number in range(self.plan.passes):
                 for name in self.names[:: -1 if number % 2 else 1]:
                     begin = time.monotonic() + WARM_UP
                     end = begin + 2 * self.plan.seconds  # long holds need more time for a percentile
                     try:
-                        replies = ask(methodcaller("hold_in_threads", name, threads, hold, end), end)
-                        figures = measured([*chain(*replies)], processes * threads, begin, end)
+                        replies = ask(methodcaller("hold_in_threads", name, hold, end), end)
+                        figures = measured([*chain(*replies)], begin, end)
                         self.passes.setdefault(name, []).append(figures)
                     except RuntimeError as error:
                         failed[name] = failed_row(name, error)
@@ -117,7 +135,7 @@ class Saturated(Scenario):
         return row | {"targets": [*self._targets(row)] if has_targets else []}
 
     def _targets(self, row: Result) -> Iterator[Result]:
-        tail, speed, peer = LOADS[self.load]
-        yield at_most(tail, "a perfect queue's wait", row["tail"])
-        if SPEEDS[peer] in row:
-            yield at_least(speed, peer, row[SPEEDS[peer]]["median"])
+        yield at_most(LOADS[self.load], "a perfect queue's wait", row["tail"])
+        yield at_least(LEAST_SHARE, "the largest share", row["share"])
+        if SPEEDS[PEER] in row:
+            yield at_least(LEAST_SPEED, PEER, row[SPEEDS[PEER]]["median"])

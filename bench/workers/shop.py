@@ -88,12 +88,14 @@ class Shop:
         stock: the stock's key. Everything up to and including the last colon is the `redbolt.Stock` prefix.
         options: keyword arguments for redbolt's objects.
         packages: the folder that has python-redis-lock. It uses the same redis-py as the other rows.
+        threads: how many threads `hold_in_threads` runs.
     """
 
     urls: list[str]
     stock: str
     options: dict[str, Any]
     packages: str = ""
+    threads: int = 1
 
     @property
     def prefix(self) -> str:
@@ -177,8 +179,10 @@ class Shop:
             sales.append((pid, sell(), time.monotonic()))
         return sales
 
-    def hold_in_threads(self, row: str, threads: int, seconds: float, until: float) -> list[Hold]:
-        """Let each thread hold a row's lock for ``seconds`` at a time, until ``until`` and at least once."""
+    def hold_in_threads(self, row: str, seconds: float, until: float) -> list[list[Hold]]:
+        """Let each thread hold a row's lock for ``seconds`` at a time, until ``until`` and at least once.
+        Return the holds of each thread.
+        """
         new_lock = self.locks[row]
 
         def buy(_: int) -> list[Hold]:
@@ -191,8 +195,8 @@ class Shop:
                 time.sleep(BETWEEN_REQUESTS)
             return holds
 
-        with ThreadPoolExecutor(threads) as pool:
-            return [hold for holds in pool.map(buy, range(threads)) for hold in holds]
+        with ThreadPoolExecutor(self.threads) as pool:
+            return list(pool.map(buy, range(self.threads)))
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
         body = b"%d %d" % (os.getpid(), self.sellers[unquote(environ["QUERY_STRING"])]())

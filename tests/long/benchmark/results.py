@@ -21,7 +21,7 @@ ROWS = {
         "a granted call": {"a limiter": None},
     },
     "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn")},
-    "saturated": {f"4 x 4 threads, {ms} ms holds": {"Lock": None} for ms in (2, 20)},
+    "saturated": {f"{load.buyers}, {load.hold * 1000:g} ms holds": {"Lock": None} for load in manual.LOADS},
     "sales": {"100 contenders": {"a script": None, "update": "a script"}},
     "peers": {
         "one node": {manual.NATIVE_LOCK: None, "a lock": None},

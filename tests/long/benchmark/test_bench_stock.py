@@ -134,8 +134,8 @@ def test_sales_report_a_piece_that_is_sold_twice():
 def test_workers_add_up():
     pytest.importorskip("gunicorn")
     tables = figures("workers --passes 1 --seconds 0.05")
-    for hold in 2, 20:
-        rows = tables.pop(f"4 x 4 threads, {hold} ms holds, +0.5 ms RTT")
+    for threads, hold in ("4 x 4", 2), ("4 x 4", 20), ("16,1,1,1,1", 20), ("12,6,3,1", 20):
+        rows = tables.pop(f"{threads} threads, {hold} ms holds, +0.5 ms RTT")
         assert all(rows[name]["wait_p99_ms"] > 0 for name in ("Lock", "ReentrantLock", "redis-py lock"))
     assert [*tables] == [
         "2 workers",
