@@ -17,14 +17,18 @@ servers: list[str] = []
 
 
 def pay(request: HttpRequest, order: int) -> JsonResponse:
+    # A failed release is only logged, because the charge stands.
+    lock = redbolt.Lock(servers[0], f"lock:order:{order}", blocking_timeout=2, raise_on_release_error=False)
     try:
-        with redbolt.Lock(servers[0], f"lock:order:{order}", blocking_timeout=2):
+        with lock:
             if order in charged:
                 return JsonResponse({"error": "this order is paid"}, status=409)
             charged.append(order)
             return JsonResponse({"paid": order})
     except redbolt.LockTimeout:
         return JsonResponse({"error": "this order is being processed"}, status=409)
+    except redbolt.NodesUnavailable:
+        return JsonResponse({"error": "try again"}, status=503)
 
 
 urlpatterns = [path("orders/<int:order>/pay", pay)]

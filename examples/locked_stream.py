@@ -10,7 +10,7 @@ and run ``uvicorn locked_stream:app``.
 import asyncio
 import inspect
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import anyio
 import httpx
@@ -19,6 +19,12 @@ from fastapi.responses import Response, StreamingResponse
 
 import redbolt.asyncio
 from redbolt.local import LocalNodes
+
+
+async def release(lock):
+    """A failed release does not change the response. redbolt retries it, and logs a lost lease."""
+    with suppress(redbolt.ReleaseUnconfirmed, redbolt.LockLost):
+        await lock.release()
 
 
 class LockedStream(StreamingResponse):
@@ -35,7 +41,7 @@ class LockedStream(StreamingResponse):
             for lock, status in self.locks:
                 if not await lock.acquire(blocking=False):
                     return await Response(status_code=status)(scope, receive, send)
-                held.push_async_callback(lock.release)
+                held.push_async_callback(release, lock)
 
             held.push_async_callback(self.close_generator)
             await super().__call__(scope, receive, send)

@@ -70,7 +70,9 @@ def main() -> None:
         lock_inside_the_transaction,
     )
     with LocalNodes() as nodes, TemporaryDirectory() as folder, ThreadPoolExecutor(8) as buyers:
-        lock = redbolt.Lock(nodes[0].url, "lock:item:chair", blocking_timeout=30)
+        # A failed release is only logged, because the sale is committed by then.
+        url = nodes[0].url
+        lock = redbolt.Lock(url, "lock:item:chair", blocking_timeout=30, raise_on_release_error=False)
         for buy in ways:
             engine = create_engine(f"sqlite:///{folder}/{buy.__name__}.db?timeout=30")
             with engine.begin() as connection:
