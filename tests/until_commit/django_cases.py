@@ -1,5 +1,6 @@
 """Tests that need Django's global settings, and so their own process. test_django.py runs them."""
 
+import enum
 import gc
 import itertools
 import os
@@ -180,6 +181,45 @@ class InProduction(InAtomic, unittest.TestCase):
             with self.assertLogs("redbolt"), pytest.raises(OperationalError), atomic():
                 buy()
         assert raw(URL, "DEL", "item") == 1
+
+    def test_sqlstate_for_an_unknown_outcome_leaves_the_lock_to_expire(self):
+        def fail():
+            driver_error = connection.Database.OperationalError("statement completion unknown")
+            driver_error.sqlstate = "40003"
+            raise OperationalError from driver_error
+
+        with patch.object(connections["default"], "_commit", fail):
+            with self.assertLogs("redbolt"), pytest.raises(OperationalError), atomic():
+                buy()
+        assert raw(URL, "DEL", "item") == 1
+
+    def test_connection_closed_during_the_commit_leaves_the_lock_to_expire(self):
+        def close():
+            connection.close()
+            raise InterfaceError("connection closed")
+
+        with patch.object(connections["default"], "_commit", close):
+            with self.assertLogs("redbolt"), pytest.raises(InterfaceError), atomic():
+                buy()
+        assert raw(URL, "DEL", "item") == 1
+
+    def test_connection_closed_during_the_wait_keeps_no_lock(self):
+        lock = redbolt.Lock(URL, "item")
+        acquire = redbolt.Lock.acquire
+
+        def close_and_acquire(*args, **options):
+            connection.close()
+            return acquire(*args, **options)
+
+        with atomic(), patch.object(redbolt.Lock, "acquire", close_and_acquire):
+            with pytest.raises(redbolt.LockError, match="ended the transaction"):
+                hold_until_commit(lock)
+
+    def test_alias_may_be_a_member_of_a_string_enum(self):
+        alias = enum.Enum("Alias", {"OTHER": "other"}, type=str).OTHER
+        with atomic(alias):
+            hold_until_commit(redbolt.Lock(URL, "item"), using=alias)
+            assert is_locked()
 
     @unittest.skipIf(connection.vendor == "sqlite", "SQLite has no network connection to lose")
     def test_connection_lost_before_the_commit_releases(self):

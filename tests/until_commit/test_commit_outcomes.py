@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 import anyio
@@ -16,7 +17,7 @@ from redbolt.sqlalchemy import hold_until_commit
 from tests.support.clients import eventually, raw
 from tests.support.databases import PgBouncer, PostgreSQL
 from tests.support.proxy import FaultProxy
-from tests.until_commit.sessions import Shop, only_tasks
+from tests.until_commit.sessions import Order, Shop, only_tasks
 from tests.until_commit.settings import sqlalchemy_url
 
 
@@ -47,6 +48,55 @@ def test_driver_timeout_that_is_not_a_disconnect_leaves_the_lock_to_expire(shop)
         with pytest.raises(sa.exc.OperationalError):
             shop.commit()
     assert shop.is_locked()
+
+
+@pytest.mark.parametrize("sqlstate", ["40003", "08007", "40001"])
+@pytest.mark.parametrize("attribute", ["sqlstate", "pgcode"])
+def test_sqlstate_for_an_unknown_outcome_leaves_the_lock_to_expire(shop, attribute, sqlstate):
+    shop.buy()
+    error = sqlite3.OperationalError("the commit failed")
+    setattr(error, attribute, sqlstate)
+    with driver(shop, "do_commit", error), pytest.raises(sa.exc.OperationalError):
+        shop.commit()
+    assert shop.is_locked() == (sqlstate != "40001")
+
+
+def call_from_elsewhere(shop, method):
+    """Call a method of the session in another thread or task, from code that SQLAlchemy runs."""
+    if shop.api is not redbolt:
+        return await_result(asyncio.ensure_future(getattr(shop.session, method)()))
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(getattr(shop.session, method)).result()
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("method", ["close", "invalidate", "rollback", "commit"])
+def test_refused_call_during_the_commit_leaves_the_release_to_that_commit(shop, method):
+    lease = shop.buy()
+    do_commit = shop.sync_session.bind.dialect.do_commit
+
+    def slow_commit(connection):
+        with pytest.raises(sa.exc.IllegalStateChangeError):
+            call_from_elsewhere(shop, method)
+        assert (shop.is_locked(), lease.held) == (True, True)
+        do_commit(connection)
+
+    with driver(shop, "do_commit", slow_commit):
+        shop.commit()
+    assert (shop.orders(), shop.is_locked()) == (1, False)
+
+
+def test_refused_close_while_the_session_connects_keeps_the_lock(shop):
+    def close(*_):
+        with pytest.raises(sa.exc.IllegalStateChangeError):
+            call_from_elsewhere(shop, "close")
+
+    shop.hold()
+    sa.event.listen(shop.sync_session, "after_begin", close, once=True)
+    shop.run(shop.session.execute(sa.insert(Order)))
+    assert shop.is_locked()
+    shop.commit()
+    assert (shop.orders(), shop.is_locked()) == (1, False)
 
 
 def test_rejected_commit_releases(shop, caplog):
@@ -115,6 +165,36 @@ def test_cancelled_commit_gets_two_seconds_to_finish(shop, clock, library, hangs
 
 
 @only_tasks
+def test_event_loop_goes_idle_while_a_commit_outlasts_a_cancellation_by_anyio(shop):
+    shop.buy()
+    do_commit = shop.sync_session.bind.dialect.do_commit
+    scopes = []
+
+    async def is_loop_idle():
+        for _ in range(20):  # the cancellation arrives
+            await asyncio.sleep(0)
+        ready = []
+        for _ in range(20):
+            await asyncio.sleep(0)
+            ready.append(len(asyncio.get_running_loop()._ready))
+        return sum(ready) < 10
+
+    def slow_commit(connection):
+        scopes[0].cancel()
+        assert await_result(is_loop_idle())
+        do_commit(connection)
+
+    async def request():
+        with anyio.CancelScope() as scope:
+            scopes.append(scope)
+            await shop.session.commit()
+
+    with driver(shop, "do_commit", slow_commit):
+        shop.run(request())
+    assert (shop.orders(), scopes[0].cancelled_caught) == (1, True)
+
+
+@only_tasks
 def test_session_listeners_run_in_the_task_that_commits(shop):
     tasks = []
     sa.event.listen(shop.sync_session, "after_commit", lambda _: tasks.append(asyncio.current_task()))
@@ -157,15 +237,20 @@ def pooled_url():
 def test_commit_on_a_reserved_connection_behind_pgbouncer(api, forced_engine, valkey, pooled_url, twophase):
     shop = Shop(api, valkey, sqlalchemy_url(pooled_url), pooled=True, twophase=twophase)
     pool = shop.sync_session.bind.pool
-    pools._state_of(pool).connects_first = True
+    pools._state_of(pool).note_awaited(redbolt.Lock(valkey.url, "book"))
+
+    def buy_cart():
+        shop.hold(shop.api.Lock(valkey.url, "book"))
+        shop.buy()
+
     before = shop.orders()
     with shop.runner:
-        shop.buy()
+        buy_cart()
         assert (pool.checkedout(), shop.is_locked()) == (1, True)
         shop.commit()
         assert (pool.checkedout(), shop.is_locked(), shop.orders()) == (0, False, before + 1)
 
-        shop.buy()
+        buy_cart()
         error = shop.sync_session.bind.dialect.loaded_dbapi.OperationalError("rejected")
         with driver(shop, "do_commit_twophase" if twophase else "do_commit", error):
             with pytest.raises(sa.exc.OperationalError):

@@ -1,6 +1,7 @@
 """Waiters that have connections do not keep the holder from getting one."""
 
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy as sa
@@ -10,6 +11,7 @@ from sqlalchemy.orm import Session
 import redbolt
 import redbolt.asyncio.sqlalchemy
 from redbolt._until_commit import pools
+from redbolt._until_commit.reservation import Reservation
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.until_commit.sessions import Order
@@ -29,8 +31,14 @@ class Buyer:
         self.lock = self.api.Lock(self.url, name, blocking_timeout=timeout)
         return self.actor.start(lambda: self.api.sqlalchemy.hold_until_commit(self.lock, self.session))
 
+    def hold_cart(self):
+        return [self.hold(name).result(10) for name in ("book", "item")][-1]
+
     def query(self):
         assert self.actor.do(lambda: self.session.scalar(sa.text("SELECT 1"))) == 1
+
+    def run_sync(self, function):
+        return function() if self.api is redbolt else self.session.run_sync(lambda _: function())
 
     def end(self, how="commit"):
         self.actor.do(getattr(self.session, how))
@@ -38,7 +46,7 @@ class Buyer:
 
 @pytest.fixture
 def sql_engine(actors, tmp_path):
-    options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 10}
+    options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 10, "pool_pre_ping": True}
     if actors.api == "threads":
         made = sa.create_engine(f"sqlite:///{tmp_path}/shop", **options)
     else:
@@ -70,7 +78,7 @@ def after_a_waiter_with_a_connection(new_buyer, valkey):
     member.end()
 
 
-def test_waiters_take_no_connection_until_somebody_has_waited_with_one(new_buyer, sql_engine):
+def test_waiter_that_has_not_queried_takes_no_connection(new_buyer, sql_engine):
     member, holder, guest = new_buyer(), new_buyer(), new_buyer()
     member.query()
     member.hold().result(10)
@@ -103,22 +111,99 @@ def test_first_holder_gives_way_to_a_waiter_that_has_the_last_connection(new_buy
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-class TestConnectingFirst:
+def test_first_lock_is_awaited_without_a_connection_after_a_member_has_waited(new_buyer, sql_engine):
+    guest = new_buyer()
+    waiting = guest.hold("busy")
+    eventually(lambda: guest.lock._wait_queue.waiters)
+    assert sql_engine.pool.checkedout() == 0
+    raw(guest.url, "DEL", "busy")
+    assert waiting.result(10).held
+
+
+def test_timeout_after_giving_way_returns_the_connection(new_buyer, sql_engine, valkey):
+    member, guest = new_buyer(), new_buyer()
+    member.query()
+    holding = guest.hold(timeout=0)
+    eventually(lambda: pools._state_of(sql_engine.pool).connecting)
+    member.hold().result(10)
+    raw(valkey, "SET", "item", "other", "PX", 100_000)
+    member.end()
+
+    with pytest.raises(redbolt.LockTimeout):
+        holding.result(10)
+    assert sql_engine.pool.checkedout() == 0
+
+
+def test_cart_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_engine, valkey):
+    page, cart = new_buyer(), new_buyer()
+    page.query()
+    holding = cart.hold("book")
+    eventually(lambda: pools._state_of(sql_engine.pool).connecting)
+    page.end()
+    holding.result(10)
+    assert sql_engine.pool.checkedout() == 1
+
+    raw(valkey, "SET", "busy", "other", "PX", 100_000)
+    waiting = cart.hold("busy")
+    eventually(lambda: cart.lock._wait_queue.waiters)
+    assert sql_engine.pool.checkedout() == 0
+    raw(valkey, "DEL", "busy")
+    assert waiting.result(10).held
+
+
+def test_session_closed_while_its_holder_waits_for_a_connection_keeps_nothing(new_buyer, sql_engine, actors):
+    page, guest = new_buyer(), new_buyer()
+    page.query()
+    holding = guest.hold()
+    eventually(lambda: pools._state_of(sql_engine.pool).connecting)
+    actors.do(guest.session.close)
+    page.end()
+
+    with pytest.raises(redbolt.LockError, match="ended the transaction"):
+        holding.result(10)
+    assert (sql_engine.pool.checkedout(), raw(guest.url, "EXISTS", "item")) == (0, 0)
+
+
+@pytest.mark.usefixtures("after_a_waiter_with_a_connection")
+class TestCartThatConnectsBeforeItsSecondLock:
     @pytest.mark.parametrize("end", ["commit", "rollback", "close"])
     @pytest.mark.parametrize("queries", [False, True])
     def test_connection_serves_the_transaction_and_ends_with_it(self, new_buyer, sql_engine, end, queries):
         guest = new_buyer()
-        lease = guest.hold().result(10)
+        lease = guest.hold_cart()
         assert sql_engine.pool.checkedout() == 1
         if queries:
             guest.query()
         guest.end(end)
         assert (sql_engine.pool.checkedout(), lease.held) == (0, False)
 
-    def test_timeout_returns_the_connection(self, new_buyer, sql_engine):
-        with pytest.raises(redbolt.LockTimeout):
-            new_buyer().hold("busy", 0.01).result(10)
-        assert sql_engine.pool.checkedout() == 0
+    def test_timeouts_wrap_the_transaction_only_once(self, new_buyer, sql_engine):
+        guest = new_buyer()
+        guest.hold_cart()
+        transaction = getattr(guest.session, "sync_session", guest.session).get_transaction()
+        wrappers = transaction.close, transaction._connection_for_bind
+        reservation = Reservation.of(transaction)
+        for _ in range(3):
+            guest.actor.do(lambda: guest.run_sync(reservation.cancel))
+            with pytest.raises(redbolt.LockTimeout):
+                guest.hold("busy", 0.002).result(10)
+            assert sql_engine.pool.checkedout() == 1
+        assert (transaction.close, transaction._connection_for_bind) == wrappers
+        guest.query()
+
+    def test_connection_that_dies_during_the_wait_is_replaced(self, new_buyer, sql_engine):
+        guest, connections = new_buyer(), []
+        sa.event.listen(sql_engine.pool, "checkout", lambda connection, *_: connections.append(connection))
+        guest.hold("book").result(10)
+        waiting = guest.hold("busy")
+        eventually(lambda: guest.lock._wait_queue.waiters)
+        dead = connections[-1]
+
+        with patch.object(sql_engine.dialect, "do_ping", lambda connection: connection is not dead):
+            raw(guest.url, "DEL", "busy")
+            assert waiting.result(10).held
+            guest.query()
+        assert connections[-1] is not dead
 
     def test_cart_at_repeatable_read_is_not_refused(self, new_buyer, sql_engine):
         sql_engine.dialect.default_isolation_level = "REPEATABLE READ"
@@ -127,5 +212,5 @@ class TestConnectingFirst:
         guest.query()
 
     def test_session_that_binds_its_models_connects_too(self, new_buyer, sql_engine):
-        new_buyer(binds={Order: sql_engine}).hold().result(10)
+        new_buyer(binds={Order: sql_engine}).hold_cart()
         assert sql_engine.pool.checkedout() == 1

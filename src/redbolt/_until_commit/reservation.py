@@ -1,0 +1,103 @@
+"""Sets a pooled connection aside for the first query of a SQLAlchemy transaction."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, Pool
+
+__all__ = ["Reservation", "has_ended"]
+
+_ATTRIBUTE: Final = "_redbolt_reservation"
+
+
+def has_ended(transaction: Any) -> bool:
+    """Return whether a session has committed, rolled back or closed this transaction."""
+    return transaction.session.get_transaction() is not transaction
+
+
+class Reservation:
+    """The connection, if any, that is set aside for a transaction.
+
+    ``session.connection()`` would fix the isolation level too early, and would look like a query to the check
+    for ``REPEATABLE READ``. So the session gets this object in place of the engine when it connects.
+    """
+
+    def __init__(self, transaction: Any) -> None:
+        self._transaction = transaction
+        self._unused: list[Connection] = []  # a list, because another thread may close the session
+
+    @classmethod
+    def of(cls, transaction: Any) -> Reservation:
+        """Return the transaction's reservation, which is empty until `reserve` is called."""
+        return getattr(transaction, _ATTRIBUTE, None) or cls(transaction)
+
+    @property
+    def pools(self) -> set[Pool]:
+        """The pool of the reserved connection; empty if there is none."""
+        return {connection.engine.pool for connection in self._unused.copy()}
+
+    def reserve(self, engine: Engine) -> None:
+        """Wait for a connection from the engine's pool, and set it aside."""
+        self._keep(engine.connect())
+
+    def connect(self) -> Connection:
+        """Give the connection to the session."""
+        return self._unused.pop()
+
+    def cancel(self) -> None:
+        """Return the connection to the pool, unless the session has taken it."""
+        if (connection := self._take()) is not None:
+            connection.close()
+
+    def cancel_if_dead(self) -> None:
+        """Repeat the check of ``pool_pre_ping``, which the pool made when the connection was reserved."""
+        if not any(getattr(pool, "_pre_ping", False) for pool in self.pools):
+            return
+        if (connection := self._take()) is None:
+            return
+
+        is_alive = False
+        try:
+            with suppress(Exception):
+                driver_connection: Any = connection.connection.dbapi_connection
+                is_alive = connection.dialect.do_ping(driver_connection)
+        finally:
+            if is_alive:
+                self._keep(connection)
+            else:
+                connection.invalidate()
+                connection.close()
+
+    def _take(self) -> Connection | None:
+        try:
+            return self._unused.pop()
+        except IndexError:
+            return None
+
+    def _keep(self, connection: Connection) -> None:
+        self._unused.append(connection)
+        transaction = self._transaction
+        if not hasattr(transaction, _ATTRIBUTE):
+            self._connection_for_bind = transaction._connection_for_bind
+            self._close = transaction.close
+            transaction._connection_for_bind = self._substitute
+            transaction.close = self._close_transaction
+            setattr(transaction, _ATTRIBUTE, self)
+        if has_ended(transaction):
+            self.cancel()
+
+    def _substitute(self, bind: Any, *args: Any, **kwargs: Any) -> Any:
+        if any(bind is connection.engine for connection in self._unused.copy()):
+            bind = self
+        elif bind.engine.pool in self.pools:
+            self.cancel()  # a session must not wait for a pool from which it has a connection
+        return self._connection_for_bind(bind, *args, **kwargs)
+
+    def _close_transaction(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            self._close(*args, **kwargs)
+        finally:
+            if has_ended(self._transaction):
+                self.cancel()

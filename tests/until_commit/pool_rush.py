@@ -1,0 +1,111 @@
+"""Two rushes of buyers on one SQLAlchemy pool, for threads and for tasks. The sleeps stand for work."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import redbolt
+import redbolt.asyncio.sqlalchemy
+from redbolt._holders.calls import await_calls, make_calls
+
+BUYERS, PAGES = 40, 6
+QUERY = sa.text("SELECT 1")
+MEMBERS = {
+    "guests": (),
+    "one member": (3,),
+    "half members": range(1, BUYERS, 2),
+    "members": range(BUYERS),
+}
+"""The buyers that query before they lock."""
+CARTS = {"one item": ["hot"], "own item first": ["a{}", "hot"], "own item last": ["hot", "z{}"]}
+POOLS = {
+    "default pool": {"pool_size": 5, "max_overflow": 10},
+    "small pool": {"pool_size": 2, "max_overflow": 2},
+}
+
+
+class Shape(NamedTuple):
+    """A kind of rush. The texts are keys of the tables above."""
+
+    members: str
+    cart: str
+    has_second_session: bool
+    has_pages: bool
+    pool: str
+
+    def __str__(self):
+        extras = ["second session"] * self.has_second_session + ["pages"] * self.has_pages
+        return ", ".join([self.members, self.cart, *extras, self.pool])
+
+
+class Rush:
+    """The requests of a shape. Each is a generator of calls, so that threads and tasks share the code."""
+
+    def __init__(self, shape, api, redis_url, path, timeout):
+        self.shape, self.redis_url, self.path, self.timeout = shape, redis_url, path, timeout
+        options = {**POOLS[shape.pool], "pool_timeout": timeout}
+        if api == "threads":
+            self.api, self.session_type, self.sleep = redbolt, Session, time.sleep
+            self.engine = sa.create_engine(f"sqlite:///{path}", **options)
+        else:
+            self.api, self.session_type, self.sleep = redbolt.asyncio, AsyncSession, asyncio.sleep
+            url = f"sqlite+aiosqlite:///{path}"
+            self.engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **options)
+
+    def buy(self, number):
+        yield lambda: self.sleep(number * 0.003)
+        session = self.session_type(self.engine)
+        try:
+            if number in MEMBERS[self.shape.members]:
+                yield lambda: session.execute(QUERY)
+            for item in CARTS[self.shape.cart]:
+                name = f"{self.path}:{item.format(number)}"
+                lock = self.api.Lock(self.redis_url, name, blocking_timeout=2 * self.timeout)
+                yield lambda lock=lock: self.api.sqlalchemy.hold_until_commit(lock, session)
+            yield lambda: session.execute(QUERY)
+            yield lambda: self.sleep(0.015)
+            if self.shape.has_second_session:
+                yield from self.query(0)
+            yield session.commit
+        finally:
+            yield session.close
+
+    def page(self):
+        yield lambda: self.sleep(0.03)
+        yield from self.query(0.1)
+
+    def query(self, seconds):
+        session = self.session_type(self.engine)
+        try:
+            yield lambda: session.execute(QUERY)
+            yield lambda: self.sleep(seconds)
+        finally:
+            yield session.close
+
+    def requests(self):
+        return [*map(self.buy, range(BUYERS)), *(self.page() for _ in range(PAGES * self.shape.has_pages))]
+
+    def errors(self):
+        """Return the errors of the requests, for each rush."""
+        if self.api is redbolt.asyncio:
+            return asyncio.run(self.errors_of_tasks())
+        with ThreadPoolExecutor(BUYERS + PAGES) as threads:
+            rushes = []
+            for _ in range(2):
+                futures = [threads.submit(make_calls, request) for request in self.requests()]
+                rushes.append([error for future in futures if (error := future.exception())])
+        self.engine.dispose()
+        return rushes
+
+    async def errors_of_tasks(self):
+        rushes = []
+        for _ in range(2):
+            results = await asyncio.gather(*map(await_calls, self.requests()), return_exceptions=True)
+            rushes.append([*filter(None, results)])
+        await self.engine.dispose()
+        return rushes
