@@ -86,15 +86,15 @@ def test_refused_call_during_the_commit_leaves_the_release_to_that_commit(shop, 
     assert (shop.orders(), shop.is_locked()) == (1, False)
 
 
-def test_refused_close_while_the_session_connects_keeps_the_lock(shop):
+def test_refused_close_while_the_session_connects_keeps_the_lock_without_renewal(shop):
     def close(*_):
         with pytest.raises(sa.exc.IllegalStateChangeError):
             call_from_elsewhere(shop, "close")
 
-    shop.hold()
+    lease = shop.hold()
     sa.event.listen(shop.sync_session, "after_begin", close, once=True)
     shop.run(shop.session.execute(sa.insert(Order)))
-    assert shop.is_locked()
+    assert (shop.is_locked(), lease._abandoned) == (True, True)
     shop.commit()
     assert (shop.orders(), shop.is_locked()) == (1, False)
 

@@ -1,5 +1,6 @@
 """Waiters that have connections do not keep the holder from getting one."""
 
+import sqlite3
 from contextlib import ExitStack
 from unittest.mock import patch
 
@@ -134,6 +135,40 @@ def test_timeout_after_giving_way_returns_the_connection(new_buyer, sql_engine, 
     assert sql_engine.pool.checkedout() == 0
 
 
+@pytest.mark.usefixtures("after_a_waiter_with_a_connection")
+def test_holder_of_a_lock_that_members_have_waited_for_connects_although_the_pool_is_idle(
+    new_buyer, sql_engine, valkey
+):
+    raw(valkey, "DEL", "busy")
+    new_buyer().hold("busy").result(10)
+    assert sql_engine.pool.checkedout() == 1
+
+
+@pytest.mark.usefixtures("after_a_waiter_with_a_connection")
+def test_cart_that_has_connected_as_a_precaution_makes_no_holder_release(new_buyer, sql_engine):
+    sql_engine.pool._max_overflow = 1
+    cart = new_buyer()
+    cart.hold("book").result(10)
+    waiting = cart.hold("busy")
+    eventually(lambda: cart.lock._wait_queue.waiters)
+    assert (sql_engine.pool.checkedout(), pools._state_of(sql_engine.pool).waiters) == (1, set())
+    raw(cart.url, "DEL", "busy")
+    assert waiting.result(10).held
+
+
+def test_concurrent_calls_on_one_session_reserve_one_connection(new_buyer, sql_engine, actors):
+    page, cart = new_buyer(), new_buyer()
+    page.query()
+    first = cart.hold("book")
+    eventually(lambda: pools._state_of(sql_engine.pool).connecting)
+    second = cart.api.Lock(cart.url, "chair")
+    assert actors.do(lambda: cart.api.sqlalchemy.hold_until_commit(second, cart.session)).held
+    page.end()
+
+    assert first.result(10).held
+    cart.query()
+
+
 def test_cart_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_engine, valkey):
     page, cart = new_buyer(), new_buyer()
     page.query()
@@ -191,7 +226,24 @@ class TestCartThatConnectsBeforeItsSecondLock:
         assert (transaction.close, transaction._connection_for_bind) == wrappers
         guest.query()
 
-    def test_connection_that_dies_during_the_wait_is_replaced(self, new_buyer, sql_engine):
+    def test_ping_that_fails_on_a_live_connection_keeps_it(self, new_buyer, sql_engine):
+        guest, invalidated = new_buyer(), []
+        sa.event.listen(sql_engine.pool, "invalidate", lambda *details: invalidated.append(details))
+        guest.hold("book").result(10)
+        waiting = guest.hold("busy")
+        eventually(lambda: guest.lock._wait_queue.waiters)
+
+        with patch.object(
+            sql_engine.dialect, "do_ping", side_effect=sqlite3.ProgrammingError("in a transaction")
+        ):
+            raw(guest.url, "DEL", "busy")
+            assert waiting.result(10).held
+        assert invalidated == []
+
+    @pytest.mark.parametrize("option", ["pool_pre_ping", "pool_recycle"])
+    def test_connection_that_dies_during_the_wait_is_replaced(self, new_buyer, sql_engine, option):
+        if option == "pool_recycle":
+            sql_engine.pool._pre_ping, sql_engine.pool._recycle = False, 3600
         guest, connections = new_buyer(), []
         sa.event.listen(sql_engine.pool, "checkout", lambda connection, *_: connections.append(connection))
         guest.hold("book").result(10)

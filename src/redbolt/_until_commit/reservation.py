@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, Pool
+from sqlalchemy.orm import SessionTransaction
 
 __all__ = ["Reservation", "has_ended"]
 
@@ -14,7 +14,8 @@ _ATTRIBUTE: Final = "_redbolt_reservation"
 
 def has_ended(transaction: Any) -> bool:
     """Return whether a session has committed, rolled back or closed this transaction."""
-    return transaction.session.get_transaction() is not transaction
+    is_real = isinstance(transaction, SessionTransaction)  # a mock's transaction never ends
+    return is_real and transaction.session.get_transaction() is not transaction
 
 
 class Reservation:
@@ -52,17 +53,15 @@ class Reservation:
             connection.close()
 
     def cancel_if_dead(self) -> None:
-        """Repeat the check of ``pool_pre_ping``, which the pool made when the connection was reserved."""
-        if not any(getattr(pool, "_pre_ping", False) for pool in self.pools):
+        """Drop the connection if the server has closed it since the pool's checks at the checkout."""
+        if not any(map(_avoids_dead_connections, self.pools)):
             return
         if (connection := self._take()) is None:
             return
 
         is_alive = False
         try:
-            with suppress(Exception):
-                driver_connection: Any = connection.connection.dbapi_connection
-                is_alive = connection.dialect.do_ping(driver_connection)
+            is_alive = _is_alive(connection)
         finally:
             if is_alive:
                 self._keep(connection)
@@ -77,8 +76,13 @@ class Reservation:
             return None
 
     def _keep(self, connection: Connection) -> None:
-        self._unused.append(connection)
         transaction = self._transaction
+        if Reservation.of(transaction)._unused:  # a concurrent call was faster
+            connection.close()
+            return
+
+        reservation = getattr(transaction, _ATTRIBUTE, self)
+        reservation._unused.append(connection)
         if not hasattr(transaction, _ATTRIBUTE):
             self._connection_for_bind = transaction._connection_for_bind
             self._close = transaction.close
@@ -86,7 +90,7 @@ class Reservation:
             transaction.close = self._close_transaction
             setattr(transaction, _ATTRIBUTE, self)
         if has_ended(transaction):
-            self.cancel()
+            reservation.cancel()
 
     def _substitute(self, bind: Any, *args: Any, **kwargs: Any) -> Any:
         if any(bind is connection.engine for connection in self._unused.copy()):
@@ -101,3 +105,19 @@ class Reservation:
         finally:
             if has_ended(self._transaction):
                 self.cancel()
+
+
+def _avoids_dead_connections(pool: Pool) -> bool:
+    """Return whether the pool has ``pool_pre_ping`` or ``pool_recycle``."""
+    return bool(getattr(pool, "_pre_ping", False)) or getattr(pool, "_recycle", -1) > -1
+
+
+def _is_alive(connection: Connection) -> bool:
+    """Ping the server. A ping can also fail on a live connection, if a listener has begun a transaction."""
+    driver_connection: Any = connection.connection.dbapi_connection
+    try:
+        return connection.dialect.do_ping(driver_connection)
+    except connection.dialect.loaded_dbapi.Error as error:
+        return not connection.dialect.is_disconnect(error, driver_connection, None)
+    except Exception:
+        return False
