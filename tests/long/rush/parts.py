@@ -5,16 +5,42 @@ import os
 import random
 import time
 import types
+from contextvars import ContextVar
 
 import redis
 
-client = redis.Redis.from_url(os.environ["SHOP_REDIS"])
+client = redis.Redis.from_url(os.environ["SHOP_RECORDS"])  # stands in for a database, so it has no faults
 WORK = 0.005  # seconds between reading the count and writing it
+SOLD_OUT = 410  # replaces the status 200 of a recipe that has no answer for an empty shelf
+_request = ContextVar("request")
+
+
+def buyer():
+    """The number of the buyer whose request is being served."""
+    return _request.get().buyer
+
+
+def record(pipeline=client):
+    """Record a sale to this buyer. If the test has planned a fault for this sale, let it begin."""
+    await_fault()
+    pipeline.rpush("sales", buyer())
+
+
+def await_fault():
+    if client.decr("sales-until-fault") == 0:
+        assert client.blpop(["fault-has-begun"], 4)
+
+
+def _is_in_stock(count):
+    _request.get().is_sold_out = count < 1
+    return count > 0
 
 
 def _write(count):
-    if count > 0:
-        client.pipeline().set("available", count - 1).incr("sold").execute()
+    if _is_in_stock(count):
+        pipeline = client.pipeline()
+        record(pipeline)
+        pipeline.set("available", count - 1).execute()
 
 
 def sell():
@@ -48,8 +74,22 @@ def sell_in_django():
 
     with connection.cursor() as cursor:
         cursor.execute("SELECT available FROM items")
-        if (count := cursor.fetchone()[0]) > 0:
+        if _is_in_stock(count := cursor.fetchone()[0]):
             cursor.execute("UPDATE items SET available = %s", [count - 1])
+            record_in_django()
+
+
+def record_in_django():
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        cursor.execute(order())
+
+
+def order():
+    """Like `record`, but return a statement for the sale's own transaction."""
+    await_fault()
+    return f"INSERT INTO orders VALUES ({buyer()})"
 
 
 def django_app(view, **arguments):
@@ -85,12 +125,24 @@ def _django_page():
     return HttpResponse()
 
 
+def _begin_request(buyer):
+    request = types.SimpleNamespace(buyer=int(buyer), is_sold_out=False)
+    _request.set(request)
+    return request
+
+
 def wsgi(app):
     """Add the other page to a WSGI application."""
 
     def serve(environ, start_response):
+        request = _begin_request(environ.get("HTTP_X_BUYER", -1))
+
+        def respond(status, headers):
+            is_sold_out = request.is_sold_out and status.startswith("200")
+            return start_response(f"{SOLD_OUT} Gone" if is_sold_out else status, headers)
+
         if environ["PATH_INFO"] != "/other":
-            return app(environ, start_response)
+            return app(environ, respond)
         start_response("200 OK", [])
         return []
 
@@ -106,14 +158,17 @@ def asgi(app):
         app.add_route("/other", lambda _: Response())  # a sync endpoint, which needs a pool thread
 
     async def serve(scope, receive, send):
-        sent = []
+        headers, sent = dict(scope["headers"]), []
+        request = _begin_request(headers.get(b"x-buyer", -1))
 
-        async def record(message):
+        async def respond(message):
+            if request.is_sold_out and message.get("status") == 200:
+                message = message | {"status": SOLD_OUT}
             sent.append(message)
             await send(message)
 
-        with anyio.move_on_after(float(dict(scope["headers"]).get(b"x-deadline", "inf"))):
-            await app(scope, receive, record)
+        with anyio.move_on_after(float(headers.get(b"x-deadline", "inf"))):
+            await app(scope, receive, respond)
         if not sent:
             await Response(status_code=504)(scope, receive, send)
 

@@ -7,7 +7,13 @@ from tests.support.docs import ROOT, block_with
 
 STOCK = 50
 RECIPES, DATABASE_PAGE = "docs/recipes.md", "docs/stock-in-a-database.md"
-COUNT = 'parts.client.incr("sold")'
+COUNT = "parts.record()"
+REPORT = """
+@app.get("/report")
+def report(session: Annotated[Session, Depends(get_session)]):
+    session.execute(text("SELECT pg_sleep(0.1)"))
+    session.rollback()
+"""
 
 
 class Shop(NamedTuple):
@@ -17,6 +23,8 @@ class Shop(NamedTuple):
     code: str
     request: str = "POST /buy"
     body: str = ""
+    order_id: str = ""  # the buyer's order, if the shop sells from a Stock
+    buyers_per_sale: int = 1
 
 
 def edited(code, *replacements):
@@ -41,6 +49,7 @@ def fastapi_session():
         'sqlalchemy_url(os.environ["SHOP_DATABASE"])',
     )
     code = before(code, "hold_until_commit(lock", 'parts.is_member() and session.scalar(text("SELECT 1"))')
+    code = before(code, "session.commit()", "session.execute(text(parts.order()))")
     return Shop("asgi", code, "POST /buy/chair")
 
 
@@ -48,13 +57,13 @@ def fastapi_async_session():
     shop = fastapi_session()
     code = edited(
         shop.code,
-        *("orm import Session", "ext.asyncio import AsyncSession as Session, create_async_engine"),
+        *("import Session", "import Session; from sqlalchemy.ext.asyncio import *"),
         *("create_engine(", "create_async_engine("),
         *('"SHOP_DATABASE"]', '"SHOP_DATABASE"], is_async=True'),
         *("redbolt.sqlalchemy", "redbolt.asyncio.sqlalchemy"),
         *("redbolt.Lock(", "redbolt.asyncio.Lock("),
         *("def ", "async def "),
-        *("with Session", "async with Session"),
+        *("with Session", "async with AsyncSession"),
     )
     return shop._replace(code=re.sub(r"\b(session\.\w+|hold_until_commit)\(", r"await \g<0>", code))
 
@@ -135,24 +144,27 @@ def django_stock_example():
         *("max_length=50", 'max_length=50, db_column="sku"'),
         *("IntegerField()", 'IntegerField(db_column="available")'),
         *('app_label = "example"', 'app_label = "example"; db_table = "items"'),
+        *("article.save()", "article.save(); parts.record_in_django()"),
     )
     return Shop("wsgi", code + "app = application", "POST /buy/chair")
 
 
 def web_shop_example():
     code = example("web_shop.py") + 'TTL = 600\napp = shop(os.environ["SHOP_REDIS"])'
-    return Shop("wsgi", code, "POST /reserve", '{"order": "{n}", "customer": "{n}"}')
+    return Shop("wsgi", code, "POST /reserve", '{"order": "{n}", "customer": "{n}"}', order_id="{n}")
 
 
 def ticket_shop_example():
-    return Shop("asgi", example("ticket_shop.py"), "PUT /orders/{n}?customer={n}&tickets=1")
+    return Shop(
+        "asgi", example("ticket_shop.py"), "PUT /orders/{n}?customer={n}&tickets=1", order_id="order-{n}"
+    )
 
 
 def idempotency_key_example():
     """Four buyers share each of 50 keys."""
     code = before(example("idempotency_key.py"), "charges.append(", COUNT)
     code += 'app.state.redis = os.environ["SHOP_REDIS"]'
-    return Shop("asgi", code, "POST /accounts/7/payments", '{"cents": 1}')
+    return Shop("asgi", code, "POST /accounts/7/payments", '{"cents": 1}', buyers_per_sale=4)
 
 
 def rate_limit_example():
@@ -165,9 +177,34 @@ def locked_stream_example():
     return Shop("asgi", example("locked_stream.py"), "GET /ann/chat/{n}")
 
 
+def with_carts(shop, book):
+    """Each buyer locks a book of its own and the chair, in sorted order, and nobody queries before that."""
+    name = f'f"lock:item:{book}-{{parts.buyer()}}"'
+    code = shop.code.replace("parts.is_member()", "False").replace("parts.look_up_member()", "pass")
+    module = "redbolt.asyncio" if "redbolt.asyncio.Lock(" in code else "redbolt"
+    own = f'{module}.Lock("redis://localhost:6379", {name}, blocking_timeout=2)'
+    cart = f"sorted([lock, {own}], key=lambda item: item.name)"
+    code, count = re.subn(
+        r"(?m)^( +).*?((?:await )?hold_until_commit)\(lock", rf"\1for item in {cart}: \2(item", code
+    )
+    if not count:
+        code = edited(code, "with lock,", f"with (cart := {cart})[0], cart[1],")
+    if shop.interface == "asgi":
+        # The sale and the reports share the engine's pool, and both take their time.
+        code = edited(code, "SELECT available FROM", "SELECT available, pg_sleep(0.03) FROM") + (
+            REPORT.replace("def", "async def").replace("session.", "await session.")
+            if "AsyncSession" in code
+            else REPORT
+        )
+    return shop._replace(code=code.replace("lock:order:{order}", "lock:item:chair"))
+
+
+WITH_CARTS = [fastapi_session, fastapi_async_session, readme_view, django_until_commit]
+LIMITING = [django_rate_limit, rate_limit_example]
 SELLING = [
     fastapi_session, fastapi_async_session, fastapi_dependency, fastapi_dependency_with_sync_endpoint,
     readme_view, django_until_commit, django_async_view, django_redis, django_rate_limit, plain_wsgi,
     django_pay_example, django_stock_example, web_shop_example, ticket_shop_example, idempotency_key_example,
     rate_limit_example,
 ]  # fmt: skip
+SELLING_THROUGH_REDIS = [shop for shop in SELLING if shop not in (django_stock_example, *LIMITING)]

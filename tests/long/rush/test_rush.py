@@ -1,4 +1,7 @@
-"""200 simultaneous buyers want 50 items from each web recipe, on gunicorn or uvicorn with default pools."""
+"""200 simultaneous buyers want 50 items from each web recipe, on gunicorn or uvicorn with default pools.
+
+Each sale is recorded with its buyer, in PostgreSQL or on a second server, which the faults do not touch.
+"""
 
 import asyncio
 import os
@@ -7,11 +10,13 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 
 import redbolt
 import redbolt.sql
+from redbolt.local import LocalNodes
 from tests.long.rush import shops
 from tests.long.rush.shops import STOCK
 from tests.support.clients import SLACK, eventually, raw
@@ -20,12 +25,13 @@ from tests.support.docs import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.optional]
 BUYERS = 200
+EARLY_BUYERS, SALES_BEFORE_FAULT = 30, 10  # the other buyers arrive during the fault
+NO_SALE = {409, 410, 429, 503}
 WAIT = 8 * SLACK  # replaces the recipes' two seconds, which a busy test machine can use up
 SCHEMA = (
     "DROP TABLE IF EXISTS items, orders",
     f"CREATE TABLE items AS SELECT 'chair' AS sku, {STOCK} AS available",
-    "CREATE TABLE orders (id int)",
-    "CREATE RULE count_sales AS ON UPDATE TO items DO ALSO INSERT INTO orders VALUES (1)",
+    "CREATE TABLE orders (buyer int)",
 )
 IMPORTS = (
     "import os\nfrom tests.long.rush import parts\nfrom tests.until_commit.settings import sqlalchemy_url\n"
@@ -50,82 +56,243 @@ def serving(shop, folder, environment):
 
 
 async def send(port, request, body="", headers="", patience=None):
-    """Return the status of the reply, or None if the buyer disconnects after ``patience`` seconds."""
+    """Return the status and the whole reply. The status is None if the buyer has run out of ``patience``."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with closing(writer):
         headers += f"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
         writer.write(f"{request} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n{body}".encode())
         try:
-            return int((await asyncio.wait_for(reader.read(), patience)).split()[1])
+            reply = await asyncio.wait_for(reader.read(), patience)
         except TimeoutError:
-            return None
+            return None, b""
+        return int(reply.split()[1]), reply
 
 
-async def send_buyers(port, shop, has_deadlines):
-    def buy(number):
-        headers = f"X-User: 1\r\nIdempotency-Key: {number // 4}\r\n"
+async def buy(port, shop, number, headers="", patience=None):
+    headers += f"X-Buyer: {number}\r\nX-User: 1\r\nIdempotency-Key: {number // shop.buyers_per_sale}\r\n"
+    request, body = (text.replace("{n}", str(number)) for text in (shop.request, shop.body))
+    return await send(port, request, body, headers, patience)
+
+
+async def buy_until_answered(port, shop, number):
+    """Click again for as long as the shop asks for that, and return the last status."""
+    while True:
+        status, reply = await buy(port, shop, number)
+        if status != 503 and b"being processed" not in reply:
+            return status
+        await asyncio.sleep(0.5)  # the time between two clicks
+
+
+async def other_page(port, path="/other"):
+    status, _ = await send(port, f"GET {path}")
+    assert status == 200
+
+
+async def impatient_buyers(port, shop, has_deadlines=True):
+    """Each buyer clicks once. A tenth of them disconnect, and another tenth have a deadline."""
+
+    async def click(number):
         soon = 0.02 + number / 200
-        if has_deadlines and number % 10 == 3:
-            headers += f"X-Deadline: {soon}\r\n"
-        request, body = (text.replace("{n}", str(number)) for text in (shop.request, shop.body))
-        return send(port, request, body, headers, soon if number % 10 == 7 else None)
+        headers = f"X-Deadline: {soon}\r\n" if has_deadlines and number % 10 == 3 else ""
+        status, _ = await buy(port, shop, number, headers, soon if number % 10 == 7 else None)
+        return status
 
-    async with asyncio.timeout(120):
-        assert await send(port, "GET /other") == 200  # the server has started, but has no connections yet
-        *statuses, other_page = await asyncio.gather(*map(buy, range(BUYERS)), send(port, "GET /other"))
-    assert other_page == 200
-    return Counter(statuses)
+    *statuses, _ = await asyncio.gather(*map(click, range(BUYERS)), other_page(port))
+    return statuses
+
+
+async def buyers_among_readers(port, shop):
+    """A hundred buyers arrive each second, and click once. Meanwhile, other pages query the database."""
+
+    async def read(delay):
+        await asyncio.sleep(delay)
+        await other_page(port, "/report" if shop.interface == "asgi" else "/other")
+
+    async def click(number):
+        await asyncio.sleep(number / 100)
+        status, _ = await buy(port, shop, number)
+        return status
+
+    await asyncio.gather(*map(read, [0] * 5))  # this fills the pool with idle connections
+    statuses = await asyncio.gather(*map(click, range(BUYERS)), *map(read, [0.3] * 6 + [0.6] * 6))
+    return statuses[:BUYERS]
+
+
+@contextmanager
+def restart(node):
+    node.kill()
+    yield 3  # seconds, which outlast the recipes' wait
+    node.start(empty=False)
+
+
+@contextmanager
+def stall(node):
+    node.pause()
+    yield 2
+    node.resume()
+
+
+async def buyers_in_a_fault(port, shop, fault, records):
+    """The fault begins within a sale. If the sale is one Redis command, it begins between two requests."""
+
+    def arrive(numbers):
+        return asyncio.gather(*(buy_until_answered(port, shop, number) for number in numbers))
+
+    def is_due():
+        return early.done() or int(raw(records, "GET", "sales-until-fault")) <= 0
+
+    raw(records, "SET", "sales-until-fault", SALES_BEFORE_FAULT)
+    early = arrive(range(EARLY_BUYERS))
+    await asyncio.to_thread(eventually, is_due, 60)
+    with fault as duration:
+        raw(records, "RPUSH", "fault-has-begun", 1)
+        late = arrive(range(EARLY_BUYERS, BUYERS))
+        await asyncio.sleep(duration)
+    return await early + await late
 
 
 @pytest.fixture
-def rush(valkey, postgresql, tmp_path):  # noqa: F811
-    """Run a rush, check that it leaves no lock behind, and return the statuses and the number of sales."""
+def node():
+    """The server that the recipes use."""
+    with LocalNodes(aof=True) as (node,):
+        yield node
+
+
+@pytest.fixture
+def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
+    """Run a rush, and check that it leaves no lock behind.
+
+    Returns each buyer's last status, and the buyer of each recorded sale.
+    """
     with closing(postgresql.connect(autocommit=True)) as connection:
         for statement in SCHEMA:
             connection.execute(statement)
-    raw(valkey, "MSET", "available", STOCK, "sold", 0)
-    stock = redbolt.Stock(valkey.url)
+    raw(valkey, "SET", "available", STOCK)
+    stock = redbolt.Stock(node.url)
     stock.add({"chair": STOCK, "ticket": STOCK})
 
     def is_free():
         keys = [
             key
             for pattern in ("lock:*", ":1:lock:*", "chat:*", "pay:*")
-            for key in raw(valkey, "KEYS", pattern)
+            for key in raw(node, "KEYS", pattern)
         ]
         return not keys and not redbolt.sql.Lock(postgresql.url, "lock:article:chair").locked()
 
-    def run(shop, has_deadlines=True, wait=WAIT):
-        code = shop.code.replace("redis://localhost:6379", valkey.url)
+    async def send_buyers(port, shop, buyers):
+        async with asyncio.timeout(120):
+            await other_page(port)  # the server has started, but has no connections yet
+            return await buyers(port, shop)
+
+    def reservations(shop):
+        buyers = [number for number in range(BUYERS) if stock.order(shop.order_id.format(n=number))]
+        assert len(buyers) == sum(count.reserved for count in stock.counts(["chair", "ticket"]).values())
+        return buyers
+
+    def run(shop, buyers, wait=2):
+        code = shop.code.replace("redis://localhost:6379", node.url)
         code = code.replace("blocking_timeout=2", f"blocking_timeout={wait}")
         (tmp_path / "shop.py").write_text(f"{IMPORTS}{code}\nserved = parts.{shop.interface}(app)\n")
-        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-        environment = {"SHOP_REDIS": valkey.url, "SHOP_DATABASE": postgresql.url, "PYTHONPATH": path}
+        environment = {
+            "SHOP_REDIS": node.url,
+            "SHOP_RECORDS": valkey.url,
+            "SHOP_DATABASE": postgresql.url,
+            "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
+        }
         with serving(shop, tmp_path, os.environ | environment) as port:
-            statuses = asyncio.run(send_buyers(port, shop, has_deadlines))
+            statuses = asyncio.run(send_buyers(port, shop, buyers))
             eventually(is_free, 10, "every lock is free")
 
-        reserved = sum(count.reserved for count in stock.counts(["chair", "ticket"]).values())
-        return statuses, reserved + int(raw(valkey, "GET", "sold")) + len(postgresql.admin("TABLE orders"))
+        if shop.order_id:
+            return statuses, reservations(shop)
+        orders = [buyer for (buyer,) in postgresql.admin("TABLE orders")]
+        return statuses, [*map(int, orders + raw(valkey, "LRANGE", "sales", 0, -1))]
 
     return run
 
 
-@pytest.mark.parametrize("shop", shops.SELLING)
-def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(rush, forced_engine, shop):
+def check_answers(shop, statuses, sales):
+    """Nobody has got an error, and those who were told "sold" are those who have bought, once each."""
+    assert set(statuses) <= {200, *NO_SALE, 504, None}, Counter(statuses)
+    told = {number // shop.buyers_per_sale for number, status in enumerate(statuses) if status == 200}
+    untold = {
+        number // shop.buyers_per_sale for number, status in enumerate(statuses) if status in (504, None)
+    }
+    bought = {number // shop.buyers_per_sale for number in sales}
+    assert len(bought) == len(sales), "somebody has bought twice"
+    assert told <= bought <= told | untold
+
+
+@pytest.mark.parametrize("make_shop", shops.SELLING)
+def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(rush, forced_engine, make_shop):
     # A limiter counts a request that is cancelled while its reply is on the way, but the shop cannot.
-    statuses, sold = rush(shop(), has_deadlines=shop is not shops.rate_limit_example)
-    assert set(statuses) <= {200, 409, 429, 503, 504, None}, statuses
-    assert sold == STOCK, statuses
+    buyers = partial(impatient_buyers, has_deadlines=make_shop is not shops.rate_limit_example)
+    shop = make_shop()
+
+    statuses, sales = rush(shop, buyers, WAIT)
+
+    check_answers(shop, statuses, sales)
+    assert len(sales) == STOCK, Counter(statuses)
 
 
-def test_streams_leave_no_lock_or_permit_behind(rush, forced_engine, valkey):
-    statuses, _ = rush(shops.locked_stream_example())
+@pytest.mark.parametrize("fault", [restart, stall])
+@pytest.mark.parametrize("make_shop", shops.SELLING_THROUGH_REDIS)
+def test_in_a_fault_exactly_the_stock_is_sold_and_each_buyer_is_told_the_truth(
+    rush, forced_engine, node, valkey, make_shop, fault
+):
+    shop = make_shop()
+
+    statuses, sales = rush(shop, partial(buyers_in_a_fault, fault=fault(node), records=valkey))
+
+    check_answers(shop, statuses, sales)
+    assert len(sales) == STOCK, Counter(statuses)
+
+
+@pytest.mark.parametrize("fault", [restart, stall])
+@pytest.mark.parametrize("make_shop", shops.LIMITING)
+def test_in_a_fault_a_rate_limit_holds_and_nobody_gets_a_500(
+    rush, forced_engine, node, valkey, make_shop, fault
+):
+    shop = make_shop()
+
+    statuses, sales = rush(shop, partial(buyers_in_a_fault, fault=fault(node), records=valkey))
+
+    # A request whose reply is lost counts too. The example lets requests through unrecorded in an outage.
+    assert set(statuses) <= {200, 429}, Counter(statuses)
+    assert SALES_BEFORE_FAULT <= len(sales) <= STOCK
+
+
+@pytest.mark.parametrize("book", ["atlas", "diary"], ids=["chair last", "chair first"])
+@pytest.mark.parametrize("make_shop", shops.WITH_CARTS)
+def test_carts_that_share_a_hot_item_are_all_served_and_buy_exactly_the_stock(
+    rush, forced_engine, make_shop, book
+):
+    shop = shops.with_carts(make_shop(), book)
+
+    statuses, sales = rush(shop, buyers_among_readers, wait=25 * SLACK)
+
+    check_answers(shop, statuses, sales)
+    assert 503 not in statuses, Counter(statuses)
+    assert len(sales) == STOCK, Counter(statuses)
+
+
+def test_streams_leave_no_lock_or_permit_behind(rush, forced_engine, node):
+    statuses, _ = rush(shops.locked_stream_example(), impatient_buyers)
     assert {200, 429} <= set(statuses) <= {200, 429, 503, 504, None}
-    assert redbolt.Semaphore(valkey.url, "streams:ann", 2).available() == 2
+    assert redbolt.Semaphore(node.url, "streams:ann", 2).available() == 2
+
+
+@pytest.mark.parametrize("fault", [restart, stall])
+def test_in_a_fault_streams_get_no_500_and_leave_no_permit_behind(rush, forced_engine, node, valkey, fault):
+    buyers = partial(buyers_in_a_fault, fault=fault(node), records=valkey)
+
+    statuses, _ = rush(shops.locked_stream_example(), buyers)
+
+    assert set(statuses) == {200, 429}
+    eventually(lambda: redbolt.Semaphore(node.url, "streams:ann", 2).available() == 2)
 
 
 def test_a_commit_in_a_sync_dependency_turns_most_buyers_away(rush):
-    statuses, sold = rush(shops.commit_in_a_dependency(), wait=2)
-    assert sold < STOCK
-    assert statuses[503] > BUYERS / 2
+    statuses, sales = rush(shops.commit_in_a_dependency(), impatient_buyers)
+    assert len(sales) < STOCK
+    assert statuses.count(503) > BUYERS / 2
