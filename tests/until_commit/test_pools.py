@@ -159,10 +159,14 @@ def test_cart_that_has_connected_as_a_precaution_makes_no_holder_release(new_buy
 def test_concurrent_calls_on_one_session_reserve_one_connection(new_buyer, sql_engine, actors):
     page, cart = new_buyer(), new_buyer()
     page.query()
+    raw(cart.url, "SET", "chair", "other", "PX", 100_000)
+    chair = cart.api.Lock(cart.url, "chair")
+    second = actors.new().start(lambda: cart.api.sqlalchemy.hold_until_commit(chair, cart.session))
+    eventually(lambda: chair._wait_queue.waiters)
     first = cart.hold("book")
     eventually(lambda: pools._state_of(sql_engine.pool).connecting)
-    second = cart.api.Lock(cart.url, "chair")
-    assert actors.do(lambda: cart.api.sqlalchemy.hold_until_commit(second, cart.session)).held
+    raw(cart.url, "DEL", "chair")
+    assert second.result(5).held
     page.end()
 
     assert first.result(10).held
