@@ -156,21 +156,16 @@ def test_cart_that_has_connected_as_a_precaution_makes_no_holder_release(new_buy
     assert waiting.result(10).held
 
 
-def test_concurrent_calls_on_one_session_reserve_one_connection(new_buyer, sql_engine, actors):
-    page, cart = new_buyer(), new_buyer()
-    page.query()
-    raw(cart.url, "SET", "chair", "other", "PX", 100_000)
-    chair = cart.api.Lock(cart.url, "chair")
-    second = actors.new().start(lambda: cart.api.sqlalchemy.hold_until_commit(chair, cart.session))
-    eventually(lambda: chair._wait_queue.waiters)
-    first = cart.hold("book")
+def test_holder_in_the_pools_queue_gives_way_although_the_pool_has_room_again(new_buyer, sql_engine):
+    member, guest = new_buyer(), new_buyer()
+    member.query()
+    holding = guest.hold()
     eventually(lambda: pools._state_of(sql_engine.pool).connecting)
-    raw(cart.url, "DEL", "chair")
-    assert second.result(5).held
-    page.end()
 
-    assert first.result(10).held
-    cart.query()
+    with patch.object(sql_engine.pool, "checkedout", return_value=0):  # as after a cancelled connect
+        assert member.hold().result(5).held
+    member.end()
+    assert holding.result(10).held
 
 
 def test_cart_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_engine, valkey):
