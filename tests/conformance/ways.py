@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from types import FunctionType
 from typing import NamedTuple
 
@@ -117,3 +117,71 @@ WAYS = [
     DECORATOR,
     Way(calls, async_calls, fits=lambda lock_type: lock_type.block is None),
 ]
+
+
+# ---- generators whose steps each run in a new task, as in LangChain's astream ----
+
+
+def in_new_tasks(stream):
+    """Turn a generator function into a way for tasks."""
+
+    async def run(visit, body):
+        steps = stream(visit, body)
+        while await asyncio.ensure_future(anext(steps, False)):
+            pass
+
+    run.__name__ = stream.__name__
+    return run
+
+
+async def statement_in_stream(visit, body):
+    async with visit.manager() as entered:
+        yield True
+        await body(entered)
+        yield True
+
+
+async def calls_in_stream(visit, body):
+    lock = visit.manager()
+    assert await asyncio.wait_for(lock.acquire(), 100)
+    try:
+        yield True
+        await body(lock)
+        yield True
+    finally:
+        await lock.release()
+
+
+async def context_manager_in_stream(visit, body):
+    async def acquire(lock):
+        assert await lock.acquire()
+
+    @asynccontextmanager
+    async def locked(lock):
+        await acquire(lock)
+        try:
+            yield lock
+        finally:
+            await lock.release()
+
+    async with AsyncExitStack() as stack:
+        lock = await stack.enter_async_context(locked(visit.manager()))
+        yield True
+        await body(lock)
+        yield True
+
+
+async def guard_in_stream(visit, body):
+    lock = visit.manager()
+    async with lock.guard():
+        yield True
+        await body(lock)
+        yield True
+
+
+STREAMS = [
+    Way(None, in_new_tasks(statement_in_stream)),
+    Way(None, in_new_tasks(calls_in_stream), fits=lambda lock_type: lock_type.block is None),
+    Way(None, in_new_tasks(context_manager_in_stream), fits=lambda lock_type: lock_type.block is None),
+]
+GUARDED_STREAM = Way(None, in_new_tasks(guard_in_stream))

@@ -9,15 +9,16 @@ from redbolt._engine.drivers import run_async
 from redbolt._holders.blocks import (
     forget_block,
 )
+from redbolt._holders.generators import Step
 from redbolt._holders.helpers import acquire_numbers, number_acquire
 from redbolt._holders.statements import watched
-from redbolt._holders.tasks import awaiting
+from redbolt._holders.tasks import awaiting, calling_task
 from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.resumed import resume_options
 from redbolt._operations.in_task import acquire_lease
-from redbolt._operations.leases import undo
+from redbolt._operations.leases import hold_in_generator, undo
 from redbolt._operations.resume import raise_not_resumed
 
 __all__ = ["AsyncResumed"]
@@ -45,8 +46,10 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
         lock = self._lock
         steps = lock._lock_steps
         bound = steps.exit_of_statement(self)
-        caller, engine = awaiting(lock)
+        caller, engine = awaiting(lock, task := calling_task())
         block, lease = steps.new_block(lock, caller)
+        if type(task) is Step:
+            hold_in_generator(task, lock, caller, lease)
         acquire_numbers[lease] = number_acquire(caller)
         try:
             if not await acquire_lease(lock, engine, lease, self._options):

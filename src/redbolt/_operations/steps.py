@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
+from redbolt._base.interpreter import running_generators
 from redbolt._base.process import check_process
 from redbolt._base.tokens import new_token
 from redbolt._engine import Votes
@@ -68,6 +69,7 @@ __all__ = [
     "is_held",
     "lease_of",
     "leave",
+    "may_be_in_generator",
     "new_block",
     "new_lease",
     "new_token",
@@ -84,6 +86,14 @@ __all__ = [
 def is_held(lease: Lease) -> bool:
     """Return `Lease.held`. The Cython implementation of this function avoids a Python call."""
     return lease.held
+
+
+# Cython implementation: `may_be_in_generator` in _core/steps.pxi.
+def may_be_in_generator() -> bool:
+    """Return False if the caller is not inside an asynchronous generator. The Cython implementation speeds up
+    the "Lock, task" instruction-count benchmark.
+    """
+    return bool(running_generators(3))
 
 
 # Cython implementation: `enter` in _core/steps.pxi.
