@@ -53,12 +53,6 @@ async def extending(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]
     lock = lock_at(urls, engine_kind)
     assert await lock.acquire()
 
-    async def extend_and_release() -> None:
-        try:
-            await extension
-        finally:
-            await lock.release()
-
     extension = lock.extend(20)
     task = await started(extension, random.randint(0, 4))
 

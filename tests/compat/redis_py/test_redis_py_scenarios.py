@@ -15,8 +15,6 @@ from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.compat.redis_py.helpers import Make
 
-LOGGER = "redis.lock"
-
 
 class FakeTime:
     """A clock that advances only by sleeping."""

@@ -27,9 +27,6 @@ from tests.compat.redis_py_async.helpers import (
 from tests.support.clients import raw
 from tests.support.tls import Certificate, TlsFront
 
-DECODED = {"decode_responses": True}
-LATIN = {"encoding": "latin-1"}
-
 
 class FakeLoop:
     """A clock that advances only by sleeping."""
