@@ -101,6 +101,41 @@ def test_adjust_takes_a_negative_number(call, stock):
     assert "of 'chair'" in refused.output
 
 
+@pytest.mark.parametrize(
+    "words",
+    ["--dry-run 5 -y", "-y --dry-run -5", "--force=1 5 -y", "-f 5 -y", "-yf 5", "-3x 5 -y", "-y -f -- 5"],
+)
+def test_adjust_refuses_an_unknown_option_and_changes_nothing(call, valkey, words):
+    done = call("adjust", *words.split())
+    assert (done.exit_code, raw(valkey, "KEYS", "*")) == (2, [])
+    assert "No such option" in done.output
+
+
+@pytest.mark.parametrize(
+    ("words", "article", "left"),
+    [
+        ("-y -- --dry-run -3", "--dry-run", 7),
+        ("-y -- -y +2", "-y", 12),
+        ("-y chair -- -3", "chair", 7),
+        ("chair --id -1 -y -3", "chair", 7),
+        ("chair -3 --id --odd -y", "chair", 7),
+        ("-7 -3 -y", "-7", 7),
+        ("- -1_0 -y", "-", 0),
+    ],
+)
+def test_adjust_accepts_arguments_that_begin_with_a_dash(call, valkey, words, article, left):
+    stock = redbolt.Stock(valkey.url)
+    stock.add({article: 10})
+    assert (call("adjust", *words.split()).exit_code, stock.available(article)) == (0, left)
+
+
+@pytest.mark.parametrize("words", EVERY_COMMAND)
+def test_an_unknown_option_in_place_of_a_name_is_refused(call, words):
+    command, _, *rest = words.split()
+    done = call(command, "--dry-run", *rest)
+    assert (done.exit_code, "No such option" in done.output) == (2, True)
+
+
 def test_set_without_a_terminal_says_what_to_do(call, stock):
     done = call("set", "chair", "40", input="y\n")
     assert done.exit_code == 2
