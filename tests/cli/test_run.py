@@ -144,10 +144,12 @@ def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch:
 
 
 @pytest.mark.slow
-def test_the_end_of_max_hold(node: LocalNode) -> None:
+def test_the_end_of_max_hold_is_not_reported_as_a_loss(node: LocalNode) -> None:
     done = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
     assert done.returncode == 70
     assert "--max-hold has elapsed" in done.stderr
+    assert "raise --max-hold" in done.stderr
+    assert "lost" not in done.stderr
 
 
 @pytest.mark.slow

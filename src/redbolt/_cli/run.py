@@ -303,8 +303,14 @@ class _Command:
             over = time.monotonic() >= deadline
             if not over and not lost.is_set() and lock.left() > ttl / 3:
                 continue
-            reason = lost.reason or ("--max-hold has elapsed" if over else "it was not renewed in time")
-            text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
+            if over and lock.held and not lost.is_set():
+                text = (
+                    f"--max-hold has elapsed for the lock {quoted(lock.name)}, and the command is ended: if"
+                    " it needs more time, raise --max-hold"
+                )
+            else:
+                reason = lost.reason or "it was not renewed in time"
+                text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
             # Report from a thread, because the write can block forever if nobody reads standard error.
             reporting = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
             reporting.start()
