@@ -13,9 +13,12 @@ from unittest.mock import patch
 import django
 import pytest
 from django.conf import settings
+from django.core.handlers.base import BaseHandler
 from django.db import DatabaseError, InterfaceError, OperationalError, connection, connections, transaction
 from django.db.transaction import TransactionManagementError, atomic
-from django.test import TestCase
+from django.test import RequestFactory, TestCase
+from django.utils.decorators import method_decorator
+from django.views import View
 
 import redbolt
 from redbolt._base import clock
@@ -227,6 +230,28 @@ class InProduction(InAtomic, unittest.TestCase):
             buy()
             lose_connection()
         assert not is_locked()
+
+    def test_warning_in_a_class_based_view_names_the_decorator_that_works(self):
+        class OnMethod(View):
+            @transaction.non_atomic_requests
+            def post(self, request):
+                with redbolt.Lock(URL, "item"):
+                    return connection.in_atomic_block
+
+        @method_decorator(transaction.non_atomic_requests, name="dispatch")
+        class OnClass(OnMethod):
+            pass
+
+        def post(view):
+            threading.current_thread().name = view.__name__  # the check runs once for each name and line
+            with patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+                return BaseHandler().make_view_atomic(view.as_view())(RequestFactory().post("/"))
+
+        with self.assertNoLogs("redbolt"):
+            assert not post(OnClass)
+        with self.assertLogs("redbolt") as logs:
+            assert post(OnMethod)
+        assert "@method_decorator(transaction.non_atomic_requests, name='dispatch')" in logs.output[0]
 
     def test_second_open_database_warns_once_unless_using_is_given(self):
         with atomic("other"), atomic():
