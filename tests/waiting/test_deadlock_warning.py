@@ -1,13 +1,15 @@
 """The warning for a caller that holds one lock and waits long for another."""
 
 from concurrent.futures import as_completed
+from types import SimpleNamespace
 
 import pytest
 
+import redbolt
 from redbolt._base.clock import NEVER
 from redbolt._holders.deadlocks import DeadlockCheck
 from tests.support.actors import each_way
-from tests.support.clients import eventually, urls_of
+from tests.support.clients import eventually, raw, urls_of
 from tests.support.databases import postgresql  # noqa: F401
 from tests.waiting.test_long_waits import LEASE, LOCKS, module_of
 
@@ -68,6 +70,48 @@ def test_a_wait_for_any_type_of_lock_is_covered(actors, valkeys, account, warnin
     assert caller.do(account.acquire)
     assert len(warnings_of_wait(wanted, wanted, caller)) == 1
     caller.do(account.release)
+
+
+@pytest.fixture(params=["once", "idempotent"])
+def job_that_takes(request, actors, valkeys):
+    """Make a decorated function whose body acquires and releases a lock."""
+    options = {"every": "1h"} if request.param == "once" else {}
+    decorate = getattr(redbolt, request.param)(valkeys[0].url, "job", **options, timeout=3000)
+
+    def make(lock):
+        def job():
+            with lock:
+                return True
+
+        async def async_job():
+            async with lock:
+                return True
+
+        return decorate(job if actors.api == "threads" else async_job)
+
+    return make
+
+
+def test_a_wait_inside_a_job_is_not_advised_to_use_a_multi_lock(
+    actors, account, warnings_of_wait, job_that_takes
+):
+    job = SimpleNamespace(acquire=job_that_takes(account), release=lambda: None)
+    [text] = warnings_of_wait(account, job, actors.new())
+    assert "MultiLock" not in text
+    assert "same order" in text
+    assert "blocking_timeout" in text
+
+
+def test_blocking_timeout_ends_a_wait_inside_a_job_and_frees_its_lock(
+    actors, valkeys, account, job_that_takes
+):
+    holder = actors.new()
+    assert holder.do(account.acquire)
+    account.blocking_timeout = 0.05
+    with pytest.raises(redbolt.LockTimeout, match="other account"):
+        actors.new().do(job_that_takes(account))
+    eventually(lambda: not raw(valkeys[0], "EXISTS", "job"))
+    holder.do(account.release)
 
 
 def test_the_members_of_a_multi_lock_cause_no_warning(actors, valkeys, warnings_of_wait):

@@ -87,10 +87,11 @@ class DeadlockCheck:
             is_other = lease.key != self._key and lease.acquired_ns < multi_lock_began_ns.get()
             if is_other and lease.held and self._key not in snapshot.reported:
                 snapshot.reported.add(self._key)
+                # A MultiLock is no general remedy: it cannot include the lock of `once` or `idempotent`.
                 _log.warning(
                     "still waiting for lock %s after 30 s, while holding lock %s. This caller may be"
-                    " deadlocked with one that takes them in the opposite order: acquire both with a"
-                    " MultiLock, or set blocking_timeout",
+                    " deadlocked with one that takes them in the opposite order: take them in the same"
+                    " order everywhere, or set blocking_timeout on the lock that it waits for",
                     quoted(self._key),
                     quoted(lease.key),
                 )
