@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import uuid
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -214,3 +215,42 @@ def test_the_result_of_connect_is_a_server_and_has_the_decorators(url):
     with servers.leader("a") as me:
         assert me.wait(30)
         assert is_locked()
+
+
+def test_both_errors_of_a_producer_and_its_worker_name_a_step_that_works(people):
+    semaphore, producer, worker = people.lock("Semaphore", 3), people.new(), people.new()
+    assert producer.do(semaphore.acquire)
+    with pytest.raises(LockError, match=r"object for each permit.*thread_local=False"):
+        producer.do(semaphore.acquire)
+    with pytest.raises(LockError, match=r"object for each permit.*thread_local=False"):
+        worker.do(semaphore.release)
+    producer.do(semaphore.release)
+
+    permits = [people.lock("Semaphore", 3, thread_local=False) for _ in range(3)]
+    assert all(producer.do(permit.acquire) for permit in permits)
+    for free, permit in enumerate(permits, 1):
+        worker.do(permit.release)
+        assert worker.do(semaphore.available) == free
+
+
+def test_a_release_by_another_caller_names_thread_local_only_where_it_works(people):
+    holder, other = people.new(), people.new()
+    with pytest.raises(LockError, match="thread_local=False"):
+        other.do(people.lock().release)
+    with pytest.raises(LockError, match=r"not held by this \w+$"):
+        other.do(people.lock("ReentrantLock").release)
+
+    lock = people.lock(thread_local=False)
+    assert holder.do(lock.acquire)
+    other.do(lock.release)
+    assert not other.do(lock.locked)
+
+
+@pytest.mark.parametrize("people", ["threads"], indirect=True)
+def test_acquire_with_timeout_names_blocking_timeout_and_no_private_class(people):
+    caller = people.new()
+    for lock in people.lock(), people.module.MultiLock(people.lock()):
+        with pytest.raises(TypeError, match=r"^acquire\(\) got .* 'timeout': .*blocking_timeout="):
+            caller.do(partial(lock.acquire, timeout=1))
+        assert caller.do(partial(lock.acquire, blocking_timeout=5))
+        caller.do(lock.release)

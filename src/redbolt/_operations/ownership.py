@@ -98,11 +98,19 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
 
 def _why_not_held(lock: RedisLock) -> str:
     caller = lock._current_caller()
+    layout = lock._lock_layout
+    is_always_per_caller = layout.is_reentrant or layout.side  # these refuse thread_local=False
+    if layout.is_shared and lock._is_per_caller and not is_always_per_caller:
+        return (
+            f"it is not held by this caller; if another {caller.noun} acquires the permits, share one"
+            " semaphore object that has thread_local=False"
+        )
     if lease_of_others(lock, caller) is None:
         return "it is not held by this caller"
+    option = "" if is_always_per_caller else "create the lock with thread_local=False, or "
     return (
-        f"it is held by another {caller.noun}; to release it here, create the lock with thread_local=False,"
-        " or use lease.hand_over() and lock.adopt(lease)"
+        f"it is held by another {caller.noun}; to release it here, {option}use lease.hand_over() and"
+        " lock.adopt(lease)"
     )
 
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import NoOptions
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
 from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._sessions.backend import SessionGrant
+from redbolt._sessions.base import unknown_in_acquire
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
@@ -91,7 +93,12 @@ class ThreadLock(SessionLock, _WithBlocks):
         """Whether the current lock was lost; see `Lost`."""
         return Lost(self._last_grant())
 
-    def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+    def acquire(
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        **unknown: Unpack[NoOptions],
+    ) -> bool:
         """Acquire the lock.
 
         Args:
@@ -106,6 +113,8 @@ class ThreadLock(SessionLock, _WithBlocks):
                 ``timeout`` seconds.
             SetupError: the servers rejected the request.
         """
+        if unknown:
+            raise unknown_in_acquire(unknown)
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
@@ -148,8 +157,15 @@ class ThreadMultiLock(MultiBase[L], _WithBlocks):
 
     __slots__ = ()
 
-    def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+    def acquire(
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        **unknown: Unpack[NoOptions],
+    ) -> bool:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
+        if unknown:
+            raise unknown_in_acquire(unknown)
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:

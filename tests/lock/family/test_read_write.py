@@ -332,3 +332,19 @@ def test_copies(actors: Actors) -> None:
     actor = actors.new()
     assert actor.do(lock.write.acquire)
     actor.do(lock.write.release)
+
+
+def test_a_release_by_another_caller_advises_only_the_hand_over_which_works(actors):
+    lock, writer, other = actors.lock("ReadWriteLock"), actors.new(), actors.new()
+    assert writer.do(lock.write.acquire)
+    for side in lock.read, lock.write:
+        with pytest.raises(LockNotOwned) as caught:
+            other.do(side.release)
+        assert "thread_local" not in str(caught.value)
+    assert "hand_over()" in str(caught.value)
+
+    lease = writer.do(lambda: lock.write.lease)
+    writer.do(lease.hand_over)
+    other.do(lambda: lock.write.adopt(lease))
+    other.do(lock.write.release)
+    assert not other.do(lock.write.locked)

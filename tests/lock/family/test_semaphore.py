@@ -326,6 +326,22 @@ def test_an_idle_counter_expires_on_request(actors: Actors) -> None:
     assert actor.do(sem.available) == 1
 
 
+def test_both_errors_of_a_producer_and_its_worker_name_thread_local(actors):
+    semaphore, producer, worker = actors.lock("Semaphore", permits=3), actors.new(), actors.new()
+    assert producer.do(semaphore.acquire)
+    with pytest.raises(LockError, match=r"already holds a permit.*thread_local=False"):
+        producer.do(semaphore.acquire)
+    with pytest.raises(LockNotOwned, match="thread_local=False"):
+        worker.do(semaphore.release)
+    producer.do(semaphore.release)
+
+
+def test_a_release_too_many_without_thread_local_does_not_advise_that_option(actors):
+    semaphore = actors.lock("Semaphore", permits=3, thread_local=False)
+    with pytest.raises(LockNotOwned, match=r"not held by this caller$"):
+        actors.new().do(semaphore.release)
+
+
 def test_without_thread_local_any_caller_releases_any_permit(actors):
     semaphore = actors.lock("Semaphore", permits=3, thread_local=False)
     endpoint, other_endpoint, stream = actors.new(), actors.new(), actors.new()
