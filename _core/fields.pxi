@@ -20,6 +20,7 @@ cdef class LeaseFields:
     cdef public object _length_ms, _started_ns, _valid_until_ns, _guards, _abandoned
     # Fields that track the release or loss of the lease.
     cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
+    cdef public object _awaits_retry
 
     def _set_defaults(self):
         self.set_defaults()
@@ -51,6 +52,7 @@ cdef class LeaseFields:
         self._loss_code = 0
         self._is_handed_off = False
         self._awaited = False
+        self._awaits_retry = False
         return 0
 
 

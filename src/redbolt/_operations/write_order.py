@@ -1,0 +1,214 @@
+"""Lets the calls of this process that write one token, such as extensions, run one at a time.
+
+An engine queues a write behind another thread's unanswered write of the same token, and does not read its
+reply; see rule 4 of `redbolt._engine.contract`. A healthy node then counts as failed. Also, an extension is
+computed from the result of the previous one.
+
+The writers wait in order of arrival. No mutex is used, because a signal handler or a finalizer may run at any
+point. A writer that cannot continue is *skipped*: the next one goes ahead, and both writes may be in flight.
+A release never waits here. Its delete follows the write, and an extension never creates the token.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from redbolt._base import process
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Operation, Sender, Sleep, Wait, WakeEvent
+from redbolt._redis.quorum import FAULT, UNDECIDED
+from redbolt._redis.timeouts import EncodedTimeout, longest_ns
+
+if TYPE_CHECKING:
+    import weakref
+    from asyncio import AbstractEventLoop
+
+    from redbolt.lease import Lease
+
+__all__ = ["BEHIND", "Writer", "in_order", "is_being_written", "pause_before_repeat"]
+
+T = TypeVar("T")
+
+BEHIND: Final = "queued behind"
+"""The engine's failure text for a request that is queued behind a write whose reply another thread reads."""
+
+_SHORTEST_PAUSE_NS: Final = 1_000_000
+_GRACE_NS: Final = 1_000_000_000  # how long a writer may exceed its timeouts before it is skipped
+_LOOP_CHECK_NS: Final = 100_000_000  # nothing signals that another event loop has stopped
+
+# The writers, by the hash of their token. The lists are permanent, so that no thread joins a discarded one.
+_lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
+
+
+class Writer:
+    """One call's place among the writers of a token.
+
+    Attributes:
+        is_nested: whether this call blocks an earlier writer, as a signal handler does. That writer's reply
+            is not read until this call returns.
+    """
+
+    __slots__ = (
+        "_first_since_ns", "_key", "_limit_ns", "_list", "_loop", "_thread", "_token",
+        "_wake_event", "_write", "is_nested",
+    )  # fmt: skip
+
+    def __init__(self, sender: Sender, key: bytes, token: bytes, node_timeout_ns: EncodedTimeout) -> None:
+        self._key = key
+        self._token = token
+        self._list = _lists[hash(token) % len(_lists)]
+        # A writer waits for a renewal and then for its own reply.
+        self._limit_ns = 2 * longest_ns(node_timeout_ns) + _GRACE_NS
+        self._thread = threading.get_ident()  # looked up now, because gevent may have patched it
+        # The list must not keep an event loop or its tasks alive.
+        loop = getattr(sender, "loop", None)
+        self._loop: weakref.ref[AbstractEventLoop] | None = None if loop is None else loop.ref
+        self._wake_event: WakeEvent | None = None
+        self._write: tuple[Lease, int, int] | None = None
+        self._first_since_ns = 0
+        self.is_nested = False
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether another writer has gone ahead since the last `wait`."""
+        return self not in self._list
+
+    def join(self) -> bool:
+        """Join the list. Return False if `wait` has to be called."""
+        self._list.append(self)
+        return self._list[0] is self
+
+    def wait(self, sender: Sender, until_ns: int = NEVER) -> Operation[None]:
+        """Wait until the earlier writers have left. At ``until_ns``, skip those that remain."""
+        while True:
+            process.check_process()
+            if self.is_skipped:
+                self._first_since_ns = 0
+                self._list.append(self)
+
+            ahead = self._ahead()
+            if not ahead:
+                if not self.is_skipped:
+                    return
+            elif self._wake_event is None:
+                self._wake_event = sender.wake_event()  # look again, since a writer may have left meanwhile
+            elif check_ns := self._skip_stuck(ahead, until_ns):
+                yield Wait(self._wake_event, check_ns)
+
+    def _ahead(self) -> list[Writer]:
+        ahead = []
+        for other in self._list.copy():
+            if other is self:
+                break
+            if other._token == self._token and other._key == self._key:
+                ahead.append(other)
+        return ahead
+
+    def _skip_stuck(self, ahead: list[Writer], until_ns: int) -> int:
+        """Skip a writer that cannot continue, and return 0. If there is none, return when to check again."""
+        now = now_ns()
+        first = ahead[0]
+        first._first_since_ns = first._first_since_ns or now
+        check_ns = min(until_ns, first._first_since_ns + first._limit_ns)
+        stuck = first if now >= check_ns else None
+        for other in ahead:
+            if self._loop is not None and other._loop is self._loop:
+                continue
+            if other._loop is not None and not _is_running(other._loop()):
+                stuck = other
+            elif other._thread == self._thread:
+                stuck = other
+                self.is_nested |= other is first
+            elif other._loop is not None:
+                check_ns = min(check_ns, now + _LOOP_CHECK_NS)
+        if stuck is None:
+            return check_ns
+        stuck._skip()
+        return 0
+
+    def _skip(self) -> None:
+        self._cap_validity()
+        self.leave()
+        self._cap_validity()  # the writer may have begun its write meanwhile
+        if self._wake_event is not None:
+            self._wake_event.wake()
+
+    def begin_write(self, lease: Lease, started_ns: int, valid_until_ns: int) -> None:
+        """Record that a write is about to set the lease's TTL. If it overlaps another write, the servers may
+        execute them in any order, so each counts as unanswered.
+        """
+        self._write = lease, started_ns, valid_until_ns
+        if self.is_nested or self.is_skipped:
+            self._cap_validity()
+        lease.shorten(valid_until_ns)
+
+    def _cap_validity(self) -> None:
+        if self._write is None:
+            return
+        lease, started_ns, valid_until_ns = self._write
+        lease.note_unanswered(started_ns, valid_until_ns)
+        # Whichever writer ends first resumes the renewal, which may then overlap the other write.
+        if (terms := lease.renewal_terms) is not None and terms.renewed:
+            lease.note_unanswered(0, terms.lease_ms * 1_000_000 - terms.drift_ns)
+
+    def pause_if_queued(self, votes: Votes, began_ns: int, node_timeout_ns: EncodedTimeout) -> Sleep | None:
+        """Return the pause after which to repeat a write that failed because it was queued behind another,
+        such as that of a cancelled task. Return None if a repeat cannot help, or if the time is up.
+        """
+        if votes.verdict != UNDECIDED or self.is_nested:
+            return None
+        spent_ns = now_ns() - began_ns
+        left_ns = longest_ns(node_timeout_ns) - spent_ns
+        is_queued = any(vote == FAULT and text.startswith(BEHIND) for vote, text in votes.outcomes())
+        return pause_before_repeat(spent_ns, left_ns) if is_queued and left_ns > 0 else None
+
+    def leave(self) -> None:
+        """Leave the list, and wake the next writer. Idempotent."""
+        if self in self._list:
+            try:
+                self._list.remove(self)
+            except ValueError:
+                pass  # another thread has just skipped this writer
+        for other in self._list.copy():
+            if other._token == self._token and other._key == self._key:
+                if other._wake_event is not None:
+                    other._wake_event.wake()
+                return
+
+
+def _is_running(loop: AbstractEventLoop | None) -> bool:
+    return loop is not None and loop.is_running()
+
+
+def in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
+    """Run an operation that calls ``writer.wait``, and let the next writer continue however it ends."""
+    try:
+        try:
+            return (yield from operation)
+        finally:
+            writer.leave()
+    except BaseException:
+        writer.leave()  # a signal handler may have interrupted the first call
+        raise
+
+
+def is_being_written(lease: Lease) -> bool:
+    """Return whether a call is writing the lease's token, or is waiting to."""
+    token = lease.value
+    writers = _lists[hash(token) % len(_lists)]
+    return bool(writers) and any(writer._token == token for writer in writers.copy())
+
+
+def pause_before_repeat(spent_ns: int, left_ns: int) -> Sleep:
+    """Return the pause before a queued command is sent again. It grows, because each try queues a copy."""
+    return Sleep(now_ns() + min(max(_SHORTEST_PAUSE_NS, spent_ns // 8), left_ns))
+
+
+def _forget_writers() -> None:
+    for writers in _lists:
+        writers.clear()
+
+
+process.on_fork(_forget_writers)
