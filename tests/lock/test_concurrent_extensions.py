@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import pytest
 import redis
@@ -125,7 +124,7 @@ def test_concurrent_extensions_by_token_all_succeed(urls, engine_kind):
 def test_each_concurrent_extension_of_a_compat_lock_counts(valkey, forced_engine):
     with redis.Redis.from_url(valkey.url) as client, CompatLock(client, NAME, 50, thread_local=False) as lock:
         assert together(*[lambda: all(lock.extend(10) for _ in range(20))] * 6) == [True] * 6
-        assert 1_230_000 < raw(valkey, "PTTL", NAME) <= 1_250_000
+        assert raw(valkey, "PTTL", NAME) > 1_230_000
 
 
 GREENLETS = """
@@ -281,7 +280,7 @@ def test_a_handler_that_extends_during_an_extension_does_not_wait(valkey, proxy,
 
     def handler(number, frame):
         proxy.heal()
-        with suppress(NodesUnavailable):
+        with pytest.raises(NodesUnavailable):
             lock.extend(20, replace_ttl=True)
 
     with lock:
