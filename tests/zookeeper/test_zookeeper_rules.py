@@ -246,7 +246,6 @@ def test_a_release_by_another_caller_names_thread_local_only_where_it_works(peop
     assert not other.do(lock.locked)
 
 
-@pytest.mark.parametrize("people", ["threads"], indirect=True)
 def test_acquire_with_timeout_names_blocking_timeout_and_no_private_class(people):
     caller = people.new()
     for lock in people.lock(), people.module.MultiLock(people.lock()):
