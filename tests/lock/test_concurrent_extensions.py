@@ -124,7 +124,7 @@ def test_concurrent_extensions_by_token_all_succeed(urls, engine_kind):
 def test_each_concurrent_extension_of_a_compat_lock_counts(valkey, forced_engine):
     with redis.Redis.from_url(valkey.url) as client, CompatLock(client, NAME, 50, thread_local=False) as lock:
         assert together(*[lambda: all(lock.extend(10) for _ in range(20))] * 6) == [True] * 6
-        assert raw(valkey, "PTTL", NAME) > 1_230_000
+        assert 1_230_000 < raw(valkey, "PTTL", NAME) <= 1_250_000
 
 
 GREENLETS = """
