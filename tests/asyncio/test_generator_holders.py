@@ -4,12 +4,14 @@ import asyncio
 import functools
 import gc
 import sys
+import weakref
 from contextlib import asynccontextmanager
 
 import pytest
 
 import redbolt.asyncio
 from redbolt import LockError, LockLost
+from redbolt._holders import generators
 from tests.support.clients import raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")
@@ -248,3 +250,123 @@ async def test_guard_cancels_the_next_step_after_a_loss_between_two_steps(valkey
     await until(lambda: all(task.get_name() != "redbolt-guard" for task in asyncio.all_tasks()))
     with pytest.raises(LockLost):
         await step(generator)
+
+
+@in_loop
+async def test_generator_that_has_left_its_block_does_not_share_the_entry_of_its_first_task(valkey):
+    lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
+
+    async def chunks():
+        async with lock:
+            yield True
+        yield True
+        yield await lock.acquire(blocking=False)
+
+    generator = chunks()
+    await anext(generator)
+    async with lock:
+        await anext(generator)
+        assert await step(generator) is False
+    await generator.aclose()
+
+
+@in_loop
+async def test_generator_keeps_its_entry_of_a_lock_that_its_task_held_first(valkey):
+    lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
+    chunks = stream(lock)
+    async with lock:
+        await anext(chunks)
+
+    assert await step(chunks)
+    await asyncio.ensure_future(chunks.aclose())
+    assert not raw(valkey, "EXISTS", "chat")
+
+
+@in_loop
+async def test_generator_keeps_its_acquire_after_a_nested_block_in_a_later_step(valkey):
+    lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
+
+    async def chunks():
+        yield await lock.acquire()
+        async with lock:
+            yield True
+        yield lock.held
+        await lock.release()
+
+    generator = chunks()
+    assert [await step(generator) for _ in range(4)] == [True, True, True, None]
+
+
+@pytest.mark.parametrize("options", [{}, {"thread_local": False}])
+@in_loop
+async def test_generator_waits_for_a_lock_that_it_has_passed_to_a_worker(valkey, options):
+    lock = redbolt.asyncio.Lock(valkey.url, "chat", **options)
+
+    async def locks():
+        while await lock.acquire():
+            yield lock
+
+    async def work(generator):
+        await (await anext(generator)).release()
+
+    generator = locks()
+    await (step(generator) if options else anext(generator))
+    worker = asyncio.create_task(work(generator))
+    await until(lambda: lock._wait_queue.waiters or worker.done())
+    await lock.release()
+    await worker
+    await generator.aclose()
+
+
+@in_loop
+async def test_holding_a_lock_neither_changes_nor_keeps_the_local_variables(valkey):
+    lock = redbolt.asyncio.Lock(valkey.url, "chat")
+
+    async def chunks():
+        event = asyncio.Event()
+        reference = weakref.ref(event)
+        async with lock:
+            del event
+            yield reference() is None
+            yield sorted(locals())
+
+    generator = chunks()
+    assert [await step(generator) for _ in range(3)] == [True, ["lock", "reference"], None]
+    assert not generators.holds_by_lease
+
+
+@in_loop
+async def test_renewal_stops_although_the_exception_of_the_generator_is_kept(valkey):
+    lock, leases = redbolt.asyncio.Lock(valkey.url, "chat"), []
+
+    async def chunks():
+        yield await lock.acquire()
+        leases.append(lock.lease)
+        raise KeyError
+
+    generator = chunks()
+    await step(generator)
+    [error] = await asyncio.gather(step(generator), return_exceptions=True)
+    await until(lambda: leases[0]._abandoned)
+    assert isinstance(error, KeyError)
+
+
+@in_loop
+async def test_guard_keeps_the_users_cancellation_of_a_later_step(valkey, clock):
+    lock = redbolt.asyncio.Lock(valkey.url, "chat", timeout=100)
+
+    async def chunks():
+        async with lock.guard():
+            yield True
+            try:
+                asyncio.current_task().cancel()
+                await asyncio.Event().wait()
+            finally:
+                clock(101)
+                await asyncio.Event().wait()
+
+    generator = chunks()
+    await step(generator)
+    task = asyncio.ensure_future(anext(generator))
+    await asyncio.wait([task])
+    assert task.cancelled()

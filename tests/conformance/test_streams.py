@@ -28,7 +28,7 @@ def test_a_stream_holds_its_lock_until_its_release(scene, caplog):
     assert not caplog.records
 
 
-@rule("keys", features={"renewal"}, callers=TASKS)
+@rule("keys", features={"extend", "renewal"}, callers=TASKS)
 def test_the_lease_of_a_stream_is_renewed_after_its_first_task_has_ended(scene, clock):
     for visit in visits_in_streams(scene):
         leases = visit.do(lambda lock: [member.lease for member in members(lock)])

@@ -1,67 +1,102 @@
 """Lets an asynchronous generator keep its locks, whichever task runs its steps.
 
 A lease is stored under the `Caller` of the task that acquires it. If that happens inside a generator, the
-generator also gets a `_Hold` on the lease. In its later steps, it then acts as that caller, but only for this
-lock. The lease is renewed until both the task and the generator have ended.
+generator also gets a `_Hold` on the lease, until its own release. In its later steps, it then acts as that
+caller, but only for this lock. The lease is renewed until both the task and the generator have ended.
 
-A generator is identified by its frame, like a ``with`` block; see `redbolt._holders.blocks`. The holds are
-stored in that frame, so they end with the generator.
+Like a ``with`` block, a hold keeps the generator's frame, which identifies it; see `redbolt._holders.blocks`.
+No event signals that a generator has ended, so a hold that outlives its task is checked periodically.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, Final
 
-from redbolt._base.interpreter import is_run_by_contextlib, running_generators
-from redbolt._base.weak import SideTable
+from redbolt._base import process
+from redbolt._base.interpreter import has_finished, is_run_by_contextlib, running_generators
+from redbolt._holders import idle_blocks
 from redbolt._holders.any_lease import AnyLease
-from redbolt._holders.callers import Caller, Owned, is_stored, lease_of
+from redbolt._holders.callers import Caller, Life, is_stored, lease_of
 
-__all__ = ["Step", "holds_by_lease", "is_held_by_generator", "is_running_for"]
+__all__ = ["Step", "drop_holds_if_released", "holds_by_lease", "is_held_by_generator", "is_running_for"]
 
-_VARIABLE: Final = "__redbolt_holds__"
-_FEW: Final = 16
+_FEW: Final = 64
+
+_holds_by_frame: Final[dict[tuple[FrameType, bytes], list[_Hold]]] = {}
+"""The holds of each generator on each key, oldest first."""
+holds_by_lease: Final[dict[int, list[_Hold]]] = {}
+"""The holds on each lease, by its id."""
+_sweep_threshold = _FEW
 
 
 class _Hold:
-    """A generator's share in a lease. It keeps the caller alive, which stores reentrant leases."""
+    """One acquire by a generator. It keeps the caller alive, which stores reentrant leases.
 
-    __slots__ = ("__weakref__", "_lease", "_lock", "caller")
+    Args:
+        frames: the generator's frame, and those of the generators that entered it as a context manager.
+        on_end: called with a weak reference to the lease if the hold ends after its task.
+    """
 
-    def __init__(self, lock: Owned[Any], caller: Caller, lease: AnyLease) -> None:
+    def __init__(
+        self,
+        lock: Any,
+        caller: Caller,
+        lease: AnyLease,
+        frames: tuple[FrameType, ...],
+        on_end: Callable[[Any], object] | None,
+    ) -> None:
         self.caller = caller
+        self.lease = weakref.ref(lease)
         self._lock = weakref.ref(lock)
-        self._lease = weakref.ref(lease)
+        self._frames = frames
+        self._on_end = on_end
+
+        self._entries: list[tuple[dict[Any, list[_Hold]], object]] = [(holds_by_lease, id(lease))]
+        self._entries += [(_holds_by_frame, (frame, lock._server_key)) for frame in frames]
+        for table, key in self._entries:
+            table.setdefault(key, []).append(self)
+
+        life = caller.life()
+        self._watch = None if life is None else weakref.ref(life, self._outlive_task)
+        if life is None:
+            self._outlive_task()
 
     def is_open(self) -> bool:
-        """Return whether the lease was acquired, and has been neither released nor handed over."""
-        lease = self._lease()
-        return lease is not None and lease.owner == self.caller.owner and is_stored(self._lock(), lease)
+        """Return whether the generator still exists, and the lease is neither released nor handed over."""
+        lease = self.lease()
+        if lease is None or lease.owner != self.caller.owner or not is_stored(self._lock(), lease):
+            return False
+        return not all(map(has_finished, self._frames))
 
-    def is_gone(self) -> bool:
-        return self._lease() is None
+    def drop(self) -> None:
+        """End the hold, and free the generator's frame. Idempotent."""
+        entries, self._entries = self._entries, []
+        for table, key in entries:
+            holds = table.get(key, [])
+            with suppress(ValueError):
+                holds.remove(self)
+            if not holds:
+                table.pop(key, None)
 
+        self._frames = ()
+        self._watch = None
+        if entries and self._on_end is not None and self.caller.life() is None:
+            self._on_end(self.lease)
 
-class _Holds(dict[bytes, list[_Hold]]):
-    """The holds of one generator, by the lock's key."""
+    def drop_if_ended(self) -> bool:
+        """End the hold unless it is open, and return whether it has ended."""
+        has_ended = not self.is_open()
+        if has_ended:
+            self.drop()
+        return has_ended
 
-    _sweep_threshold = _FEW
-
-    def add(self, key: bytes, hold: _Hold) -> None:
-        """Add a hold, and forget those whose leases are gone."""
-        self[key] = [*(other for other in self.get(key, ()) if not other.is_gone()), hold]
-        if len(self) > self._sweep_threshold:
-            for unused in [key for key, holds in self.items() if all(map(_Hold.is_gone, holds))]:
-                del self[unused]
-            self._sweep_threshold = max(_FEW, 2 * len(self))
-
-
-holds_by_lease: Final[SideTable[weakref.ref[_Hold]]] = SideTable()
-"""The hold on each lease that a generator has acquired."""
+    def _outlive_task(self, _: object = None) -> None:
+        if not self.drop_if_ended():
+            idle_blocks.repeat(self.drop_if_ended)
 
 
 class Step:
@@ -70,71 +105,105 @@ class Step:
     Args:
         task_caller: the caller of the running task.
         frames: the frames of the running generators, innermost first.
+        is_acquire: whether the call acquires a lock.
 
     Attributes:
         holders: the frames of the generators that hold the locks which this call acquires.
     """
 
-    __slots__ = ("_frames", "_only_caller", "_task_caller", "holders")
+    __slots__ = ("_frames", "_is_acquire", "_lives", "_task_caller", "holders")
 
-    def __init__(self, task_caller: Caller, frames: tuple[FrameType, ...]) -> None:
+    def __init__(self, task_caller: Caller, frames: tuple[FrameType, ...], is_acquire: bool) -> None:
         self._task_caller = task_caller
         self._frames = frames
-        self._only_caller: Caller | None = None
+        self._is_acquire = is_acquire
+        self._lives: list[Life] = []
         # A generator that implements a context manager also acquires for the generator that enters it.
         count = next((n for n, frame in enumerate(frames, 1) if not is_run_by_contextlib(frame)), len(frames))
         self.holders = frames[:count]
 
-    def use_one_caller(self, locks: Iterable[Any]) -> None:
-        """Use the same caller for all these locks, as a multi-lock must."""
-        self._only_caller = self.caller_for(*locks)
-
     def caller_for(self, *locks: Any) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
-        if self._only_caller is not None:
-            return self._only_caller
+        caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
+        if self._is_acquire and caller.life() is None:
+            # Otherwise the renewal of a new lease would stop before the generator gets its hold.
+            self._lives.append(Life.resume(caller))
+        return caller
 
-        of_generators = list(_holds_in(self._frames))
-        for lock in locks:
-            holds = [hold for holds in of_generators for hold in holds.get(lock._server_key, ())]
-            if callers := [hold.caller for hold in holds if hold.is_open()]:
-                # Several callers may hold a shared lock, each through its own object.
-                owners = (each for each in (*callers, self._task_caller) if lease_of(lock, each) is not None)
-                return next(owners, callers[0])
-        return self._task_caller
+    def _holding_caller(self, lock: Any) -> Caller | None:
+        callers = [hold.caller for hold in self._holds_on(lock)]
+        if self._is_acquire and lock._reentry_name is None and not _is_read_write(lock):
+            # This acquire cannot re-enter. It waits for itself only if nobody else can release the lock.
+            callers = [
+                each
+                for each in callers
+                if each is self._task_caller or (lock._is_per_caller and each.life() in (None, *self._lives))
+            ]
 
-    def hold(
-        self, lock: Any, caller: Caller, lease: AnyLease, on_end: Callable[[Any], object] | None = None
-    ) -> None:
-        """Make the generator a holder of a lease, as soon as that is stored for ``caller``. When the
-        generator ends, ``on_end`` is called with a weak reference to the lease.
-        """
-        hold = _Hold(lock, caller, lease)
-        callback = on_end and partial(_end_hold, on_end, weakref.ref(lease))
-        holds_by_lease[lease] = weakref.ref(hold, callback)
-        for frame in self.holders:
-            variables = frame.f_locals
-            if _VARIABLE not in variables:
-                variables[_VARIABLE] = _Holds()
-            variables[_VARIABLE].add(lock._server_key, hold)
+        # Several callers may hold a shared lock, each through its own object.
+        for caller in (*callers, self._task_caller) if callers else ():
+            if lease_of(lock, caller) is not None:
+                return caller
+        return callers[0] if callers and not hasattr(lock, "permits") else None
+
+    def _holds_on(self, lock: Any) -> Iterator[_Hold]:
+        """Yield the open holds of the running generators on the lock's key, latest first."""
+        for frame in self._frames:
+            yield from filter(_Hold.is_open, _holds_by_frame.get((frame, lock._server_key), [])[::-1])
+
+    def hold(self, lock: Any, caller: Caller, on_end: Callable[[Any], object] | None = None) -> None:
+        """Record that the generator has acquired the lock as ``caller``. For ``on_end``, see `_Hold`."""
+        if (lease := lease_of(lock, caller)) is not None:  # None if `acquire` is a mock
+            _Hold(lock, caller, lease, self.holders, on_end)
+        if len(holds_by_lease) > _sweep_threshold:
+            _sweep()
+
+    @contextmanager
+    def releasing(self, lock: Any) -> Iterator[None]:
+        """End the generator's latest hold on the lock, if the block releases the lock once."""
+        caller = self.caller_for(lock)
+        own = lease_of(lock, caller)
+        hold = next((hold for hold in self._holds_on(lock) if hold.lease() is own), None)
+        count = 0 if own is None else own.count
+        try:
+            yield
+        finally:
+            if hold is not None and own is not None and (own.count < count or not hold.is_open()):
+                hold.drop()
 
 
-def _end_hold(on_end: Callable[[Any], object], lease: object, _: object) -> None:
-    on_end(lease)
-
-
-def _holds_in(frames: Iterable[FrameType]) -> Iterator[_Holds]:
-    return filter(None, (frame.f_locals.get(_VARIABLE) for frame in frames)) if holds_by_lease else iter(())
+def _is_read_write(lock: Any) -> bool:
+    """Return whether this is a side of a ZooKeeper read-write lock, whose holder may take the read side."""
+    return getattr(lock, "_entry_kind", "") in ("read", "write")
 
 
 def is_held_by_generator(lease: AnyLease) -> bool:
     """Return whether a generator that has not ended holds this lease."""
-    reference = holds_by_lease.get(lease)
-    hold = None if reference is None else reference()
-    return hold is not None and hold.is_open()
+    return any(hold.lease() is lease and hold.is_open() for hold in holds_by_lease.get(id(lease), [])[:])
 
 
-def is_running_for(caller: Caller) -> bool:
-    """Return whether a running generator holds a lease of this caller."""
-    holds = (hold for each in _holds_in(running_generators()) for of_key in each.values() for hold in of_key)
+def is_running_for(caller: Caller, key: bytes) -> bool:
+    """Return whether a running generator holds this caller's lease on the key."""
+    holds = (hold for frame in running_generators() for hold in _holds_by_frame.get((frame, key), [])[:])
     return any(hold.caller is caller and hold.is_open() for hold in holds)
+
+
+def drop_holds_if_released(lease: AnyLease) -> None:
+    """Free the frames of the generators that held a lease, once it is released or handed over."""
+    for hold in holds_by_lease.get(id(lease), [])[:]:
+        hold.drop_if_ended()
+
+
+def _sweep() -> None:
+    """End the holds that no release has ended, including those on leases that were left to expire."""
+    global _sweep_threshold
+    for holds in holds_by_lease.copy().values():
+        for hold in holds[:]:
+            lease = hold.lease()
+            if lease is None or not hold.is_open() or not (lease.blocks or lease.held):
+                hold.drop()
+    _sweep_threshold = max(_FEW, 2 * len(holds_by_lease))
+
+
+for _table in (_holds_by_frame, holds_by_lease):
+    process.on_fork(_table.clear)

@@ -108,7 +108,6 @@ class MultiBase(MultiLockBase[L]):
         *,
         acquire: Callable[[int, bool | None, float | None], Any],
         release: Callable[[int], Any],
-        take_group: Callable[..., Operation[bool]] = take_at_once,
     ) -> Calls:
         """Acquire the locks when a single command could not acquire them all; see `Operations`."""
         locks = self.locks
@@ -118,7 +117,7 @@ class MultiBase(MultiLockBase[L]):
             engine = caller.sender(locks[index]._lock_engine)
             return self._drive_operation(_refresh(locks[index], engine, caller, age_ns), engine)
 
-        at_once = partial(self._at_once, take_group, caller) if len(groups) > 1 else None
+        at_once = partial(self._at_once, take_at_once, caller) if len(groups) > 1 else None
         operations = Operations(acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once)
         return acquire_all(locks, groups, operations, limits)
 

@@ -21,12 +21,11 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Request, RequestFields, Sender
 from redbolt._holders.callers import Caller
-from redbolt._holders.generators import Step
 from redbolt._holders.loss_messages import explain_loss
 from redbolt._holders.reports import ReleaseReport, report_acquire
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._lock.base import LockBase
-from redbolt._operations.leases import hold_in_generator, interrupt_release, keep_for_retry, undo
+from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
 from redbolt._operations.lock_steps import AttemptArguments
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.release import is_only_queued, release
@@ -55,21 +54,16 @@ _sharded: set[weakref.ref[Engine]] = set()  # engines that are connected to a sh
 # ---- acquiring ----
 
 
-def take_at_once(
-    locks: Sequence[LockBase], engine: Sender, caller: Caller, step: Step | None = None
-) -> Operation[bool]:
+def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
     """Acquire plain locks that share an engine with a single command, if all are uncontended.
 
     Return False, with no lock held, if the locks cannot be combined, one of them is unavailable, or the grant
-    expired before the caller resumed. ``step`` is given if an asynchronous generator makes the call.
+    expired before the caller resumed.
     """
     pairs = [(lock, lock._lock_steps.new_lease(lock, caller)) for lock in locks]
     attempt = attempt_for_all(pairs, engine)
     if attempt is None:
         return False
-    if step is not None:
-        for lock, lease in pairs:
-            hold_in_generator(step, lock, caller, lease)
 
     votes = attempt[0]
     try:

@@ -48,14 +48,14 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
         bound = steps.exit_of_statement(self)
         caller, engine = awaiting(lock, task := calling_task())
         block, lease = steps.new_block(lock, caller)
-        if type(task) is Step:
-            hold_in_generator(task, lock, caller, lease)
         acquire_numbers[lease] = number_acquire(caller)
         try:
             if not await acquire_lease(lock, engine, lease, self._options):
                 await run_async(raise_not_resumed(lock, engine), engine)
             steps.begin_block(lock, block, lease)
             steps.watch_block(bound, lock, block)
+            if type(task) is Step:
+                hold_in_generator(task, lock, caller)
             return lock
         except BaseException:
             block.watch = None

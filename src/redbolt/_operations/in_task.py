@@ -6,6 +6,7 @@ from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
+from redbolt._holders.generators import drop_holds_if_released, holds_by_lease
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
 from redbolt._operations.acquisition import Acquisition
@@ -98,5 +99,8 @@ async def release_lease(lock: RedisLock, engine: LoopEngine, lease: Lease | None
         if report is not None:
             report.interrupted()
         raise
+    finally:
+        if holds_by_lease and lease is not None:
+            drop_holds_if_released(lease)
     if report is not None:
         report.ended()
