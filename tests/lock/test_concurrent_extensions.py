@@ -423,3 +423,16 @@ def test_a_forked_child_does_not_wait_for_an_extension_of_its_parent(valkey, pro
             os.waitpid(child, 0)
             proxy.heal()
         assert extension.result(WAIT)
+
+
+def test_a_multi_lock_leaves_a_lease_to_the_thread_that_has_begun_its_release(valkey, engine_kind):
+    locks = [redbolt.Lock(valkey.url, name, thread_local=False, engine=engine_kind) for name in "ab"]
+    both = redbolt.MultiLock(*locks)
+    assert both.acquire()
+    pairs = [(lock, lock.lease) for lock in locks]
+    other_lock, other_lease = pairs[1]
+    assert other_lock._lock_steps.begin_release(other_lock, other_lease, other_lock._lock_engine)
+
+    assert not redbolt.multi._release_at_once(pairs)
+    assert other_lock.lease is None
+    locks[0].release()

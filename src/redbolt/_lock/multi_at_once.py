@@ -194,6 +194,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     try:
         arguments = begin_releases(pairs, engine, votes)
         if arguments is None:
+            pairs = ()  # none is left begun, and another thread may be releasing one
             return False
         yield Request(*arguments)
     except BaseException:
