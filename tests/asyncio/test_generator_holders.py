@@ -370,3 +370,14 @@ async def test_guard_keeps_the_users_cancellation_of_a_later_step(valkey, clock)
     task = asyncio.ensure_future(anext(generator))
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+@in_loop
+async def test_renewal_stops_when_a_generator_ends_with_its_lock_object_while_the_task_goes_on(valkey):
+    async def chunks():
+        lock = redbolt.asyncio.Lock(valkey.url, "chat")
+        await lock.acquire()
+        yield lock.lease
+
+    [lease] = [lease async for lease in chunks()]
+    await until(lambda: lease._abandoned)

@@ -5,7 +5,7 @@ generator also gets a `_Hold` on the lease, until its own release. In its later 
 caller, but only for this lock. The lease is renewed until both the task and the generator have ended.
 
 Like a ``with`` block, a hold keeps the generator's frame, which identifies it; see `redbolt._holders.blocks`.
-No event signals that a generator has ended, so a hold that outlives its task is checked periodically.
+No event signals that a generator has ended, so each hold is checked periodically.
 """
 
 from __future__ import annotations
@@ -58,12 +58,10 @@ class _Hold:
         self._entries: list[tuple[dict[Any, list[_Hold]], object]] = [(holds_by_lease, id(lease))]
         self._entries += [(_holds_by_frame, (frame, lock._server_key)) for frame in frames]
         for table, key in self._entries:
-            table.setdefault(key, []).append(self)
-
-        life = caller.life()
-        self._watch = None if life is None else weakref.ref(life, self._outlive_task)
-        if life is None:
-            self._outlive_task()
+            holds = table.setdefault(key, [])
+            holds.append(self)
+            table.setdefault(key, holds)  # the periodic check may have removed the list while it was empty
+        idle_blocks.repeat(self.drop_if_ended)
 
     def is_open(self) -> bool:
         """Return whether the generator still exists, and the lease is neither released nor handed over."""
@@ -81,9 +79,10 @@ class _Hold:
                 holds.remove(self)
             if not holds:
                 table.pop(key, None)
+                if holds:  # another thread has added a hold meanwhile
+                    table.setdefault(key, holds)
 
         self._frames = ()
-        self._watch = None
         if entries and self._on_end is not None and self.caller.life() is None:
             self._on_end(self.lease)
 
@@ -93,10 +92,6 @@ class _Hold:
         if has_ended:
             self.drop()
         return has_ended
-
-    def _outlive_task(self, _: object = None) -> None:
-        if not self.drop_if_ended():
-            idle_blocks.repeat(self.drop_if_ended)
 
 
 class Step:
