@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from typing import Any, NamedTuple
 
 from tests.simulation.play import play_unconfirmed
@@ -124,7 +125,7 @@ def main() -> int:
     failed: list[Result] = []
     seeds = range(wanted.first, wanted.first + wanted.seeds)
     # Each scene begins with a collection, which need not look at the imported modules.
-    with ProcessPoolExecutor(wanted.processes, initializer=gc.freeze) as processes:
+    with ProcessPoolExecutor(wanted.processes, get_context("fork"), initializer=gc.freeze) as processes:
         play_one = partial(one, events=wanted.events, mutant=wanted.mutant)
         results = processes.map(play_one, seeds, chunksize=1 if wanted.mutant else 8)
         for done, result in enumerate(results):
