@@ -12,6 +12,7 @@ import pytest
 from fastapi import HTTPException
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
+from werkzeug.test import Client
 
 import redbolt
 from tests.project.web_handlers import Shop
@@ -109,6 +110,6 @@ def test_a_flask_stream_that_releases_on_close_holds_its_lock_until_it_ends(valk
         response.call_on_close(lock.release)
         return response
 
-    with app.test_client().get("/") as response:
+    with Client(app).get("/") as response:
         assert response.text == "TrueTrue"
     assert not lock.locked()
