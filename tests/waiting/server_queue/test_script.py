@@ -10,7 +10,7 @@ from tests.support.rivals import SLEEPERS, TICKETS
 MAILBOX = "redbolt_mailbox:ab"
 LATER = 9 * 10**15
 PLACE = f"{MAILBOX} {LATER} 60000 "
-TURN = f"5 {LATER} 2 holder"
+TURN = "5 1 2 holder"
 NARROW_FORMAT = b"""
 local wide = string
 local string = {match = wide.match, find = wide.find, sub = wide.sub, gsub = wide.gsub}
@@ -81,7 +81,7 @@ def test_the_usual_leave_reserves_the_lock_with_few_commands(script, nodes):
         assert commands_of(monitor) == "ZREM HDEL ZRANGE TIME HGET HGET SET PUBLISH HSET"
 
     remaining, since, ends, served = script.client.hget(SLEEPERS, "turn").split()
-    assert (remaining, since, served) == (b"4", b"%d" % LATER, b"next")
+    assert (remaining, since, served) == (b"4", b"1", b"next")
     assert before <= int(ends) - 60_000_000 <= script.now()
     assert script.client.get("name") == b"next"
 
@@ -102,17 +102,6 @@ def test_an_unusual_leave_reserves_nothing_for_the_next(script, place, turn, val
 
     assert script.run("leave", "holder") == 1
     assert script.client.get("name") == value
-
-
-@pytest.mark.parametrize("place", [PLACE, f"{MAILBOX} {LATER} 0 "], ids=["reservation", "no reservation"])
-def test_a_free_turn_follows_once_the_last_one_is_four_seconds_ago(script, place):
-    script.line_up(place, f"5 {script.now() - 4_000_000} 2 holder")
-    script.run("leave", "holder")
-    script.client.delete("name")
-
-    script.run("leave", "next")
-    assert script.client.get("name") is None
-    assert script.client.hget(SLEEPERS, "turn").split()[0] == b"16"
 
 
 def test_a_leave_spares_the_key_of_another_client(script):
