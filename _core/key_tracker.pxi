@@ -114,7 +114,7 @@ cdef void track_key(
     for i in range(e.nodes):
         if nodes >> i & 1:
             track_on(e, cs, i, &key, key_id, &channel, node_timeout_ns)
-    wake_agent_for(e)
+    wake_watchdog_for(e)
 
 
 cdef Bytes read_name(bytes name) except *:

@@ -364,12 +364,12 @@ cdef void wake_loss_waiters() noexcept nogil:
     """Wake all threads waiting for a lease loss, so that they re-read the clock after it was moved."""
     cdef Engine_* e
     cdef int i
-    pthread_mutex_lock(&agent_mutex)
+    pthread_mutex_lock(&watchdog_mutex)
     pthread_mutex_lock(&renewal_mutex)
-    e = agent_engines
+    e = watchdog_engines
     while e != NULL:
         for i in range(e.lease_count):
             rb_event_wake_all(&e.leases[i].moved)
         e = e.next
     pthread_mutex_unlock(&renewal_mutex)
-    pthread_mutex_unlock(&agent_mutex)
+    pthread_mutex_unlock(&watchdog_mutex)

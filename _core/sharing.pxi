@@ -65,7 +65,7 @@ cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept 
     rb_store64(&node.retry_ns, now + min(backoff_ns, RETRY_LIMIT_NS))
     rb_store64(&node.full_ns, full_ns)
     rb_store64(&e.refused_ns, now)
-    agent_due(now)
+    watchdog_due(now)
 
 
 cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) noexcept nogil:
@@ -155,7 +155,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
     note_waiting(node, conn, now)
     conn.state = CONNECTING
     conn.again_ns = now
-    agent_due(now + MS)
+    watchdog_due(now + MS)
     return True
 
 
@@ -282,7 +282,7 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     node.spares += 1
     pthread_mutex_unlock(&node.mutex)
     if node.spares > 1:
-        agent_due(rb_now_ns() + SPARE_NS)
+        watchdog_due(rb_now_ns() + SPARE_NS)
     return True
 
 

@@ -369,7 +369,7 @@ def _engines_loaded(_five_valkeys: LocalNodes) -> None:
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
         lock.release()
-        redbolt.close()  # hands its connections to the agent
+        redbolt.close()  # hands its connections to the watchdog
     gc.collect()
     gc.freeze()  # so that later collections skip the objects that exist already
 

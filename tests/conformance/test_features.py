@@ -190,9 +190,9 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scene, clock):
     scene.servers.wait_for_writes()
     clock(27)
     assert not any(ask_holders(visits, lambda lock: lock.held))
-    # The servers' clock has not moved, so a `release` would succeed until the agent has ended the lease.
+    # The servers' clock has not moved, so a `release` would succeed until the watchdog has ended the lease.
     if "redis" in scene.offers:
-        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the agent has ended it")
+        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the watchdog has ended it")
     assert_lost_and_freed(scene, visits)
 
 
@@ -205,7 +205,7 @@ def test_max_hold_may_be_shorter_than_the_default_lease(scene, clock):
     clock(20)
     assert not any(ask_holders(visits, lambda lock: lock.held))
     if "redis" in scene.offers:
-        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the agent has ended it")
+        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the watchdog has ended it")
     assert_lost_and_freed(scene, visits)
 
 

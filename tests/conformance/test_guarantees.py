@@ -129,7 +129,7 @@ def test_the_release_of_an_inner_hold_behind_a_renewal_ends_in_time(engine_kind,
         assert lock.acquire()
         assert lock.acquire()
         renewal = lock.lease.renewal
-        eventually(lambda: renewal.renewed)  # the agent is connected now
+        eventually(lambda: renewal.renewed)  # the watchdog is connected now
         proxy.delay(down=0.85 * limit)
         eventually(lambda: renewal.awaits_quorum)
         started = time.monotonic()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 import redbolt
-from tests.support.clients import agents, eventually, raw
+from tests.support.clients import eventually, raw, watchdogs
 from tests.support.programs import finish
 from tests.support.requests import by_name
 from tests.support.resp import OK, PONG
@@ -118,7 +118,7 @@ def test_a_python_thread_renews_in_the_pure_engine(valkey, clock):
     with lock:
         clock(2001)
         eventually(lambda: lock.left() > 5000, PATIENCE)
-        assert agents("pure")
+        assert watchdogs("pure")
 
 
 @pytest.mark.gate

@@ -112,7 +112,7 @@ def test_a_late_delete_is_found_while_others_are_noted(monkeypatch):
     [("interrupted", REQUEST), ("to_undo", (None, REQUEST)), ("undos", ((0, (b"key", b"other")), 0))],
     ids=["interrupted", "to_undo", "undos"],
 )
-def test_the_work_of_the_agent_is_searched_while_more_is_queued(pool, name, item):
+def test_the_work_of_the_watchdog_is_searched_while_more_is_queued(pool, name, item):
     change = crowd(getattr(pool.maintenance, name), item)
     assert answers_beside(change, lambda: pool.maintenance.has(b"other")) == {True}
 

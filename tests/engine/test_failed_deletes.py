@@ -302,7 +302,7 @@ def test_a_release_by_the_caller_takes_the_place_of_the_repeated_one(engine_of, 
     assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
     gate.error = ""
     assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-    assert not engine.pending(TOKEN) or gate.received("EVAL")  # unless the agent was quicker
+    assert not engine.pending(TOKEN) or gate.received("EVAL")  # unless the watchdog was quicker
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -253,8 +253,8 @@ FLOODS = {
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("block", FLOODS.values(), ids=FLOODS)
-def test_a_flood_of_replies_delays_neither_a_request_nor_the_agent(engine_of, block: bytes) -> None:
-    """It delays neither the request that reads it, nor the agent that reads the connection to its end."""
+def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of, block: bytes) -> None:
+    """It delays neither the request that reads it, nor the watchdog that reads the connection to its end."""
     with ScriptedNode(
         [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name(), timeout=20
     ) as node:
@@ -266,7 +266,7 @@ def test_a_flood_of_replies_delays_neither_a_request_nor_the_agent(engine_of, bl
         started = time.monotonic()
         engine.pending(b"some token")
         with check_of_time():
-            assert time.monotonic() - started < E, "the agent is held up"
+            assert time.monotonic() - started < E, "the watchdog is held up"
         eventually(lambda: node.received("SET"))
         engine.close()
         with check_of_time():

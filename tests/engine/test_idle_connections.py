@@ -17,10 +17,10 @@ import pytest
 
 import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
-from redbolt._pure.agent import AGENT
+from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, agents, eventually, our_sockets, raw
+from tests.support.clients import SLACK, eventually, our_sockets, raw, watchdogs
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
@@ -253,9 +253,9 @@ class Meeting:
         assert [said(call.result()) for call in calls] == [[YES]] * 3
 
 
-def agent_sleeps(engine_kind: str) -> int | None:
-    """How often the agent has gone to sleep. None if it has ended, or if the system does not tell."""
-    for thread in agents(engine_kind):
+def watchdog_sleeps(engine_kind: str) -> int | None:
+    """How often the watchdog has gone to sleep. None if it has ended, or if the system does not tell."""
+    for thread in watchdogs(engine_kind):
         with suppress(OSError):
             status = Path(f"/proc/self/task/{thread}/status").read_text()
             if found := re.search(r"\bvoluntary_ctxt_switches:\s*(\d+)", status):
@@ -263,24 +263,24 @@ def agent_sleeps(engine_kind: str) -> int | None:
     return None
 
 
-def wait_for_turn_of_agent(engine_kind: str) -> None:
-    if sleeps := agent_sleeps(engine_kind):
-        eventually(lambda: agent_sleeps(engine_kind) != sleeps, 20, "the agent has had a turn")
+def wait_for_turn_of_watchdog(engine_kind: str) -> None:
+    if sleeps := watchdog_sleeps(engine_kind):
+        eventually(lambda: watchdog_sleeps(engine_kind) != sleeps, 20, "the watchdog has had a turn")
 
 
 @pytest.mark.slow
 @pytest.mark.gate
 def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engine_of, clock) -> None:
-    AGENT.before_fork()  # its request to exit must not apply to a watchdog that starts later
+    WATCHDOG.before_fork()  # its request to exit must not apply to a watchdog that starts later
     meeting = Meeting()
     with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
         engine = engine_of(node.url)
         meeting.hold(engine)
-        engine.undo(KEY, TOKEN)  # starts the agent
+        engine.undo(KEY, TOKEN)  # starts the watchdog
         eventually(lambda: not engine.pending(TOKEN))
         for _ in range(4):
             clock(11)
-            wait_for_turn_of_agent(engine_kind)
+            wait_for_turn_of_watchdog(engine_kind)
         meeting.hold(engine)
         assert len(node.peers) == 3
 

@@ -18,7 +18,7 @@ from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, OwnConnection, agents, eventually, fd_count, raw
+from tests.support.clients import SLACK, OwnConnection, eventually, fd_count, raw, watchdogs
 from tests.support.faults import paused
 from tests.support.key_trackers import (
     LIMIT,
@@ -335,19 +335,21 @@ def test_credentials_database_and_name(watching, node: LocalNode) -> None:
 
 @pytest.mark.timing
 @needs_proc
-def test_an_unread_tracker_lets_the_agent_end(watching, valkey: LocalNode, clock, engine_kind: str) -> None:
+def test_an_unread_tracker_lets_the_watchdog_end(
+    watching, valkey: LocalNode, clock, engine_kind: str
+) -> None:
     """Its node stays silent, and a reply is pending. The next use has the node checked again."""
     engine, watch = watching(valkey.url)
     armed(watch)
     with paused(valkey):
         watch.track(KEY, 1, SHORT)
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-        eventually(lambda: agents(engine_kind))
+        eventually(lambda: watchdogs(engine_kind))
         for _ in range(2):  # the second time, the tracker has no connection
-            eventually(lambda: clock(10) or not agents(engine_kind))
+            eventually(lambda: clock(10) or not watchdogs(engine_kind))
             assert engine.idle_since_ns() is not None
             watch.track(KEY, 1, LIMIT)
-            eventually(lambda: agents(engine_kind))
+            eventually(lambda: watchdogs(engine_kind))
     eventually(lambda: engine.unavailable() == 0)
     eventually(lambda: arms(engine, watch, 1))
 
@@ -375,7 +377,7 @@ def test_a_tracker_outlives_the_connections_of_its_engine(watching, valkey: Loca
 
 
 def test_a_tracker_takes_over_no_undo(watching) -> None:
-    """Nobody might read the reply. The agent's connection gets no reply to its handshake."""
+    """Nobody might read the reply. The watchdog's connection gets no reply to its handshake."""
     attempted = [expect("SELECT"), send(OK), expect("SET"), hang_up()]
     answer = by_name(PTTL=b":-2\r\n")
     with ScriptedNode(attempted, [ignore_rest()], answer=lambda one: handshake(one) or answer(one)) as node:

@@ -1,4 +1,4 @@
-"""The native engine alone: its wake events, and the agent's work for nodes that only key trackers use."""
+"""The native engine alone: its wake events, and the watchdog's work for nodes that only key trackers use."""
 
 from __future__ import annotations
 

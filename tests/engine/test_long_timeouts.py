@@ -4,8 +4,8 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import NEVER
-from redbolt._pure.agent import AGENT
 from redbolt._pure.pool import Pool
+from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import RELEASE
 from tests.support.actors import each_way
 from tests.support.clients import SLACK, eventually, raw
@@ -47,7 +47,7 @@ def time_out(link, clock):
     return time_out
 
 
-def test_a_timed_out_release_is_retried_if_the_agent_runs_before_the_caller_returns(
+def test_a_timed_out_release_is_retried_if_the_watchdog_runs_before_the_caller_returns(
     engine_of, link, valkey, time_out, monkeypatch
 ):
     engine = engine_of(link.url)
@@ -57,8 +57,8 @@ def test_a_timed_out_release_is_retried_if_the_agent_runs_before_the_caller_retu
 
     def put_back_late(pool, *arguments):
         monkeypatch.setattr(Pool, "put_back", put_back)
-        ask(engine, RELEASE, b"another token")  # its reply ends the agent's checks of the node
-        eventually(lambda: pool.maintenance.due_ns == NEVER and AGENT.wake_ns, what="the agent sleeps")
+        ask(engine, RELEASE, b"another token")  # its reply ends the watchdog's checks of the node
+        eventually(lambda: pool.maintenance.due_ns == NEVER and WATCHDOG.wake_ns, what="the watchdog sleeps")
         put_back(pool, *arguments)
 
     monkeypatch.setattr(Pool, "put_back", put_back_late)
@@ -75,7 +75,7 @@ def test_an_idle_process_reconnects_after_a_long_timeout(actors, link, time_out)
     with pytest.raises(redbolt.NodesUnavailable):
         time_out(lock.locked)
 
-    eventually(lambda: len(link.accepted) > 1, what="the agent reconnects")
+    eventually(lambda: len(link.accepted) > 1, what="the watchdog reconnects")
 
 
 @each_way
@@ -85,7 +85,7 @@ def test_a_lock_is_free_within_3_seconds_after_its_release_times_out(actors, lin
 
     with pytest.raises(redbolt.ReleaseUnconfirmed):
         time_out(lock.release)
-    eventually(lambda: len(link.accepted) > 1, what="the agent reconnects")
+    eventually(lambda: len(link.accepted) > 1, what="the watchdog reconnects")
     clock(3)
 
     eventually(lambda: not raw(valkey, "EXISTS", "name"), what="the lock is free")

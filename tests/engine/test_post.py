@@ -388,7 +388,7 @@ def test_a_pause_does_not_count_against_the_node_if_an_undo_takes_it_along(engin
         engine = engine_of(proxy.url)
         attempt(engine)
         proxy.delay(down=0.1)
-        with engine._pool.lock:  # the agent finds both commands after the pause
+        with engine._pool.lock:  # the watchdog finds both commands after the pause
             post(engine)
             clock(1.1)
             engine.undo(KEY, TOKEN)

@@ -191,7 +191,7 @@ def test_a_release_is_sent_before_a_child_of_multiprocessing_exits(valkey, engin
     eventually(lambda: raw(valkey, "KEYS", "*") == [])
 
 
-def test_a_release_is_written_without_the_agent(valkey, monkeypatch):
+def test_a_release_is_written_without_the_watchdog(valkey, monkeypatch):
     """A process may be frozen right after the block, before any other thread runs."""
     with redbolt.Lock(valkey.url, "name", 600, engine="pure", confirm_release=False):
         monkeypatch.setattr(Maintenance, "do_work", lambda self: None)

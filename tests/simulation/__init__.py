@@ -3,7 +3,7 @@
 
     python -m tests.simulation --seeds 1500 --events 2000
 
-Everything above the sockets is the real code: the pure engine, its agent, and the locks of
+Everything above the sockets is the real code: the pure engine, its watchdog, and the locks of
 `redbolt.asyncio` with their operations. Below them are a simulated network, servers and an event loop that
 share one clock. The clock stands still while code runs. So a run depends only on its seed, an hour passes
 at once, and every delay is exact.

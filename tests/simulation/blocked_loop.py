@@ -1,5 +1,5 @@
 """The run of `play`, in an event loop that is blocked from time to time, often for longer than a lease. The
-servers and the agent go on meanwhile. Some callers never wait: they try in a loop with ``blocking=False``.
+servers and the watchdog go on meanwhile. Some callers never wait: they try in a loop with ``blocking=False``.
 
 Besides the conditions of `play`, an acquire that returns True has a valid lease.
 """

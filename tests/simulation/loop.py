@@ -1,4 +1,4 @@
-"""An event loop and an agent that use the clock of a `World`."""
+"""An event loop and a watchdog that use the clock of a `World`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from redbolt._base import process as _process
 from redbolt._engine import event_loop, loop_state, registry
 from redbolt._operations import hot_turn
 from redbolt._pure import (
-    agent,
     connection,
     connection_set,
     descriptors,
@@ -34,6 +33,7 @@ from redbolt._pure import (
     maintenance,
     opening,
     pool,
+    watchdog,
 )
 from redbolt._transaction import lifecycle
 from redbolt._waiting import outage
@@ -120,22 +120,22 @@ class Loop(asyncio.SelectorEventLoop):
         pass
 
 
-class _Agent:
-    """Runs the agent when it is due, in the only thread that there is."""
+class _Watchdog:
+    """Runs the watchdog when it is due, in the only thread that there is."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._due: int | None = None
         self._numbers = itertools.count()
         self._number = 0
-        self.works = False  # whether the code that runs now belongs to the agent's thread
+        self.works = False  # whether the code that runs now belongs to the watchdog's thread
 
     def thread(self) -> int:
-        """The number of the simulated thread that runs now: the agent's, or the loop's."""
+        """The number of the simulated thread that runs now: the watchdog's, or the loop's."""
         return 2 if self.works else 1
 
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The running loop; None in the agent's thread."""
+        """The running loop; None in the watchdog's thread."""
         return None if self.works else asyncio._get_running_loop()
 
     def wake(self) -> None:
@@ -159,7 +159,7 @@ class _Agent:
             self.works = False
 
     def _look_around(self) -> None:
-        world, one = self._world, agent.AGENT
+        world, one = self._world, watchdog.WATCHDOG
         one._ready = {fd for fd, events in world.watched.items() if self._events(fd) & events}
         one._run_once()
         world.watched = {}
@@ -206,7 +206,7 @@ def _own_pace(server: object) -> memoryview:
 
 
 def _forget_undos(ended: pool.Pool) -> None:
-    """Else an engine that owes an undo starts the real agent, or connects to a server of the next run."""
+    """Else an engine that owes an undo starts the real watchdog, or connects to a server of the next run."""
     ended.conn_sets.clear()
     for node in ended.nodes:
         node.pending_undos.clear()
@@ -227,17 +227,17 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         self.connections = _Ordered()  # type: ignore[assignment]
         stack.callback(_forget_undos, self)
 
-    old, agent.AGENT._jobs = agent.AGENT._jobs, {}
-    mine, complaints = _Agent(world), _Complaints()
+    old, watchdog.WATCHDOG._jobs = watchdog.WATCHDOG._jobs, {}
+    mine, complaints = _Watchdog(world), _Complaints()
     log = logging.getLogger("redbolt")
     log.addHandler(complaints)
-    # What is left of a run that has failed must not start the real agent, which would run beside this one.
+    # What is left of a run that has failed must not start the real watchdog, which would run beside this one.
     with (
-        mock.patch.object(agent.AGENT, "wake"),
-        mock.patch.object(agent.AGENT, "ident", threading.get_ident()),
+        mock.patch.object(watchdog.WATCHDOG, "wake"),
+        mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()),
     ):
         gc.collect()
-    agent.AGENT._jobs.clear()
+    watchdog.WATCHDOG._jobs.clear()
     gc.disable()  # finalizers must not run at random times
     state = random.getstate()
     random.seed(seed)
@@ -250,9 +250,9 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(hot_turn, "time", loop.time))
         stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
         stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
-        stack.enter_context(mock.patch.object(agent.AGENT, "wake", mine.wake))
-        stack.enter_context(mock.patch.object(agent.AGENT, "ident", threading.get_ident()))
-        stack.enter_context(mock.patch.object(agent.AGENT, "wake_ns", _clock.NEVER))
+        stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", mine.wake))
+        stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()))
+        stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake_ns", _clock.NEVER))
         stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
         for module in (event_loop, loop_state):
             stack.enter_context(mock.patch.object(module, "running_loop", mine.loop))
@@ -273,14 +273,14 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         outage._outages.clear()  # their times are those of another clock
         stack.callback(outage._outages.clear)
         late_deletes._latest.clear()  # every run uses the same tokens and times
-        world.wake_agent = mine.wake
+        world.wake_watchdog = mine.wake
         try:
             yield loop
         finally:
             loop.close()
             redbolt.close()
             registry._engines.clear()
-            agent.AGENT._jobs = old
+            watchdog.WATCHDOG._jobs = old
     if complaints.first is not None:
         raise Violation(f"the library complains: {complaints.first.getMessage()}") from (
             complaints.first.exc_info[1] if complaints.first.exc_info else None

@@ -145,7 +145,9 @@ class Socket:
             self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
 
     def detach(self) -> int:
-        """Called if the descriptor belongs to another file, which happens if an agent outlives the world."""
+        """Called if the descriptor belongs to another file, which happens if a watchdog outlives
+        the world.
+        """
         self.close()
         return self.fd
 
@@ -225,7 +227,7 @@ class Socket:
         if not self.closed_ns:
             self.world.ready.add(self.fd)
             if self.fd in self.world.watched:
-                self.world.wake_agent()
+                self.world.wake_watchdog()
 
 
 class Poll:

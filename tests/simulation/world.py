@@ -51,7 +51,7 @@ class World:
         count: how many events have run.
         distances_ns: by port, how much longer each message takes.
         dropped: all data that was sent on silently dropped connections.
-        watched: descriptors that the agent waits for.
+        watched: descriptors that the watchdog waits for.
         on_event: called after each event.
     """
 
@@ -64,7 +64,7 @@ class World:
         self.distances_ns: Counter[int] = Counter()
         self.dropped = bytearray()
         self.watched: dict[int, int] = {}
-        self.wake_agent: Callable[[], object] = lambda: None
+        self.wake_watchdog: Callable[[], object] = lambda: None
         self.on_event: Callable[[], object] = lambda: None
         self.ready: set[int] = set()  # descriptors with a change since the last poll
         self._events: list[tuple[int, int, Callable[[], object]]] = []

@@ -1,4 +1,4 @@
-"""Helpers for leases that an engine's agent renews."""
+"""Helpers for leases that an engine's watchdog renews."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ def keep(
 
 
 def looked(engine: Engine) -> None:
-    """Wait until the agent has done all renewals that are due."""
-    # The marker is due immediately. The agent handles what is due earlier first.
+    """Wait until the watchdog has done all renewals that are due."""
+    # The marker is due immediately. The watchdog handles what is due earlier first.
     marker = keep(engine, b"marker:%d" % _clock.now_ns(), None, age=LEASE / 3)
     marker.renewed(1)
     marker.renewal.stop()

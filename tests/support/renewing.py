@@ -78,7 +78,7 @@ def lives(deployment: Deployment, name: str = NAME) -> list[int]:
 
 
 def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> bool:
-    """Check that the key has its full TTL again on a quorum. A node to which the agent is still connecting
+    """Check that the key has its full TTL again on a quorum. A node to which the watchdog is still connecting
     may miss a renewal.
     """
     found = sorted(lives(deployment, name))
@@ -89,8 +89,8 @@ def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> boo
 
 
 class Witness:
-    """A renewed lock that shows when the agent has run. Its renewal is due at the same time as that of a lock
-    that must not be renewed.
+    """A renewed lock that shows when the watchdog has run. Its renewal is due at the same time as that of a
+    lock that must not be renewed.
     """
 
     def __init__(self, deployment: Deployment, timeout: float | None = None) -> None:

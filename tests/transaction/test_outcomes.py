@@ -152,7 +152,7 @@ def test_an_error_after_the_data_is_written_is_no_refusal(data):
 @pytest.mark.parametrize("api", ["threads"])
 @pytest.mark.parametrize("has_lease", [False, True])
 def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, has_lease):
-    """The commit waits in the proxy, while the agent's connection is served."""
+    """The commit waits in the proxy, while the watchdog's connection is served."""
     losses = []
     lock = data.lock(
         timeout=None, node_timeout=25, on_lost=(lambda *loss: losses.append(loss)) if has_lease else None
@@ -170,7 +170,7 @@ def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, ha
     eventually(lambda: not lock.held or not has_lease)
     before = proxy.connections
     clock(11)
-    eventually(lambda: proxy.connections > before, what="the agent connects to renew the lease")
+    eventually(lambda: proxy.connections > before, what="the watchdog connects to renew the lease")
     proxy.heal()
     committing.result()
     assert (data.ask("GET", "key"), losses) == (b"1", [])
@@ -193,7 +193,7 @@ def test_a_renewal_that_follows_the_commit_reports_no_loss(data, proxy, clock):
     )
     eventually(lambda: proxy.replies_lost)
     clock(11)
-    eventually(lambda: leases[0].renewal.lost, what="the agent misses the token")
+    eventually(lambda: leases[0].renewal.lost, what="the watchdog misses the token")
     assert not leases[0].lost.is_set()
     proxy.reset_connections()
     committing.result()

@@ -19,12 +19,12 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, MAX_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.renewal import DROPPED, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
+from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_pause_ns, verdict
 from redbolt._redis.timeouts import EncodedTimeout
@@ -168,12 +168,12 @@ class RenewalScheduler:
             life_ns = length_ms * _MS
         # Wake the watchdog at a cheap, conservative estimate of `Renewal.due_ns`. Most leases are released
         # before then, so the exact time is never computed.
-        AGENT.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
+        WATCHDOG.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
         # Wake the watchdog if it is overdue, which happens because poll timeouts exclude system suspend time.
-        if 0 < AGENT.wake_ns < started_ns:
-            AGENT.wake()
-        if AGENT.missing:
-            raise RuntimeError(f"no thread can be started to renew the lease: {AGENT.missing}")
+        if 0 < WATCHDOG.wake_ns < started_ns:
+            WATCHDOG.wake()
+        if WATCHDOG.missing:
+            raise RuntimeError(f"no thread can be started to renew the lease: {WATCHDOG.missing}")
         for node in self._pool.nodes:
             if node.unresponsive:
                 # Make the maintenance job probe the node, which it does while leases are held.
@@ -190,13 +190,13 @@ class RenewalScheduler:
         if renewal.generation != process.generation:
             return
         self._changed[renewal.ref] = None
-        AGENT.due(self, min(renewal.due_ns(), renewal.give_up_ns()))
+        WATCHDOG.due(self, min(renewal.due_ns(), renewal.give_up_ns()))
 
     def wake(self) -> None:
         """Make the watchdog run `do_work` now, if there are connections."""
         if self.conn_set is not None:
             self._woken = True
-            AGENT.due(self, 0)
+            WATCHDOG.due(self, 0)
 
     def close(self) -> None:
         """End all renewals as if no node could be reached, and close the connections."""

@@ -149,14 +149,14 @@ def test_close_retires_connections(
             waiter.cancel()
             await asyncio.wait([waiter])
         await close()
-        agent = len(urls) // 2  # to nodes that were slower than the quorum, for pending undos
+        watchdog = len(urls) // 2  # to nodes that were slower than the quorum, for pending undos
         if len(urls) == 1 and close is _by_loop:
-            agent = 1  # that does not close the connections of the agent
-        await soon(lambda: connections(urls) <= before + agent, what="they are closed")
+            watchdog = 1  # that does not close the connections of the watchdog
+        await soon(lambda: connections(urls) <= before + watchdog, what="they are closed")
         async with lock_at(urls, engine_kind):
             pass
 
-    with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the agent has connections of its own
+    with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the watchdog has connections of its own
         pass
     redbolt.close()
     before = settled(lambda: connections(urls))

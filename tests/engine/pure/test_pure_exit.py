@@ -5,8 +5,8 @@ import subprocess
 import sys
 
 import redbolt
-from redbolt._pure.agent import AGENT
 from redbolt._pure.engine import Engine
+from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import EXISTS
 from tests.support.clients import eventually
 
@@ -16,13 +16,13 @@ lock = redbolt.Lock(sys.argv[1], "name", 5, engine="pure")
 lock.locked()
 redbolt.close()
 lock.locked()
-redbolt._pure.agent.AGENT.hurry()
+redbolt._pure.watchdog.WATCHDOG.hurry()
 for thread in set(threading.enumerate()) - {threading.current_thread()}:
     thread.join(20)
 """
 
 
-def test_a_connection_that_outlives_the_agent_thread_causes_no_resource_warning(valkey):
+def test_a_connection_that_outlives_the_watchdog_thread_causes_no_resource_warning(valkey):
     command = sys.executable, "-W", "error", "-c", PROGRAM, valkey.url
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
@@ -32,7 +32,7 @@ def test_a_connection_that_is_collected_with_its_engine_causes_no_resource_warni
     engine = Engine((redbolt.Node.from_url(valkey.url),))
     engine.request(engine.votes(), EXISTS, b"name", (), 1, 5 * 10**9)
     assert engine._pool.connections
-    eventually(lambda: engine._pool.maintenance not in AGENT._jobs)
+    eventually(lambda: engine._pool.maintenance not in WATCHDOG._jobs)
 
     cycle = [engine]  # like the traceback of a saved exception
     cycle.append(cycle)

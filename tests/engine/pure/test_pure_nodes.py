@@ -11,9 +11,9 @@ import pytest
 
 from redbolt._base.clock import NEVER
 from redbolt._pure import node_state, resolve
-from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import READY
 from redbolt._pure.resp import PREPARED
+from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of
@@ -43,7 +43,9 @@ def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_the_agent_sleeps_while_nothing_is_outstanding(valkeys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_watchdog_sleeps_while_nothing_is_outstanding(
+    valkeys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = engine_of(*(node.url for node in valkeys))
     looks: list[int] = []
     do_work = type(engine._pool.maintenance).do_work
@@ -62,14 +64,14 @@ def test_the_agent_sleeps_while_nothing_is_outstanding(valkeys: Any, monkeypatch
     spent = time.monotonic() - started
     with check_of_time():
         assert len(looks) <= spent / 0.05 + 3, "once per node limit is enough"
-    eventually(lambda: AGENT._next_due() == NEVER)
+    eventually(lambda: WATCHDOG._next_due() == NEVER)
     looks.clear()
     time.sleep(0.15)
     with check_of_time():
         assert not looks
 
 
-def test_an_error_in_the_agent_is_logged_and_it_goes_on(
+def test_an_error_in_the_watchdog_is_logged_and_it_goes_on(
     valkey: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = engine_of(valkey.url)
@@ -77,7 +79,7 @@ def test_an_error_in_the_agent_is_logged_and_it_goes_on(
     care = engine._pool.maintenance
     with monkeypatch.context() as patch:
         patch.setattr(type(care), "_undo", lambda *_: 1 / 0)
-        with engine._pool.lock:  # as in a finalizer, which leaves its undo to the agent
+        with engine._pool.lock:  # as in a finalizer, which leaves its undo to the watchdog
             engine.undo(KEY, TOKEN)
         eventually(lambda: "ZeroDivisionError" in caplog.text)
     eventually(lambda: raw(valkey, "EXISTS", KEY) == 0)

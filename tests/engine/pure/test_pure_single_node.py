@@ -147,6 +147,6 @@ def test_a_clean_up_that_always_fails_is_given_up(monkeypatch):
         engine = engine_of(node.url)
         with monkeypatch.context() as patch:
             patch.setattr(engine._pool, "check_out", fail)
-            patch.setattr(engine._pool, "leave_to_agent", fail)
+            patch.setattr(engine._pool, "leave_to_watchdog", fail)
             with pytest.raises(RuntimeError, match="no interrupt"):
                 InBackground(lambda: attempt(engine)).result()

@@ -588,7 +588,7 @@ def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -
     lock.acquire()
     lease = lease_of(lock)
     clock(10.1)
-    once_more(lock, 1)  # it connects the agent
+    once_more(lock, 1)  # it connects the watchdog
     until = lease.valid_until_ns
     age(deployment)
     for proxy in deployment.proxies:

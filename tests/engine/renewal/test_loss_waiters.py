@@ -55,7 +55,7 @@ def waiting_for_loss(lease, monkeypatch):
 def test_a_loss_wakes_all_threads(lock, monkeypatch):
     waiters = [waiting_for_loss(lock.lease, monkeypatch) for _ in range(3)]
 
-    lock.lease.renewal.lose(GONE)  # as the agent does, which does not know the lease
+    lock.lease.renewal.lose(GONE)  # as the watchdog does, which does not know the lease
 
     assert [waiter.result() for waiter in waiters] == [True] * 3
 

@@ -1,4 +1,4 @@
-"""Leases that the agent renews: when, for how long, and what the holder can change."""
+"""Leases that the watchdog renews: when, for how long, and what the holder can change."""
 
 from __future__ import annotations
 
@@ -271,7 +271,7 @@ def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
             key = b"name:%d" % at
             kept = keep(engine, key, None, age=LEASE / 3)  # it is due at once
             if at % 3:
-                assert first.ask("DEL", key) in (b":0\r\n", b":1\r\n")  # so the agent restores the token
+                assert first.ask("DEL", key) in (b":0\r\n", b":1\r\n")  # so the watchdog restores the token
             time.sleep(chance.choice((0, 0, 1e-5, 1e-4, 3e-4, 1e-3, 2e-3)))
             kept.renewal.stop()
             ask(engine, RELEASE, kept.token, key=key)
@@ -335,7 +335,7 @@ def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
 @pytest.mark.parametrize("step", ["_schedule", "_connect"])
-def test_a_close_in_the_middle_of_the_agents_work(
+def test_a_close_in_the_middle_of_the_watchdogs_work(
     one: Engine, monkeypatch, engine_kind: str, step: str
 ) -> None:
     scheduler = type(one._pool.renewals)
@@ -357,7 +357,7 @@ def test_a_close_in_the_middle_of_the_agents_work(
     assert kept.lost() == UNANSWERED
     assert not one.in_use
     eventually(lambda: not one._pool.connections, what="all connections are closed")
-    eventually(lambda: not one._pool.renewals.keeps(), what="the agent may end")
+    eventually(lambda: not one._pool.renewals.keeps(), what="the watchdog may end")
 
 
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
@@ -375,7 +375,7 @@ def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
 def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch, engine_kind: str) -> None:
-    """The agent has checked that the lease is not stopped, but has not sent the renewal yet."""
+    """The watchdog has checked that the lease is not stopped, but has not sent the renewal yet."""
     in_hand, go = threading.Event(), threading.Event()
 
     def look(*_: object) -> bool:

@@ -195,7 +195,7 @@ def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: Loca
 def test_a_recovered_node_is_detected_without_new_requests(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    """The agent checks it because there is a lease to renew, however long ago the last request was."""
+    """The watchdog checks it because there is a lease to renew, however long ago the last request was."""
     kept = keep(engine, limit=0.3)
     valkeys[2].pause()
     clock(DUE)

@@ -1,4 +1,6 @@
-"""What only the native engine guarantees: its agent is a C thread that needs neither the GIL nor Python."""
+"""What only the native engine guarantees: its watchdog is a C thread that needs neither the GIL nor
+Python.
+"""
 
 from __future__ import annotations
 
@@ -120,15 +122,17 @@ with redbolt.Lock(given[0], "name", engine="native", node_timeout=5) as lock:
 
 @pytest.mark.slow
 def test_no_thread_of_python_renews(valkey: LocalNode) -> None:
-    """In a process of its own: here, the pure engine's agent may start for what an earlier test has left."""
+    """In a process of its own: here, the pure engine's watchdog may start for what an earlier test
+    has left.
+    """
     with command(ONE_THREAD, valkey.url) as process:
         assert process.communicate(timeout=60) == ("1\n", "")
 
 
-# ---- when the agent wakes ----
+# ---- when the watchdog wakes ----
 
 
-def agents() -> list[str]:
+def watchdogs() -> list[str]:
     """The ids of the threads that Python does not know."""
     known = {str(thread.native_id) for thread in threading.enumerate()}
     return [thread for thread in os.listdir("/proc/self/task") if thread not in known]
@@ -141,18 +145,18 @@ def switches(thread: str) -> int:
 
 
 @needs_proc
-def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> None:
+def test_the_watchdog_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> None:
     engine = engine_of(*valkeys)
     first = keep(engine)
     last = keep(engine, b"another")
-    threads = agents()  # the agent is one of them
+    threads = watchdogs()  # the watchdog is one of them
     started = sum(map(switches, threads))
     now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, S))
     for _ in range(30_000):
         engine.renew(*arguments, Grant(31, now, now + 30 * S), NEVER).stop()
         last.renewal.pause()
         last.renewal.resume()
-    # Not even once in a hundred turns. The agent has other work meanwhile, more of it on a slow machine.
+    # Not even once in a hundred turns. The watchdog has other work meanwhile, more of it on a slow machine.
     assert sum(map(switches, threads)) - started < 300
     hurry = engine.renew(*arguments, Grant(31, now - 29 * S, now + S), NEVER)
     eventually(lambda: hurry.failed or hurry.lost, what="one that is due now is seen to at once")
@@ -171,7 +175,7 @@ def timers() -> dict[int, int]:
 
 
 @needs_proc
-def test_the_agent_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
+def test_the_watchdog_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
     """Its timer expires then, while the timeout of its poll goes on. Each run sets the timer again."""
     kept = keep(engine_of(valkey))
     [(timer, clock_id)] = eventually(timers).items()
@@ -187,7 +191,7 @@ def test_the_agent_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> Non
 
     kept.renewal.stop()
     redbolt.close()
-    eventually(lambda: not timers(), what="the agent has ended, and its timer with it")
+    eventually(lambda: not timers(), what="the watchdog has ended, and its timer with it")
 
 
 # ---- forks ----
@@ -245,7 +249,7 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
 def test_a_child_has_no_connections(valkey: LocalNode) -> None:
     with command(FORKS, valkey.url, LOOK) as process:
         parents, (childs, state), executed, failed = told(process)
-    assert parents >= 2  # the connection of the holder, and that of the agent
+    assert parents >= 2  # the connection of the holder, and that of the watchdog
     assert childs == 0
     assert state == [0, False, False, 0]
     assert "socket" not in executed
@@ -432,7 +436,7 @@ def test_more_than_may_be_unanswered_at_once(valkeys: LocalNodes, clock: Clock) 
 
 @pytest.mark.slow
 def test_methods_from_many_threads(valkeys: LocalNodes) -> None:
-    """No thread holds a mutex that the agent needs while it waits for the GIL, or the other way round."""
+    """No thread holds a mutex that the watchdog needs while it waits for the GIL, or the other way round."""
     engine = engine_of(*valkeys)
     leases = [keep(engine, b"key:%d" % at, None, lease=2.0 * SLACK) for at in range(200)]
     until_ns = _clock.now_ns() + int(1.5 * SLACK * S)

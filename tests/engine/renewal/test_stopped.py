@@ -144,7 +144,7 @@ def test_a_holder_that_was_stopped_for_longer_than_its_lease(
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
+def test_a_holder_whose_watchdog_did_not_get_the_gil(valkeys: LocalNodes) -> None:
     """The pure engine cannot renew then. It reports the loss, and leaves the rival's lock alone."""
     stand_still("pure", valkeys, 3, 3, hog=True)
 

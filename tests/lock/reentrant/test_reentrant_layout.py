@@ -245,4 +245,4 @@ def test_plain_and_reentrant_locks_with_same_name_exclude_each_other(any_spot: S
         with pytest.raises(LockTimeout, match="its key holds a hash"):
             with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.engine_kind):
                 pytest.fail("this block must not run")
-    eventually(lambda: any_spot.locks() == [])  # the agent gives up the waiter's place in the queue
+    eventually(lambda: any_spot.locks() == [])  # the watchdog gives up the waiter's place in the queue

@@ -26,5 +26,5 @@ def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
     assert found["read"] == ["mine"]
     with check_of_time():
         assert found["held"]
-        assert found["used"] < 0.5 * SLACK, "the agent keeps a core busy"
+        assert found["used"] < 0.5 * SLACK, "the watchdog keeps a core busy"
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

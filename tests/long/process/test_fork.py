@@ -204,14 +204,14 @@ def test_an_executed_child_inherits_no_connection(engine_kind: str, valkeys: Loc
         lock_on(local, engine_kind, "c"),
     ):
         assert inherited() == before
-        valkeys[4].kill()  # so that the agent has work to do, too
+        valkeys[4].kill()  # so that the watchdog has work to do, too
         with lock_on(urls, engine_kind, "d"):
             assert inherited() == before
 
 
 @pytest.mark.slow
 @no_proc
-def test_an_executed_child_inherits_nothing_of_the_agent(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_an_executed_child_inherits_nothing_of_the_watchdog(engine_kind: str, valkeys: LocalNodes) -> None:
     """This also holds while leases are renewed continuously and a thread waits for the loss of one."""
     before = inherited()
     urls = [node.url for node in valkeys]

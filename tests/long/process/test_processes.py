@@ -62,7 +62,7 @@ def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: st
 @pytest.mark.parametrize("isolated", [True, False], ids=["isolated", "not isolated"])
 @pytest.mark.parametrize("first", ["main", "another"])
 def test_a_sub_interpreter(valkeys: LocalNodes, first: str, isolated: bool) -> None:
-    """A sub-interpreter has the pure engine without an agent. The main interpreter has the native engine,
+    """A sub-interpreter has the pure engine without a watchdog. The main interpreter has the native engine,
     whether it imports redbolt first or last.
     """
     urls = [node.url for node in valkeys]

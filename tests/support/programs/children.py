@@ -336,7 +336,7 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
         is_refused(lock, valid_until_ns)
         own = a_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
         assert own.acquire()
-        eventually(lambda: renewals(own))  # renewed by the child's own agent
+        eventually(lambda: renewals(own))  # renewed by the child's own watchdog
         token = own.lease.token.decode()
         with check_of_time(LockLost):
             own.release()

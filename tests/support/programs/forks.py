@@ -120,7 +120,7 @@ def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> Non
     """Parent and child each hold a renewed lock for several leases."""
     mine = lock_on(urls, engine_kind, "parent", timeout, renew=True)
     mine.acquire()
-    time.sleep(timeout)  # the lease was renewed, so the agent runs
+    time.sleep(timeout)  # the lease was renewed, so the watchdog runs
 
     def child() -> bool:
         lock = lock_on(urls, engine_kind, "child", timeout, renew=True)
@@ -248,7 +248,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     own = lock.lease.started_ns > max(born, default=0)
     lock.release()
     if os.getpid() != parent:
-        # Unlike os._exit, this lets the agent give up the child's place in the queue on the server.
+        # Unlike os._exit, this lets the watchdog give up the child's place in the queue on the server.
         sys.exit(0 if own else 1)  # the child may have acquired it later, with its own request
     (pid,) = children
     check_exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))

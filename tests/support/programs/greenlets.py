@@ -427,11 +427,11 @@ def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, 
     for name, maker in locks(urls, engine=forced).items():
         lock = maker()
         if when == MADE:
-            # Only a running agent is a reason to refuse. An idle one may end before the library is loaded.
-            agent: Any = importlib.import_module("redbolt._pure.agent")
-            agent._REST_NS *= 600
+            # Only a running watchdog is a reason to refuse. An idle one may end before the library is loaded.
+            watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
+            watchdog._REST_NS *= 600
             with lock:
-                eventually(agent.AGENT._only_one.locked)
+                eventually(watchdog.WATCHDOG._only_one.locked)
             greenlets.now(MADE)
         try:
             if when == MADE:

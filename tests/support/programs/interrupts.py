@@ -168,7 +168,7 @@ def interrupt_acquires(
     assert servers.tokens() == set()
     with lock_on(urls, engine_kind, "warm-up"):
         pass
-    redbolt.close()  # starts the agent, which closes the connections
+    redbolt.close()  # starts the watchdog, which closes the connections
     shot = shots(bell)
     inside, latencies = 0, []
     wrong: list[str] = []

@@ -176,7 +176,7 @@ def crowd(
     with lock_on(urls, engine_kind, "warm-up"):
         pass
     redbolt.close()
-    time.sleep(0.3 * SLACK)  # until the agent has started
+    time.sleep(0.3 * SLACK)  # until the watchdog has started
     before = fd_count(), thread_count()
     # A request has to survive the jumps of the clock below. They must not make all send one at once.
     server_queue.BEHIND_MS = 10**6, 10**7

@@ -114,8 +114,8 @@ def test_a_dead_first_of_an_earlier_release_is_skipped(rivals):
 
 
 @pytest.mark.parametrize(("rivals", "engine_kind"), [("threads", "pure")], indirect=["rivals"])
-def test_a_redlock_leaves_the_queue_without_the_agent(rivals, monkeypatch):
-    """A process that ends by os._exit gives the agent no time to send an undo."""
+def test_a_redlock_leaves_the_queue_without_the_watchdog(rivals, monkeypatch):
+    """A process that ends by os._exit gives the watchdog no time to send an undo."""
     rivals.lock_type = "RedLock"
     holder = rivals.holder()
     # The other nodes may have granted it first. Its release would then leave out the node of the queue.

@@ -1,29 +1,30 @@
-# The watchdog (`agent` in identifiers): a background C thread, one per process, that never needs the GIL. It
+# The watchdog: a background C thread, one per process, that never needs the GIL. It
 # reads the replies that requests did not wait for, detects unresponsive nodes, reconnects to them, renews
 # leases, and drains retired connections. The thread sleeps while idle, exits after one idle second, and is
 # restarted on demand.
 
-cdef pthread_mutex_t agent_mutex    # protects the engine list and the retired connections
+cdef pthread_mutex_t watchdog_mutex    # protects the engine list and the retired connections
 cdef pthread_mutex_t renewal_mutex  # protects the renewed leases; data.pxd gives the lock order
 # Protects starting, stopping and waking the watchdog. No other mutex is locked while this mutex is held.
 cdef pthread_mutex_t start_mutex
-cdef Engine_* agent_engines = NULL
-cdef RetiredConnection* agent_retired = NULL  # the retired connections that the watchdog is draining
-cdef pthread_t agent_thread
-cdef int agent_runs = 0
-cdef int agent_stops = 0
-cdef int agent_id = 0               # OS thread id of the watchdog
-cdef int agent_asked = 0            # `agent_due` was called since the watchdog's last exit check
+cdef Engine_* watchdog_engines = NULL
+cdef RetiredConnection* watchdog_retired = NULL  # the retired connections that the watchdog is draining
+cdef pthread_t watchdog_thread
+cdef int watchdog_runs = 0
+cdef int watchdog_stops = 0
+cdef int watchdog_id = 0               # OS thread id of the watchdog
+cdef int watchdog_asked = 0            # `watchdog_due` was called since the watchdog's last exit check
 # Set if the watchdog was woken, and so must run again before exiting. Protected by start_mutex.
-cdef int agent_woken = 0
-cdef int agent_hurries = 0          # if set, the watchdog exits as soon as it is idle
-cdef int agent_stays = 0            # the watchdog was asked to exit but still has work
-cdef int64_t agent_rests_ns = 0     # when the watchdog exits if no new work arrives
-cdef int64_t agent_ends_ns          # when the watchdog must exit at the latest, once `agent_stops` is set
-cdef int[2] agent_pipe
-cdef int64_t agent_wakes_ns = MAX_NS # time of the next scheduled wake-up
+cdef int watchdog_woken = 0
+cdef int watchdog_hurries = 0          # if set, the watchdog exits as soon as it is idle
+cdef int watchdog_stays = 0            # the watchdog was asked to exit but still has work
+cdef int64_t watchdog_rests_ns = 0     # when the watchdog exits if no new work arrives
+# When the watchdog must exit at the latest, once `watchdog_stops` is set.
+cdef int64_t watchdog_ends_ns        
+cdef int[2] watchdog_pipe
+cdef int64_t watchdog_wakes_ns = MAX_NS # time of the next scheduled wake-up
 # Descriptor of the wake-up timer, which keeps counting during a system suspend.
-cdef int agent_timer = -1
+cdef int watchdog_timer = -1
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 60_000_000_000       # idle timeout of surplus connection sets
@@ -41,24 +42,24 @@ cdef int64_t NAP_NS = 1_000_000_000
 cdef int64_t FAREWELL_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
 
 
-cdef int agent_due(int64_t due) noexcept nogil:
+cdef int watchdog_due(int64_t due) noexcept nogil:
     """Schedule the watchdog to run no later than ``due``.
 
     This is cheap if the watchdog is already due by then. Return 0, or an errno if its thread cannot be
     started.
     """
-    rb_store(&agent_asked, 1)
-    return 0 if due >= rb_load64(&agent_wakes_ns) else agent_wake()
+    rb_store(&watchdog_asked, 1)
+    return 0 if due >= rb_load64(&watchdog_wakes_ns) else watchdog_wake()
 
 
-cdef int agent_wake() noexcept nogil:
-    """Wake the watchdog now. Return 0 or an errno, like `agent_due`."""
+cdef int watchdog_wake() noexcept nogil:
+    """Wake the watchdog now. Return 0 or an errno, like `watchdog_due`."""
     cdef int error = 0
     pthread_mutex_lock(&start_mutex)
-    if agent_runs:
+    if watchdog_runs:
         wake()
-    elif not agent_stops:
-        error = agent_start()
+    elif not watchdog_stops:
+        error = watchdog_start()
     pthread_mutex_unlock(&start_mutex)
     return error
 
@@ -68,36 +69,36 @@ cdef void wake() noexcept nogil:
 
     If the application closed the pipe, that already woke the watchdog. The caller holds start_mutex.
     """
-    global agent_woken
-    agent_woken = 1
-    if rb_is_ours(agent_pipe[1]) and write(agent_pipe[1], b"!", 1) < 0:
+    global watchdog_woken
+    watchdog_woken = 1
+    if rb_is_ours(watchdog_pipe[1]) and write(watchdog_pipe[1], b"!", 1) < 0:
         return  # the pipe is full, so the watchdog wakes anyway
 
 
-cdef int agent_start() noexcept nogil:
+cdef int watchdog_start() noexcept nogil:
     """Start the watchdog thread, and return 0 or an errno. The caller holds start_mutex."""
     cdef int error
-    global agent_asked, agent_hurries
-    if rb_pipe(agent_pipe) != 0:
+    global watchdog_asked, watchdog_hurries
+    if rb_pipe(watchdog_pipe) != 0:
         return errno
-    agent_asked = 1
-    agent_hurries = 0
-    error = rb_thread(&agent_thread, agent_body, NULL, 0)
+    watchdog_asked = 1
+    watchdog_hurries = 0
+    error = rb_thread(&watchdog_thread, watchdog_body, NULL, 0)
     if error:
-        rb_close_waker(agent_pipe)
+        rb_close_waker(watchdog_pipe)
     else:
-        rb_store(&agent_runs, 1)
+        rb_store(&watchdog_runs, 1)
     return error
 
 
 cdef void check_pipe() noexcept nogil:
     """Reopen the wake-up pipe if the application closed either end."""
-    global agent_woken
+    global watchdog_woken
     pthread_mutex_lock(&start_mutex)
-    agent_woken = 0
-    if not rb_is_ours(agent_pipe[0]) or not rb_is_ours(agent_pipe[1]):
-        rb_close_waker(agent_pipe)
-        rb_pipe(agent_pipe)
+    watchdog_woken = 0
+    if not rb_is_ours(watchdog_pipe[0]) or not rb_is_ours(watchdog_pipe[1]):
+        rb_close_waker(watchdog_pipe)
+        rb_pipe(watchdog_pipe)
     pthread_mutex_unlock(&start_mutex)
 
 
@@ -106,17 +107,17 @@ cdef bint set_timer(int64_t due) noexcept nogil:
 
     The timer is opened on first use, and reopened if the application closed it.
     """
-    global agent_timer
-    if not rb_is_ours(agent_timer):
+    global watchdog_timer
+    if not rb_is_ours(watchdog_timer):
         close_timer()
-        agent_timer = rb_timer()
-    return rb_set_timer(agent_timer, due)
+        watchdog_timer = rb_timer()
+    return rb_set_timer(watchdog_timer, due)
 
 
 cdef void close_timer() noexcept nogil:
-    global agent_timer
-    rb_close(agent_timer)
-    agent_timer = -1
+    global watchdog_timer
+    rb_close(watchdog_timer)
+    watchdog_timer = -1
 
 
 cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
@@ -125,39 +126,39 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
     Called when its only remaining work is to close unused connections.
     """
     cdef int64_t now = rb_now_ns()
-    global agent_rests_ns
-    if asked or agent_rests_ns > now + REST_NS:  # the second test detects a clock that was set back
-        agent_rests_ns = now + REST_NS
-    if rb_load(&agent_hurries):
+    global watchdog_rests_ns
+    if asked or watchdog_rests_ns > now + REST_NS:  # the second test detects a clock that was set back
+        watchdog_rests_ns = now + REST_NS
+    if rb_load(&watchdog_hurries):
         return True
-    if now < agent_rests_ns:
-        due[0] = min(due[0], agent_rests_ns)
+    if now < watchdog_rests_ns:
+        due[0] = min(due[0], watchdog_rests_ns)
         return False
     return not has_surplus
 
 
-cdef bint agent_ends() noexcept nogil:
+cdef bint watchdog_ends() noexcept nogil:
     """Mark the watchdog as stopped and return True.
 
     Return False instead if it was woken during this iteration or is being joined.
     """
     cdef bint ends
     pthread_mutex_lock(&start_mutex)
-    ends = not agent_woken and not agent_stops
+    ends = not watchdog_woken and not watchdog_stops
     if ends:
-        rb_close_waker(agent_pipe)
+        rb_close_waker(watchdog_pipe)
         close_timer()
         pthread_detach(pthread_self())
-        rb_store(&agent_runs, 0)
+        rb_store(&watchdog_runs, 0)
     pthread_mutex_unlock(&start_mutex)
     return ends
 
 
-cdef void hurry_agent() noexcept nogil:
+cdef void hurry_watchdog() noexcept nogil:
     """Make the watchdog exit as soon as it is idle."""
     pthread_mutex_lock(&start_mutex)
-    if agent_runs:
-        rb_store(&agent_hurries, 1)
+    if watchdog_runs:
+        rb_store(&watchdog_hurries, 1)
         wake()
     pthread_mutex_unlock(&start_mutex)
 
@@ -165,48 +166,48 @@ cdef void hurry_agent() noexcept nogil:
 cdef void end_before_fork() noexcept nogil:
     """Stop the watchdog if it is idle, because Python warns when a multithreaded process forks."""
     cdef int64_t until_ns = rb_now_ns() + FORK_NS
-    rb_store(&agent_stays, 0)
-    hurry_agent()
-    while rb_load(&agent_runs) and not rb_load(&agent_stays) and rb_now_ns() < until_ns:
+    rb_store(&watchdog_stays, 0)
+    hurry_watchdog()
+    while rb_load(&watchdog_runs) and not rb_load(&watchdog_stays) and rb_now_ns() < until_ns:
         usleep(20)
-    while not rb_load(&agent_runs) and rb_is_thread(agent_id) and rb_now_ns() < until_ns:
+    while not rb_load(&watchdog_runs) and rb_is_thread(watchdog_id) and rb_now_ns() < until_ns:
         usleep(20)
 
 
-cdef void* agent_body(void* nothing) noexcept nogil:
+cdef void* watchdog_body(void* nothing) noexcept nogil:
     cdef Text fds  # the pollfd array
     cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef Engine_* e
     cdef bint ends, asked, has_surplus
-    global agent_id, agent_rests_ns
+    global watchdog_id, watchdog_rests_ns
     memset(&fds, 0, sizeof(fds))
-    agent_id = rb_thread_id()
+    watchdog_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
-        # Reset the wake-up time first, so that any `agent_due` call from now on wakes the watchdog.
-        rb_store64(&agent_wakes_ns, MAX_NS)
+        # Reset the wake-up time first, so that any `watchdog_due` call from now on wakes the watchdog.
+        rb_store64(&watchdog_wakes_ns, MAX_NS)
         check_pipe()
-        asked = rb_load(&agent_asked)
-        rb_store(&agent_asked, 0)
+        asked = rb_load(&watchdog_asked)
+        rb_store(&watchdog_asked, 0)
         due = idle_due = MAX_NS
-        pthread_mutex_lock(&agent_mutex)
-        if rb_load(&agent_stops):
+        pthread_mutex_lock(&watchdog_mutex)
+        if rb_load(&watchdog_stops):
             now = rb_now_ns()
-            if now >= agent_ends_ns or not has_more_to_send():
+            if now >= watchdog_ends_ns or not has_more_to_send():
                 close_timer()
-                pthread_mutex_unlock(&agent_mutex)
+                pthread_mutex_unlock(&watchdog_mutex)
                 break
             due = now + MS
         take_retired()
         fds.length = 0
-        watch(&fds, agent_pipe[0], POLLIN)
-        e = agent_engines
+        watch(&fds, watchdog_pipe[0], POLLIN)
+        e = watchdog_engines
         while e != NULL:
             service_idle_sets(e, &fds, &due, &idle_due)
             e = e.next
         has_surplus = idle_due != MAX_NS
-        e = agent_engines
+        e = watchdog_engines
         # Renew after servicing the idle sets, because a lease's writes must follow its earlier unanswered
         # writes.
         while e != NULL:
@@ -215,37 +216,38 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         see_off_retired(&fds, &due)
         ends = False
         if due != MAX_NS:
-            agent_rests_ns = rb_now_ns() + REST_NS
-            rb_store(&agent_stays, 1)
+            watchdog_rests_ns = rb_now_ns() + REST_NS
+            rb_store(&watchdog_stays, 1)
         elif may_end(asked, has_surplus, &due):
             tidy()
-            ends = agent_ends()
-        pthread_mutex_unlock(&agent_mutex)
+            ends = watchdog_ends()
+        pthread_mutex_unlock(&watchdog_mutex)
         if ends:
             break
         if asked:  # run again soon, so that upcoming requests can queue work without waking the watchdog
             due = min(due, rb_now_ns() + HELD_NS)
         now = rb_now_ns()
         due = min(due, idle_due, now + NAP_NS)
-        rb_store64(&agent_wakes_ns, due)
+        rb_store64(&watchdog_wakes_ns, due)
         if due > now and set_timer(due):
-            watch(&fds, agent_timer, POLLIN)
+            watch(&fds, watchdog_timer, POLLIN)
         poll(<pollfd*>fds.bytes, fds.length // sizeof(pollfd), <int>((due - now + MS - 1) // MS) if due > now else 0)
-        while rb_is_ours(agent_pipe[0]) and read(agent_pipe[0], drain, sizeof(drain)) > 0:
+        while rb_is_ours(watchdog_pipe[0]) and read(watchdog_pipe[0], drain, sizeof(drain)) > 0:
             pass
     text_free(&fds)
     return NULL
 
 
 cdef bint has_more_to_send() noexcept nogil:
-    """Return whether a delete remains to be sent to a node that may reply. The caller holds agent_mutex."""
-    cdef Engine_* e = agent_engines
+    """Return whether a delete remains to be sent to a node that may reply. The caller holds watchdog_mutex.
+    """
+    cdef Engine_* e = watchdog_engines
     cdef RetiredConnection* one
     cdef ConnectionSet* cs
     cdef bint pays, found = False
     cdef int i
     take_retired()
-    one = agent_retired
+    one = watchdog_retired
     while one != NULL:
         if (one.out.length or (one.pending_undos and one.repeat_ns)) and not one.node.unresponsive:
             return True
@@ -374,7 +376,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     cdef long long silent_ms
     conn_check_descriptor(e, NULL, conn)
     if conn.state == READY or conn.state == HANDSHAKE:
-        if conn.held_ns > now and not rb_load(&agent_stops):
+        if conn.held_ns > now and not rb_load(&watchdog_stops):
             due[0] = min(due[0], conn.held_ns)
         else:
             conn_flush(conn)
@@ -443,7 +445,7 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         if cs.kind:
             notify(cs, TRACKING_LOST, conn.node, 0, 0)
         conn.silent = 1
-        agent_due(now)
+        watchdog_due(now)
     if cs != NULL and not cs.kind and node.discovery == NULL:
         limit_ns += min(limit_ns, 2 * SILENT_NS)
     replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
@@ -490,8 +492,8 @@ cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns,
 
 
 cdef void tidy() noexcept nogil:
-    """Close idle connections before the watchdog exits. The caller holds agent_mutex."""
-    cdef Engine_* e = agent_engines
+    """Close idle connections before the watchdog exits. The caller holds watchdog_mutex."""
+    cdef Engine_* e = watchdog_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
     while e != NULL:
@@ -538,13 +540,13 @@ cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
 cdef void take_retired() noexcept nogil:
     """Move the newly retired connections to the watchdog's own list."""
     cdef RetiredConnection* one
-    global retired_new, agent_retired
+    global retired_new, watchdog_retired
     pthread_mutex_lock(&retired_mutex)
     while retired_new != NULL:
         one = retired_new
         retired_new = one.next
-        one.next = agent_retired
-        agent_retired = one
+        one.next = watchdog_retired
+        watchdog_retired = one
     pthread_mutex_unlock(&retired_mutex)
 
 
@@ -553,7 +555,7 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
 
     Their undo commands can then be sent on other connections.
     """
-    cdef RetiredConnection** link = &agent_retired
+    cdef RetiredConnection** link = &watchdog_retired
     cdef RetiredConnection* one
     cdef int64_t now = rb_now_ns()
     cdef int alive = 0
@@ -642,37 +644,37 @@ cdef void in_child() noexcept nogil:
 
     Inherited data is left untouched.
     """
-    global agent_runs, agent_engines, agent_retired, agent_timer, agent_id, retired_new
-    rb_mutex_init(&agent_mutex)
+    global watchdog_runs, watchdog_engines, watchdog_retired, watchdog_timer, watchdog_id, retired_new
+    rb_mutex_init(&watchdog_mutex)
     rb_mutex_init(&renewal_mutex)
     rb_mutex_init(&start_mutex)
     rb_mutex_init(&retired_mutex)
     rb_mutex_init(&runs_mutex)
-    agent_runs = agent_id = 0
-    agent_timer = -1
-    agent_engines = NULL
-    agent_retired = retired_new = NULL
-    rb_store64(&agent_wakes_ns, MAX_NS)
+    watchdog_runs = watchdog_id = 0
+    watchdog_timer = -1
+    watchdog_engines = NULL
+    watchdog_retired = retired_new = NULL
+    rb_store64(&watchdog_wakes_ns, MAX_NS)
 
 
-def stop_agent():
+def stop_watchdog():
     """Stop and join the watchdog at interpreter exit, after it sends the pending undo commands.
 
     It is never restarted.
     """
     cdef int runs
-    global agent_ends_ns
+    global watchdog_ends_ns
     with nogil:
         pthread_mutex_lock(&start_mutex)
-        agent_ends_ns = rb_now_ns() + FAREWELL_NS
-        rb_store(&agent_stops, 1)
-        runs = agent_runs
+        watchdog_ends_ns = rb_now_ns() + FAREWELL_NS
+        rb_store(&watchdog_stops, 1)
+        runs = watchdog_runs
         if runs:
             wake()
         pthread_mutex_unlock(&start_mutex)
         if runs:
-            pthread_join(agent_thread, NULL)
-            rb_store(&agent_runs, 0)
+            pthread_join(watchdog_thread, NULL)
+            rb_store(&watchdog_runs, 0)
 
 
 def before_fork():
@@ -686,11 +688,11 @@ def set_clock_offset_ns(int64_t offset_ns):
     rb_set_clock_offset_ns(offset_ns)
     with nogil:
         wake_loss_waiters()
-        if rb_load(&agent_runs):
-            agent_wake()
+        if rb_load(&watchdog_runs):
+            watchdog_wake()
 
 
-rb_mutex_init(&agent_mutex)
+rb_mutex_init(&watchdog_mutex)
 rb_mutex_init(&renewal_mutex)
 rb_mutex_init(&start_mutex)
 rb_mutex_init(&retired_mutex)

@@ -10,7 +10,7 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNode
-from tests.support.clients import SLACK, agents, eventually, raw
+from tests.support.clients import SLACK, eventually, raw, watchdogs
 from tests.support.processes import needs_proc
 from tests.support.programs import finish, program
 from tests.support.time_checks import check_of_time
@@ -20,7 +20,7 @@ from tests.support.time_checks import check_of_time
 def _nothing_is_left(engine_kind: str) -> None:
     """Wait until the background threads of earlier tests have ended."""
     redbolt.close()
-    eventually(lambda: not agents(engine_kind), 20)
+    eventually(lambda: not watchdogs(engine_kind), 20)
 
 
 @pytest.mark.every_case
@@ -29,10 +29,10 @@ def _nothing_is_left(engine_kind: str) -> None:
 def test_it_ends_a_second_after_the_last_lease(engine_kind: str, valkey: LocalNode) -> None:
     for _ in range(2):
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
-            eventually(lambda: len(agents(engine_kind)) == 1)
+            eventually(lambda: len(watchdogs(engine_kind)) == 1)
             time.sleep(1.2)  # it stays as long as there is a lease to renew
-            assert len(agents(engine_kind)) == 1
-        eventually(lambda: not agents(engine_kind), 3, "it ends")
+            assert len(watchdogs(engine_kind)) == 1
+        eventually(lambda: not watchdogs(engine_kind), 3, "it ends")
 
 
 @pytest.mark.slow
@@ -42,7 +42,7 @@ def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) ->
     end = time.monotonic() + 1.5
     while time.monotonic() < end:
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
-            seen |= agents(engine_kind)
+            seen |= watchdogs(engine_kind)
     assert 1 <= len(seen) <= 2
 
 
@@ -54,13 +54,13 @@ def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: Local
         valkey.url, "name", 5 * SLACK, renew=True, engine=engine_kind, on_lost=lambda *_: told.set()
     )
     assert lock.acquire()
-    eventually(lambda: agents(engine_kind))
+    eventually(lambda: watchdogs(engine_kind))
     redbolt.close()
     with check_of_time():
         assert told.wait(2 * SLACK)
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
-    eventually(lambda: not agents(engine_kind), 0.9, "it ends at once")
+    eventually(lambda: not watchdogs(engine_kind), 0.9, "it ends at once")
     assert raw(valkey, "PTTL", "name") > 0  # the lease ends by itself
     with redbolt.Lock(valkey.url, "another", engine=engine_kind) as again:
         assert again.held
@@ -68,7 +68,7 @@ def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: Local
 
 @pytest.mark.timing
 @needs_proc
-def test_the_agent_sends_pending_undos_before_it_ends(engine_kind: str, valkey: LocalNode) -> None:
+def test_the_watchdog_sends_pending_undos_before_it_ends(engine_kind: str, valkey: LocalNode) -> None:
     """The release was not answered in time. The delete is still sent, although all engines were closed."""
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, node_timeout=0.1)
     assert lock.acquire()
@@ -80,7 +80,7 @@ def test_the_agent_sends_pending_undos_before_it_ends(engine_kind: str, valkey: 
     finally:
         valkey.resume()
     eventually(lambda: raw(valkey, "EXISTS", "name") == 0)
-    eventually(lambda: not agents(engine_kind), 20, "it ends")
+    eventually(lambda: not watchdogs(engine_kind), 20, "it ends")
 
 
 @needs_proc

@@ -1,4 +1,4 @@
-"""The watchdog (`Agent`): a single background thread per process, for work that no request waits for.
+"""The watchdog: a single background thread per process, for work that no request waits for.
 
 The thread sleeps until the next job is due or a descriptor is ready. It exits after one second with no work
 and no spare connections, and is restarted on demand. It is an OS thread even when greenlets are in use. It is
@@ -20,7 +20,7 @@ from redbolt._base.log import Survivor
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import register_at_fork, select
 
-__all__ = ["AGENT", "Agent", "Job"]
+__all__ = ["WATCHDOG", "Job", "Watchdog"]
 
 _REST_NS: Final = 1_000_000_000  # the thread exits after being idle for this long
 _PAUSE_S = 0.1  # the backoff after an error, which prevents a busy loop
@@ -50,8 +50,8 @@ class Job(Protocol):
         """Discard the connections whose file descriptors the application has closed."""
 
 
-class Agent:
-    """The background thread. `AGENT` is the only instance."""
+class Watchdog:
+    """The background thread. `WATCHDOG` is the only instance."""
 
     def __init__(self) -> None:
         self._on_offset_set = False
@@ -293,7 +293,7 @@ def _is_there(thread: RealThread) -> bool:
     return thread.is_alive() or os.path.exists(f"/proc/self/task/{thread.native_id}")
 
 
-AGENT = Agent()
-process.on_fork(AGENT.after_fork)
-process.on_patch(AGENT.after_patch)
-register_at_fork(before=AGENT.before_fork)
+WATCHDOG = Watchdog()
+process.on_fork(WATCHDOG.after_fork)
+process.on_patch(WATCHDOG.after_patch)
+register_at_fork(before=WATCHDOG.before_fork)
