@@ -75,7 +75,7 @@ cdef void track_on(
     cdef NodeState* node = e.node[i]
     cdef Connection* conn = &cs.conn[i]
     cdef int64_t now = rb_now_ns()
-    node_timeout_ns = patient_ns(node_timeout_ns, timeout_for(e, cs, node_timeout_ns, now))
+    node_timeout_ns = quorum_timeout_ns(node_timeout_ns, timeout_for(e, cs, node_timeout_ns, now))
     forget_lacks(node, now)
     pthread_mutex_lock(&conn.mutex)
     conn.gathers = 1

@@ -215,8 +215,8 @@ static int rb_is_to_itself(int fd) {
  * other calls use MSG_DONTWAIT. Linux only, because send() ignores that flag on macOS. */
 static inline int rb_let_recv_block(int fd, int64_t nanoseconds) {
 #if defined(__linux__)
-    struct timeval limit = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
-    if (setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit)) return 0;
+    struct timeval timeout = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
+    if (setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout)) return 0;
     return fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) & ~O_NONBLOCK) == 0;
 #else
     (void)fd, (void)nanoseconds;
@@ -373,8 +373,8 @@ static inline int rb_event_consume(rb_event *event) {
 static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) {
     __atomic_fetch_add(&event->waiters, 1, __ATOMIC_SEQ_CST);
 #if defined(__linux__)
-    struct timespec limit = {nanoseconds / 1000000000, nanoseconds % 1000000000};
-    syscall(SYS_futex, &event->word, RB_FUTEX_WAIT_PRIVATE, word, &limit, NULL, 0);
+    struct timespec timeout = {nanoseconds / 1000000000, nanoseconds % 1000000000};
+    syscall(SYS_futex, &event->word, RB_FUTEX_WAIT_PRIVATE, word, &timeout, NULL, 0);
 #else
     struct timespec until;
     clock_gettime(CLOCK_REALTIME, &until);

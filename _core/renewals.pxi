@@ -67,7 +67,7 @@ cdef int why_over(const RenewedLease* k) noexcept nogil:
     """Return the loss reason for a lease that ran out of time."""
     if k.command < 0:
         return LEASE_RAN_OUT
-    if not gains(k, too_late_ns(k)):
+    if not gains(k, lease_deadline_ns(k)):
         return LEASE_HELD_TOO_LONG
     return LEASE_UNANSWERED if k.running or k.failures else LEASE_RAN_OUT
 
@@ -139,7 +139,7 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     A connection that becomes ready sends the node's pending undo commands. The engine's mutex is held until
     their tokens are recorded, so that no request overlooks them.
     """
-    cdef EncodedTimeout node_timeout_ns = e.node[conn.node].connect_ns
+    cdef EncodedTimeout node_timeout_ns = e.node[conn.node].connect_timeout_ns
     cdef bint shaky = conn.state < READY, was_probed = conn.is_probed
     if shaky:
         pthread_mutex_lock(&e.mutex)
@@ -147,7 +147,7 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     service_connection(e, conn, False, now, due)
     if was_probed and conn.state == CLOSED and e.waiting & bit_of(conn.node):
         conn_open(e, NULL, conn, conn.node_timeout_ns)  # losing an idle connection is not a fault
-    give_up_connecting(e, NULL, conn, now)
+    check_connect_timeout(e, NULL, conn, now)
     if node_timeout_ns and CLOSED < conn.state < HANDSHAKE:
         due[0] = min(due[0], conn.opened_ns + node_timeout_ns)
     if shaky:
@@ -200,10 +200,10 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
         k = e.leases[0]
         done += 1
         now = rb_now_ns()
-        if now >= too_late_ns(k):
+        if now >= lease_deadline_ns(k):
             lose(e, k, why_over(k))
-        elif k.open and now >= k.request_ends_ns:
-            time_is_over(e, k, now)
+        elif k.open and now >= k.request_deadline_ns:
+            time_out_renewal(e, k, now)
         elif not is_due(e, k, now):
             continue
         else:
@@ -211,7 +211,7 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
                 prepare_renewal_set(e, k)
                 connected = True
             if e.renewal_set == NULL or is_full(e, k):
-                set_due(e, k, min(now + FULL_NS, too_late_ns(k)), 0)
+                set_due(e, k, min(now + FULL_NS, lease_deadline_ns(k)), 0)
             else:
                 begin_renewal(e, k, now)
     if connected and e.renewal_set != NULL:
@@ -348,8 +348,8 @@ cdef void poll_renewal_set(Engine_* e, Text* fds, int64_t* due) noexcept nogil:
         late |= late_tags(conn)
         if conn.slots and conn.state == READY:
             due[0] = min(due[0], slot_at(conn, 0).due_ns if not e.node[i].unresponsive else MAX_NS)
-        if conn.step_ns:
-            due[0] = min(due[0], conn.step_ns)
+        if conn.step_deadline_ns:
+            due[0] = min(due[0], conn.step_deadline_ns)
         if (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
             watch(fds, conn.fd, conn_interest(conn))
         elif conn.state < HANDSHAKE:

@@ -5,8 +5,8 @@ from libc.string cimport strstr
 
 cdef int64_t RETRY_LIMIT_NS = contract.RETRY_LIMIT_NS
 cdef int64_t FIRST_RETRY_NS = contract.FIRST_RETRY_NS
-cdef int64_t SPARE_NS = contract.SPARE_NS
-cdef int64_t ATTENTIVE_NS = contract.ATTENTIVE_NS
+cdef int64_t SPARE_TIMEOUT_NS = contract.SPARE_TIMEOUT_NS
+cdef int64_t STALLED_WAITER_NS = contract.STALLED_WAITER_NS
 cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
 cdef const char* CLIENT_LIMIT = _client_limit
 cdef bytes _all_in_use = contract.ALL_IN_USE.encode()
@@ -149,7 +149,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
         conn.tests_limit = full_ns != 0
         if conn.tests_limit and rb_load(&node.working_sockets):
             # Use only half of the timeout, leaving the other half to wait for a shared socket.
-            conn.tests_until_ns = now + conn.node_timeout_ns // 2
+            conn.limit_test_deadline_ns = now + conn.node_timeout_ns // 2
         return False
 
     note_waiting(node, conn, now)
@@ -166,7 +166,7 @@ cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noe
     pthread_mutex_lock(&node.mutex)
     other = node.first_waiter
     while other != NULL and other != conn:
-        ahead += now - other.looked_ns < ATTENTIVE_NS
+        ahead += now - other.looked_ns < STALLED_WAITER_NS
         other = other.next
     pthread_mutex_unlock(&node.mutex)
     return ahead
@@ -282,7 +282,7 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     node.spares += 1
     pthread_mutex_unlock(&node.mutex)
     if node.spares > 1:
-        watchdog_due(rb_now_ns() + SPARE_NS)
+        watchdog_due(rb_now_ns() + SPARE_TIMEOUT_NS)
     return True
 
 

@@ -354,13 +354,13 @@ static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }
 /* Return whether a server speaks plaintext RESP. Such a server never answers a TLS handshake, because it
  * waits for a line ending. Each step blocks for up to 150 ms. */
 static int rb_is_plain(const struct sockaddr *address, socklen_t size) {
-    struct timeval limit = {0, 150000};
+    struct timeval timeout = {0, 150000};
     char first = 0;
     int fd = rb_socket(address->sa_family);
     if (fd < 0) return 0;
     fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) & ~O_NONBLOCK);
-    setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit);
-    setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &limit, sizeof limit);
+    setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+    setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout);
     if (connect(fd, address, size) == 0 && send(fd, "PING\r\n", 6, MSG_NOSIGNAL) == 6 &&
         recv(fd, &first, 1, 0) != 1)
         first = 0;

@@ -18,28 +18,28 @@ cdef int watchdog_asked = 0            # `watchdog_due` was called since the wat
 cdef int watchdog_woken = 0
 cdef int watchdog_hurries = 0          # if set, the watchdog exits as soon as it is idle
 cdef int watchdog_stays = 0            # the watchdog was asked to exit but still has work
-cdef int64_t watchdog_rests_ns = 0     # when the watchdog exits if no new work arrives
+cdef int64_t watchdog_idle_deadline_ns = 0     # when the watchdog exits if no new work arrives
 # When the watchdog must exit at the latest, once `watchdog_stops` is set.
-cdef int64_t watchdog_ends_ns        
+cdef int64_t watchdog_exit_deadline_ns        
 cdef int[2] watchdog_pipe
 cdef int64_t watchdog_wakes_ns = MAX_NS # time of the next scheduled wake-up
 # Descriptor of the wake-up timer, which keeps counting during a system suspend.
 cdef int watchdog_timer = -1
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
-cdef int64_t IDLE_NS = 60_000_000_000       # idle timeout of surplus connection sets
+cdef int64_t SURPLUS_TIMEOUT_NS = 60_000_000_000       # idle timeout of surplus connection sets
 cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # idle timeout of renewal connections
 # How long the idle watchdog waits before it exits, once surplus connections are closed.
-cdef int64_t REST_NS = 1_000_000_000
-cdef int64_t FORK_NS = 100_000_000          # maximum time that a fork waits for the watchdog to exit
+cdef int64_t WATCHDOG_IDLE_TIMEOUT_NS = 1_000_000_000
+cdef int64_t FORK_TIMEOUT_NS = 100_000_000          # maximum time that a fork waits for the watchdog to exit
 # Replace a connection once it has been silent for this long and its timeout has also passed.
-cdef int64_t SILENT_NS = 1_000_000_000
+cdef int64_t SILENCE_TIMEOUT_NS = 1_000_000_000
 cdef int64_t CARES_NS = 5_000_000_000       # stop reconnecting to an engine's nodes after this much idle time
 # How long a closed engine may still connect to send its pending undo commands.
 cdef int64_t AFTERMATH_NS = 1_000_000_000
 # The watchdog's maximum sleep time. poll() alone does not count the time that the system spends suspended.
 cdef int64_t NAP_NS = 1_000_000_000
-cdef int64_t FAREWELL_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
+cdef int64_t EXIT_TIMEOUT_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
 
 
 cdef int watchdog_due(int64_t due) noexcept nogil:
@@ -126,13 +126,14 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
     Called when its only remaining work is to close unused connections.
     """
     cdef int64_t now = rb_now_ns()
-    global watchdog_rests_ns
-    if asked or watchdog_rests_ns > now + REST_NS:  # the second test detects a clock that was set back
-        watchdog_rests_ns = now + REST_NS
+    global watchdog_idle_deadline_ns
+    # The second test detects a clock that was set back.
+    if asked or watchdog_idle_deadline_ns > now + WATCHDOG_IDLE_TIMEOUT_NS:
+        watchdog_idle_deadline_ns = now + WATCHDOG_IDLE_TIMEOUT_NS
     if rb_load(&watchdog_hurries):
         return True
-    if now < watchdog_rests_ns:
-        due[0] = min(due[0], watchdog_rests_ns)
+    if now < watchdog_idle_deadline_ns:
+        due[0] = min(due[0], watchdog_idle_deadline_ns)
         return False
     return not has_surplus
 
@@ -165,7 +166,7 @@ cdef void hurry_watchdog() noexcept nogil:
 
 cdef void end_before_fork() noexcept nogil:
     """Stop the watchdog if it is idle, because Python warns when a multithreaded process forks."""
-    cdef int64_t until_ns = rb_now_ns() + FORK_NS
+    cdef int64_t until_ns = rb_now_ns() + FORK_TIMEOUT_NS
     rb_store(&watchdog_stays, 0)
     hurry_watchdog()
     while rb_load(&watchdog_runs) and not rb_load(&watchdog_stays) and rb_now_ns() < until_ns:
@@ -180,7 +181,7 @@ cdef void* watchdog_body(void* nothing) noexcept nogil:
     cdef char[64] drain
     cdef Engine_* e
     cdef bint ends, asked, has_surplus
-    global watchdog_id, watchdog_rests_ns
+    global watchdog_id, watchdog_idle_deadline_ns
     memset(&fds, 0, sizeof(fds))
     watchdog_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
@@ -194,7 +195,7 @@ cdef void* watchdog_body(void* nothing) noexcept nogil:
         pthread_mutex_lock(&watchdog_mutex)
         if rb_load(&watchdog_stops):
             now = rb_now_ns()
-            if now >= watchdog_ends_ns or not has_more_to_send():
+            if now >= watchdog_exit_deadline_ns or not has_more_to_send():
                 close_timer()
                 pthread_mutex_unlock(&watchdog_mutex)
                 break
@@ -216,7 +217,7 @@ cdef void* watchdog_body(void* nothing) noexcept nogil:
         see_off_retired(&fds, &due)
         ends = False
         if due != MAX_NS:
-            watchdog_rests_ns = rb_now_ns() + REST_NS
+            watchdog_idle_deadline_ns = rb_now_ns() + WATCHDOG_IDLE_TIMEOUT_NS
             rb_store(&watchdog_stays, 1)
         elif may_end(asked, has_surplus, &due):
             tidy()
@@ -309,9 +310,9 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
         first = False
         cs = cs.next_idle
     serve_waiters(e, now, due)
-    if now - e.refused_ns >= IDLE_NS:
+    if now - e.refused_ns >= SURPLUS_TIMEOUT_NS:
         rb_store64(&e.refused_ns, 0)
-    close_surplus(e, now, SPARE_NS if e.refused_ns else IDLE_NS, idle_due)
+    close_surplus(e, now, SPARE_TIMEOUT_NS if e.refused_ns else SURPLUS_TIMEOUT_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
 
 
@@ -387,12 +388,12 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
         # Probe all connections now; otherwise each dead connection would cost a separate timeout.
         if is_doubtful(node, conn) or not node.no_ping:
-            conn_probe(e, NULL, conn, now, SILENT_NS)
-    if conn.step_ns:
-        conn_next_step(e, NULL, conn)
-        due[0] = min(due[0], conn.step_ns or now)
+            conn_probe(e, NULL, conn, now, SILENCE_TIMEOUT_NS)
+    if conn.step_deadline_ns:
+        conn_check_step_timeout(e, NULL, conn)
+        due[0] = min(due[0], conn.step_deadline_ns or now)
     if CLOSED < conn.state < READY:
-        replace_ns = conn.opened_ns + max(conn.node_timeout_ns, SILENT_NS)
+        replace_ns = conn.opened_ns + max(conn.node_timeout_ns, SILENCE_TIMEOUT_NS)
         if now >= replace_ns:
             silent_ms = (now - conn.opened_ns) // MS
             snprintf(cause, sizeof(cause), b"no connection within %lld ms", silent_ms)
@@ -404,24 +405,24 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     if conn.state == READY and first and node.pending_undos:
         conn_read(e, NULL, conn)  # the server may have closed the connection since the last read
         if conn.state == READY:
-            send_pending_undos(node, conn, now, now + SILENT_NS)
+            send_pending_undos(node, conn, now, now + SILENCE_TIMEOUT_NS)
     if conn.state == READY and first and node.unresponsive and not conn.slots and is_cared_for(e, now):
         ask_whether_there(e, conn, now)
     if conn.state == READY and conn.slots:
-        check_silence(e, NULL, conn, now, due)
+        check_reply_timeout(e, NULL, conn, now, due)
     if conn.state == CLOSED and first:
         pthread_mutex_lock(&node.mutex)
         node_expire_undos(node, now)
         pthread_mutex_unlock(&node.mutex)
         if node.pending_undos or (node.unresponsive and is_cared_for(e, now)):
             if not is_backing_off(node, now):
-                conn_open(e, NULL, conn, SILENT_NS)
+                conn_open(e, NULL, conn, SILENCE_TIMEOUT_NS)
                 due[0] = min(due[0], now + MS)
             else:
                 due[0] = min(due[0], next_connect(node))
 
 
-cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
+cdef void check_reply_timeout(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
     """If the oldest reply is overdue, mark the node as unresponsive and replace the connection.
 
     An event loop's connection gets extra time, because its later requests may still be answered. The
@@ -433,12 +434,12 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
     """
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* oldest = slot_at(conn, 0)
-    cdef int64_t replace_ns, limit_ns = oldest.due_ns - oldest.sent_ns
+    cdef int64_t replace_ns, timeout_ns = oldest.due_ns - oldest.sent_ns
     cdef char[CAUSE] cause
     if now < oldest.due_ns:
         due[0] = min(due[0], oldest.due_ns)
         return
-    snprintf(cause, sizeof(cause), b"no answer within %lld ms", <long long>(limit_ns // MS))
+    snprintf(cause, sizeof(cause), b"no answer within %lld ms", <long long>(timeout_ns // MS))
     if not conn.silent:
         node_is_unresponsive(node, cause)
     if not conn.silent and cs != NULL:
@@ -447,8 +448,8 @@ cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t
         conn.silent = 1
         watchdog_due(now)
     if cs != NULL and not cs.kind and node.discovery == NULL:
-        limit_ns += min(limit_ns, 2 * SILENT_NS)
-    replace_ns = oldest.sent_ns + max(SILENT_NS, limit_ns)
+        timeout_ns += min(timeout_ns, 2 * SILENCE_TIMEOUT_NS)
+    replace_ns = oldest.sent_ns + max(SILENCE_TIMEOUT_NS, timeout_ns)
     if now >= replace_ns:
         # Force a health check of the node's other connections. They may have been dropped too, and this
         # connection's undo commands must not be sent on a dead connection.
@@ -470,7 +471,7 @@ cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept 
         return
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.sent_ns = now
-    reply_slot.due_ns = now + SILENT_NS
+    reply_slot.due_ns = now + SILENCE_TIMEOUT_NS
     reply_slot.command = HANDSHAKE_PING
     conn_put(conn, PING, strlen(PING), &reply_slot)
 
@@ -502,7 +503,7 @@ cdef void tidy() noexcept nogil:
             close_renewal_set(e)
         pthread_mutex_unlock(&renewal_mutex)
         pthread_mutex_lock(&e.mutex)
-        close_surplus(e, now, REST_NS, &due)
+        close_surplus(e, now, WATCHDOG_IDLE_TIMEOUT_NS, &due)
         pthread_mutex_unlock(&e.mutex)
         e = e.next
 
@@ -516,7 +517,7 @@ cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) 
     cdef ConnectionSet* cs
     cdef int i
     for i in range(e.nodes):
-        close_spares(e.node[i], True, SPARE_NS, due)
+        close_spares(e.node[i], True, SPARE_TIMEOUT_NS, due)
     while link[0] != NULL:
         cs = link[0]
         if now - cs.used_ns < idle_ns:
@@ -663,10 +664,10 @@ def stop_watchdog():
     It is never restarted.
     """
     cdef int runs
-    global watchdog_ends_ns
+    global watchdog_exit_deadline_ns
     with nogil:
         pthread_mutex_lock(&start_mutex)
-        watchdog_ends_ns = rb_now_ns() + FAREWELL_NS
+        watchdog_exit_deadline_ns = rb_now_ns() + EXIT_TIMEOUT_NS
         rb_store(&watchdog_stops, 1)
         runs = watchdog_runs
         if runs:

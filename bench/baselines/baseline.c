@@ -24,7 +24,7 @@ enum {
     RANDOM = 256,            /* the most bytes that one getentropy call returns */
     REPLIES = 32,
     MAX_UNANSWERED = 128,    /* a node with more replies pending is skipped until it answers */
-    ANSWER_WITHIN_MS = 2000,
+    REPLY_TIMEOUT_MS = 2000,
 };
 
 struct command {
@@ -140,7 +140,7 @@ static int has_voted(const struct node *n)
 static int quorum(struct baseline *b, struct pollfd *polled)
 {
     for (int votes = 0; votes < b->quorum;) {
-        int ready = poll(polled, (nfds_t)b->count, ANSWER_WITHIN_MS);
+        int ready = poll(polled, (nfds_t)b->count, REPLY_TIMEOUT_MS);
         if (ready == 0)
             return fail(b, 0, "timed out waiting for a quorum", 0);
         if (ready < 0 && errno != EINTR)

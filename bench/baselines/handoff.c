@@ -30,14 +30,14 @@ enum {
     MAX_NODES = 16,
     TOKEN = 32,                 /* token length: 128 random bits as hex digits */
     MAX_TOLD = 256,
-    ANSWER_WITHIN_MS = 2000,
+    REPLY_TIMEOUT_MS = 2000,
     MAX_TRIES = 100,
 };
 
 #define MILLISECONDS INT64_C(1000000)
 #define WAITS_NS (3 * MILLISECONDS)
 #define PAUSE_NS (2 * MILLISECONDS)
-#define PATIENCE_NS (30000 * MILLISECONDS)
+#define TIMEOUT_NS (30000 * MILLISECONDS)
 
 /* Indexes into the board, the shared-memory array that handoff_board.py describes. */
 enum { HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS };
@@ -199,7 +199,7 @@ static int run_round(struct contender *c, enum round what)
                 return -1;
             continue;
         }
-        int ready = poll(polled, (nfds_t)c->count, ANSWER_WITHIN_MS);
+        int ready = poll(polled, (nfds_t)c->count, REPLY_TIMEOUT_MS);
         if (ready == 0)
             return fail(c, 0, "timed out waiting for a quorum", 0);
         if (ready < 0 && errno != EINTR)
@@ -270,7 +270,7 @@ static int64_t this_thread(void)
 /* Waits until the other contender has acquired the lock for the previous turn. */
 static int await_turn(struct contender *c, board b, int64_t turn)
 {
-    int64_t end = now_ns() + PATIENCE_NS;
+    int64_t end = now_ns() + TIMEOUT_NS;
     while (b[HELD] < turn - 1) {
         if (now_ns() > end)
             return fail(c, 0, "timed out waiting for the other contender to acquire", 0);
@@ -284,7 +284,7 @@ static int await_waiter(struct contender *c, board b, int64_t turn)
 {
     if (turn >= b[LAST])
         return 0;
-    int64_t end = now_ns() + PATIENCE_NS;
+    int64_t end = now_ns() + TIMEOUT_NS;
     while (b[ASKED] != turn + 1 || now_ns() - b[ASKED_NS] < WAITS_NS || !asleep(b[WAITER])) {
         if (now_ns() > end)
             return fail(c, 0, "timed out waiting for the other contender to request the lock", 0);

@@ -21,7 +21,7 @@ __all__ = ["SOURCE", "TOLD_BY", "Baseline"]
 SOURCE = Path(__file__).with_name("handoff.c")
 TOLD_BY = {"message": "pub/sub + SET", "list": "BLPOP + SET"}
 """Maps each notification method to the title of its row."""
-PATIENCE = 30
+NOTIFICATION_TIMEOUT = 30
 """The timeout for receiving a release notification, in seconds."""
 WORD = b"1"
 
@@ -95,7 +95,7 @@ class Baseline:
         """Prepare the connection that receives the notifications."""
         sock = connect(client)
         self._sockets.append(sock)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", PATIENCE, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", NOTIFICATION_TIMEOUT, 0))
         self._contender.told_by = sock.fileno()
         if told_by == "message":
             sock.sendall(pack([b"SUBSCRIBE", mine]))

@@ -52,7 +52,7 @@ WORK = 2000
 """The total number of units sold per run. With fewer, one sale would skew the fairness measured halfway."""
 PASSES, QUICK_PASSES = 5, 1
 """The number of passes in the stock scenario, for a full run and for ``--quick``."""
-LIMIT = 120.0
+STOCK_TIMEOUT = 120.0
 """The timeout for one run of the stock scenario, in seconds."""
 
 NOTE = """\
@@ -197,7 +197,7 @@ class Stock(_Asyncio):
         where = "one node" if len(urls) == 1 else f"{len(urls)} nodes"
         super().__init__(setup, f"stock, {TASKS} contenders, {where}, {work:,} deductions")
         self.passes = passes
-        self.place = Place([*urls], TASKS, 1, work, LIMIT)
+        self.place = Place([*urls], TASKS, 1, work, STOCK_TIMEOUT)
         self.entries = [*self.choose("Lock" if len(urls) == 1 else "RedLock")]
 
     @property

@@ -20,7 +20,7 @@ from bench.peers import Process
 __all__ = ["BETWEEN", "Pair", "Program"]
 
 ROOT = Path(__file__).parents[2]
-GRACE = 90.0
+REPLY_TIMEOUT = 90.0
 """The extra seconds allowed for a worker's reply. A contender may wait up to 30 s for the other one."""
 
 BETWEEN: dict[str, list[list[int]]] = {"processes": [[0], [1]], "threads": [[0, 1]]}
@@ -96,7 +96,7 @@ class Pair:
         for process in self._processes:
             process.say({})
         took_ns = array("q")
-        for done in self._answers(start + seconds + GRACE):
+        for done in self._answers(start + seconds + REPLY_TIMEOUT):
             took_ns.extend(done["took_ns"])
             self.gave_up += done["gave_up"]
         if not took_ns:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.harness.contenders import LEASE, WARM_UP, Library, Options, Urls, of_redbolt
+from bench.harness.contenders import LEASE, WARM_UP_TIMEOUT, Library, Options, Urls, of_redbolt
 
 __all__ = ["LIBRARIES", "Holder", "loop_factory", "versions", "warm_up"]
 
@@ -35,7 +35,7 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
 async def warm_up(lock: Holder, library: Library[Holder]) -> None:
     """Acquire and release an uncontended lock once, to open the connections."""
     granted = False
-    async with asyncio.timeout(WARM_UP):
+    async with asyncio.timeout(WARM_UP_TIMEOUT):
         while not granted:
             with suppress(*library.unavailable):
                 granted = await lock.acquire(blocking=True)

@@ -15,7 +15,7 @@ from typing import Any, Generic, Protocol, TypeVar
 __all__ = [
     "LEASE",
     "LIBRARIES",
-    "WARM_UP",
+    "WARM_UP_TIMEOUT",
     "Holder",
     "Library",
     "Lines",
@@ -26,7 +26,7 @@ __all__ = [
 ]
 
 LEASE = 10
-WARM_UP = 60  # the warm-up timeout in seconds
+WARM_UP_TIMEOUT = 60  # seconds
 
 
 class Unfit(Exception):
@@ -67,10 +67,10 @@ def granted(lock: Holder, library: Library) -> bool:
 
 def warm_up(lock: Holder, library: Library) -> None:
     """Acquire and release an uncontended lock once, to open the connections."""
-    until = time.monotonic() + WARM_UP
+    until = time.monotonic() + WARM_UP_TIMEOUT
     while not granted(lock, library):
         if time.monotonic() > until:
-            raise TimeoutError(f"could not acquire an uncontended lock within {WARM_UP} s")
+            raise TimeoutError(f"could not acquire an uncontended lock within {WARM_UP_TIMEOUT} s")
     try:
         lock.release()
     except library.unreleased:

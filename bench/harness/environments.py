@@ -16,7 +16,7 @@ __all__ = ["Unavailable", "node_modules", "python", "site_packages"]
 
 PINS = Path(__file__).parents[1] / "pins"
 BUILD_DIR = PINS.parent.parent / "build" / "peers"
-PATIENCE = 600
+INSTALL_TIMEOUT = 600
 """The timeout for each installation command, in seconds."""
 
 
@@ -97,11 +97,11 @@ def _run(what: str, command: Sequence[str], folder: Path | None = None) -> None:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE,
+            timeout=INSTALL_TIMEOUT,
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise Unavailable(f"{what} took longer than {PATIENCE} s") from None
+        raise Unavailable(f"{what} took longer than {INSTALL_TIMEOUT} s") from None
     if done.returncode:
         said = [line.strip() for line in done.stdout.splitlines() if line.strip()] or ["no output"]
         errors = [line for line in said if line.startswith(("ERROR", "npm error"))]

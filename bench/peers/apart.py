@@ -24,8 +24,8 @@ __all__ = ["LIMITERS", "PEERS", "Peer", "Process", "Worker"]
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
-START_WITHIN = 30.0
-GRACE = 30.0
+START_TIMEOUT = 30.0
+REPLY_TIMEOUT = 30.0
 """How many seconds to wait for a worker's reply beyond the planned measurement time."""
 
 
@@ -60,7 +60,7 @@ class Process:
             raise Unavailable(f"cannot start the worker: {error}") from None
         try:
             self.say({"nodes": [{"url": url, **_address(url)} for url in urls], **begin})
-            begun = self.hear(START_WITHIN)
+            begun = self.hear(START_TIMEOUT)
         except RuntimeError as error:
             self.close()
             raise Unavailable(f"the worker failed during startup: {str(error).splitlines()[-1]}") from None
@@ -95,13 +95,13 @@ class Process:
         except BrokenPipeError:
             raise self._broken("has exited") from None
 
-    def hear(self, patience: float) -> Any:
-        """Read and decode the worker's next reply, with a timeout of ``patience`` seconds.
+    def hear(self, timeout: float) -> Any:
+        """Read and decode the worker's next reply, with a timeout of ``timeout`` seconds.
 
         Raises:
             RuntimeError: there is no valid answer; the text contains the error output of the process.
         """
-        answer = self._answer(patience)
+        answer = self._answer(timeout)
         try:
             return json.loads(answer)
         except ValueError:
@@ -113,13 +113,13 @@ class Process:
         assert self._process.stdout
         return self._process.stdout.fileno()
 
-    def _answer(self, patience: float) -> bytes:
+    def _answer(self, timeout: float) -> bytes:
         out = self.output
-        end = time.monotonic() + patience
+        end = time.monotonic() + timeout
         answer = bytearray()
         while not answer.endswith(b"\n"):
             if not select.select([out], [], [], max(end - time.monotonic(), 0))[0]:
-                raise self._broken(f"did not answer for {patience:.0f} s")
+                raise self._broken(f"did not answer for {timeout:.0f} s")
             part = os.read(out, 1 << 20)
             if not part:
                 raise self._broken("has exited")
@@ -156,17 +156,17 @@ class Worker(Process):
         urls: Sequence[str],
         key: str,
         env: Mapping[str, str] | None = None,
-        grace: float = GRACE,
+        reply_timeout: float = REPLY_TIMEOUT,
         **begin: Any,
     ) -> None:
-        self._grace = grace
+        self._reply_timeout = reply_timeout
         super().__init__(name, command, urls, env, key=key, lease_ms=LEASE_MS, **begin)
 
     def run(self, seconds: float, limit: int) -> Slice:
         """Run cycles for ``seconds``, at most ``limit`` of them."""
         self.follow()
         self.say({"seconds": seconds, "limit": limit})
-        done = self.hear(seconds + self._grace)
+        done = self.hear(seconds + self._reply_timeout)
         return Slice(array("q", done["took_ns"]), done["rate"], done.get("failed", 0), done.get("cause", ""))
 
 

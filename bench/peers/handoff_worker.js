@@ -7,7 +7,7 @@ const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warm
 // Indexes into the shared-memory array. They must match bench/baselines/handoff_board.py.
 const [HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS] = Array(9).keys();
 const WAITS_NS = 3_000_000;
-const PATIENCE_MS = 30_000;
+const TIMEOUT_MS = 30_000;
 
 class Board {
   constructor(path) {
@@ -32,7 +32,7 @@ class Board {
 }
 
 async function until(condition, ms) {
-  const end = clock() + BigInt(PATIENCE_MS * 1_000_000);
+  const end = clock() + BigInt(TIMEOUT_MS * 1_000_000);
   while (!condition()) {
     if (clock() > end) throw new Error("timed out waiting for the other contender");
     await sleep(ms);

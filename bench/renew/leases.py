@@ -21,7 +21,7 @@ from redbolt.local import LocalNode
 __all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "targets"]
 
 ROOT = Path(__file__).parents[2]
-GRACE = 60.0
+REPLY_TIMEOUT = 60.0
 """The extra seconds allowed for a worker's reply, and also the seconds allowed per 1,000 acquires."""
 
 
@@ -95,10 +95,10 @@ class Crowd:
         """
         process, size = self._process, self.size
         process.say({"key": key, "leases": size.leases})
-        done = process.hear(GRACE * (1 + size.leases / 1000))
+        done = process.hear(REPLY_TIMEOUT * (1 + size.leases / 1000))
         before, begin = cpu_s(self._nodes), time.monotonic()
         process.say({"seconds": size.seconds})
-        done |= process.hear(size.seconds + GRACE)
+        done |= process.hear(size.seconds + REPLY_TIMEOUT)
         after, took = cpu_s(self._nodes), time.monotonic() - begin
         row = figures(self.name, len(self._nodes), size.leases, done)
         if before is not None and after is not None:

@@ -27,7 +27,7 @@ from bench.harness.contenders import Unfit
 
 __all__ = ["CROWDS", "Crowd", "measured"]
 
-PATIENCE = 30
+ACQUIRE_TIMEOUT = 30
 """The timeout for acquiring an uncontended lock, in seconds."""
 
 
@@ -228,10 +228,10 @@ def hold(crowd: Crowd, key: str, leases: int, wait: Callable[[float], None]) -> 
     """Acquire ``leases`` locks, and return the seconds that this took."""
     begin = time.monotonic()
     for number in range(leases):
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + ACQUIRE_TIMEOUT
         while not crowd.acquire(f"{key}:{number}"):
             if time.monotonic() > end:
-                raise TimeoutError(f"could not acquire an uncontended lock within {PATIENCE} s")
+                raise TimeoutError(f"could not acquire an uncontended lock within {ACQUIRE_TIMEOUT} s")
         wait(0)
     return time.monotonic() - begin
 

@@ -13,7 +13,7 @@ from bench.harness import aio_locks, contenders
 from bench.peers import Process
 from bench.usage.callers import Caller, TaskCallers, ThreadCallers
 from bench.usage.sales import SoldOut, deduct
-from bench.workers.pools import PATIENCE
+from bench.workers.pools import REPLY_TIMEOUT
 
 __all__ = ["Crowd", "NodeCrowd", "Tally"]
 
@@ -200,5 +200,5 @@ class NodeCrowd(Crowd):
     def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
         # Send strings, because the values may exceed the precision of JavaScript numbers.
         self._process.say({"start_ns": str(start_ns), "end_ns": str(end_ns)})
-        tallies = self._process.hear((end_ns - monotonic_ns()) / 1e9 + PATIENCE)
+        tallies = self._process.hear((end_ns - monotonic_ns()) / 1e9 + REPLY_TIMEOUT)
         return {"tallies": [Tally(**tally) for tally in tallies], "notes": (), "tries": 0, "grants": 0}

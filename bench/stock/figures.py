@@ -24,7 +24,7 @@ OVER_PASSES: Mapping[str, Callable[[list[Any]], float]] = {
     **dict.fromkeys(("gave_up", "oversold", "unsold", "unreleased"), sum),
     "process_share": min,
 }
-NODE_LIMIT_MS = 50
+NODE_TIMEOUT_MS = 50
 """RedLock's default per-server timeout, in milliseconds."""
 PEER = "python-redis-lock"
 ALONE: Mapping[Shape, float] = {(100, 1, 1): 0.85, (100, 1, 5): 0.95, (100, 4, 5): 0.75}
@@ -133,7 +133,7 @@ def targets(
         return float(median(run[key] for run in runs))
 
     if "gap_ms" in runs[0]:
-        yield _at_most(3 * NODE_LIMIT_MS, "longest gap ms", middle("gap_ms"))
+        yield _at_most(3 * NODE_TIMEOUT_MS, "longest gap ms", middle("gap_ms"))
         return
     if options.get("engine") != "native" or not options.get("local_queue", True):
         return

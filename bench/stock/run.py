@@ -18,7 +18,7 @@ import redis
 
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result
-from bench.harness.contenders import WARM_UP
+from bench.harness.contenders import WARM_UP_TIMEOUT
 from bench.harness.environments import Unavailable
 from bench.stock.crowd import Crowd, NodeCrowd
 from bench.stock.figures import figures, judge, outage, targets
@@ -97,7 +97,7 @@ def run(entry: Entry, place: Place, key: str) -> Result:
         client: Any = stack.enter_context(redis.Redis.from_url(place.urls[0]))
         client.set(stock, place.work)
         ask = start(stack, crowds(entry, place, key, stock))
-        if missing := ask(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP)[0].get("missing"):
+        if missing := ask(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP_TIMEOUT)[0].get("missing"):
             raise Unavailable(missing)
         start_ns = time.monotonic_ns() + HEAD_START_NS
         end_ns = start_ns + int(place.seconds * 1e9)

@@ -19,9 +19,9 @@ from urllib.parse import quote
 
 from bench.workers.shop import LUA, Sale, Shop
 
-__all__ = ["PATIENCE", "Sell", "gunicorn", "processes", "start"]
+__all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start"]
 
-PATIENCE = 60.0  # seconds that a worker may overrun its deadline
+REPLY_TIMEOUT = 60.0  # seconds that a worker may overrun its deadline
 Sell = Callable[[str, float], list[Sale]]
 """Makes all workers sell with a row's method until a monotonic deadline, and at least once."""
 Ask = Callable[[methodcaller, float], list[Any]]
@@ -56,8 +56,8 @@ def start(stack: ExitStack, shops: Sequence[object]) -> Ask:
     def ask(request: methodcaller, until: float) -> list[Any]:
         for pipe in pipes:
             pipe.send(request)
-        if not all(pipe.poll(max(0, until - time.monotonic()) + PATIENCE) for pipe in pipes):
-            raise TimeoutError(f"{request}: a worker has not answered for {PATIENCE:.0f} s")
+        if not all(pipe.poll(max(0, until - time.monotonic()) + REPLY_TIMEOUT) for pipe in pipes):
+            raise TimeoutError(f"{request}: a worker has not answered for {REPLY_TIMEOUT:.0f} s")
         replies = [pipe.recv() for pipe in pipes]
         if errors := [reply for reply in replies if isinstance(reply, str)]:
             raise RuntimeError(errors[0])
@@ -109,11 +109,11 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
         return sales
 
     async def load(row: str, until: float) -> list[Sale]:
-        async with asyncio.timeout(max(0, until - time.monotonic()) + PATIENCE):
+        async with asyncio.timeout(max(0, until - time.monotonic()) + REPLY_TIMEOUT):
             bought = await asyncio.gather(*[client(row, until) for _ in range(2 * count)])
         return [sale for sales in bought for sale in sales]
 
-    started, deadline = set[int](), time.monotonic() + PATIENCE
+    started, deadline = set[int](), time.monotonic() + REPLY_TIMEOUT
     while len(started) < count:
         if time.monotonic() > deadline:
             raise TimeoutError(f"only {len(started)} of {count} gunicorn workers responded in time")

@@ -82,7 +82,7 @@ def test_changed_settings_count_for_the_next_lock(client, engine_kind):
             settings["db"] = 1
             assert not Lock(client, "é", engine=engine_kind).locked()
     settings["socket_timeout"] = 7
-    assert Lock(client, "name", engine=engine_kind)._limit_ns == 7_000_000_000
+    assert Lock(client, "name", engine=engine_kind)._reply_timeout_ns == 7_000_000_000
 
 
 def test_a_changed_environment_counts_for_the_next_lock(client, monkeypatch):

@@ -168,7 +168,7 @@ def keep_rules(scene, first, is_over):
 def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     # An attempt that times out on a busy machine may leave its key, since a moving slot refuses the undo.
-    monkeypatch.setattr("redbolt._profile.options._NODE_LIMIT", 10.0)
+    monkeypatch.setattr("redbolt._profile.options._DEFAULT_NODE_TIMEOUT", 10.0)
     turns = ("threads", "tasks") if engine_kind == "native" else ("tasks", "threads")
     is_over = threading.Event()
     with ExitStack() as stack:

@@ -12,7 +12,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import RedLock
-from redbolt._redis.timeouts import adaptive_ns, longest_ns, shortened_ns
+from redbolt._redis.timeouts import adaptive_timeout_ns, max_timeout_ns, remaining_timeout_ns
 from tests.conftest import KINDS
 from tests.support.clients import eventually
 from tests.support.distance import DistantServers
@@ -181,6 +181,6 @@ def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickl
 
 
 def test_the_rest_of_a_timeout_stays_within_its_upper_bound():
-    assert longest_ns(shortened_ns(50 * MS, 10 * MS - 7)) == 40 * MS
-    assert shortened_ns(adaptive_ns(50, 1000), 300 * MS) == adaptive_ns(50, 700)
-    assert shortened_ns(adaptive_ns(50, 1000), 2000 * MS) == MS
+    assert max_timeout_ns(remaining_timeout_ns(50 * MS, 10 * MS - 7)) == 40 * MS
+    assert remaining_timeout_ns(adaptive_timeout_ns(50, 1000), 300 * MS) == adaptive_timeout_ns(50, 700)
+    assert remaining_timeout_ns(adaptive_timeout_ns(50, 1000), 2000 * MS) == MS

@@ -54,7 +54,7 @@ def logins() -> int:
 
 def in_time(clock: Callable[[float], None], predicate: Callable[[], object]) -> None:
     """Let the time for idle logins pass, and then some more until the predicate is true."""
-    clock(registry._IDLE_NS / 1e9 + 1)
+    clock(registry._IDLE_TIMEOUT_NS / 1e9 + 1)
     eventually(lambda: predicate() or clock(2), 20)
 
 
@@ -128,7 +128,7 @@ def test_a_holder_and_a_waiter_are_not_harmed(make, server: LocalNode, clock) ->
 def test_an_engine_that_owes_an_undo_stays(
     make, engine_kind: str, server: LocalNode, clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(registry, "_IDLE_NS", 30_000_000_000)  # this undo is given up after a minute
+    monkeypatch.setattr(registry, "_IDLE_TIMEOUT_NS", 30_000_000_000)  # this undo is given up after a minute
     raw(server, "SET", "name", "token")
     with FaultProxy(server) as proxy:
         crowd(make, proxy.url)

@@ -98,8 +98,8 @@ class TestOnEachBackend:
 
 
 def test_work_that_the_callback_waits_for_can_step_down(election, module, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election.HAND_OVER", 0.01)
-    monkeypatch.setattr(f"{module.__name__}.election.GRACE", 0.01)
+    monkeypatch.setattr(f"{module.__name__}.election.STEP_DOWN_TIMEOUT", 0.01)
+    monkeypatch.setattr(f"{module.__name__}.election.CALLBACK_TIMEOUT", 0.01)
     news, done = [], threading.Event()
 
     def work(leads):

@@ -141,7 +141,7 @@ def test_connections_stay_few_if_no_request_to_cancel_arrives(database, monkeypa
         monkeypatch.setattr(Connection, "stop", lambda *_: None)
 
     row = used(database.url)._session_backend
-    row.patience_ns = 0
+    row.reply_timeout_ns = 0
     with stall(database):
         for _ in range(4):
             with pytest.raises(Exception, match=r"in time|earlier statements"):

@@ -88,7 +88,7 @@ def proxy(valkey):
 @pytest.fixture
 def no_patience(monkeypatch):
     """A call that has changed nothing gives up at once, and not after the node timeout."""
-    monkeypatch.setattr(script_calls, "longest_ns", lambda timeout_ns: 0)
+    monkeypatch.setattr(script_calls, "max_timeout_ns", lambda timeout_ns: 0)
 
 
 @contextmanager

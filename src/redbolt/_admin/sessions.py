@@ -17,11 +17,11 @@ from redbolt.errors import LockError, quoted
 
 __all__ = ["address", "evict", "examine", "find", "location", "matching", "reason", "reset"]
 
-_LIMIT = 4.0  # the timeout for replies, in seconds
+_REPLY_TIMEOUT = 4.0  # the timeout for replies, in seconds
 
 
 def _lock(target: Any, name: str | bytes) -> ThreadLock:
-    return cast(ThreadLock, backend_of(target).lock_types()["Lock"](target, name, _LIMIT))
+    return cast(ThreadLock, backend_of(target).lock_types()["Lock"](target, name, _REPLY_TIMEOUT))
 
 
 def address(target: Any) -> str:

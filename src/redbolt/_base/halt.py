@@ -28,7 +28,7 @@ from redbolt._base.pipe import Pipe
 
 __all__ = ["run_haltable"]
 
-_LIMIT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
+_HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _TURN_S: Final = 0.0005
 
 _threads: set[_Thread] = set()  # threads that have neither ended nor halted
@@ -111,7 +111,7 @@ def _taken_lock() -> Any:
 def _halt_all() -> None:
     global _is_exiting
     _is_exiting = True
-    end = time.monotonic() + _LIMIT_S
+    end = time.monotonic() + _HALT_TIMEOUT_S
     while (unsafe := [each for each in list(_threads) if each.is_in_greenlet()]) and time.monotonic() < end:
         for thread in unsafe:
             if thread.wake is not None:

@@ -15,7 +15,7 @@ __all__ = ["watched"]
 
 # The timeout of the first TLS handshake, in seconds. If it expires, the port is probed for a plaintext
 # server.
-_SOON = 0.15
+_FIRST_HANDSHAKE_TIMEOUT = 0.15
 _speaks_tls: set[tuple[str, int]] = set()
 
 
@@ -30,9 +30,9 @@ def watched(connection: Any) -> Any:
 def _connect(connection: Any, address: tuple[str, int]) -> None:
     del connection.connect  # remove the instance override that `watched` installed
     # Shorten both timeouts: the redis-py version determines which one applies to the handshake.
-    limits = connection.socket_timeout, connection.socket_connect_timeout
+    timeouts = connection.socket_timeout, connection.socket_connect_timeout
     connection.socket_timeout, connection.socket_connect_timeout = (
-        min(one or _SOON, _SOON) for one in limits
+        min(timeout or _FIRST_HANDSHAKE_TIMEOUT, _FIRST_HANDSHAKE_TIMEOUT) for timeout in timeouts
     )
     try:
         connection.connect()
@@ -44,7 +44,7 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
         _speaks_tls.add(address)
         return
     finally:
-        connection.socket_timeout, connection.socket_connect_timeout = limits
+        connection.socket_timeout, connection.socket_connect_timeout = timeouts
     if plain:  # use OpenSSL's error code, so that this is classified as a configuration error
         raise ConnectionError(
             "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: use a redis:// URL instead of rediss://"
@@ -55,7 +55,7 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
 
 def _answers_plainly(address: tuple[str, int]) -> bool:
     try:
-        with socket.create_connection(address, _SOON) as sock:
+        with socket.create_connection(address, _FIRST_HANDSHAKE_TIMEOUT) as sock:
             sock.sendall(b"PING\r\n")
             return sock.recv(1) in (b"+", b"-")
     except OSError:

@@ -31,15 +31,15 @@ LEADER_DEFAULTS: Final = LeaderKeywords.__annotations__.keys() - {*_NOT_INHERITE
 
 def wait_ns_of(options: Mapping[str, Any]) -> int:
     """Return how long a call waits for another run of the same job to finish."""
-    limit = options.get("blocking_timeout")
-    if limit is None:
+    timeout = options.get("blocking_timeout")
+    if timeout is None:
         if options.get("blocking"):
             warn_once(
                 "once() ignores blocking=True: to wait for a job that is running, pass blocking_timeout"
             )
         return 0
 
-    wait_ns = int(seconds(limit, "blocking_timeout", zero=True) * 1e9)
+    wait_ns = int(seconds(timeout, "blocking_timeout", zero=True) * 1e9)
     if wait_ns and not options.get("blocking", True):
         warn_once("once() ignores blocking_timeout with blocking=False: to wait, leave out blocking")
         return 0

@@ -21,14 +21,14 @@ def ask(node: LocalNode, *words: object) -> Any:
         return client.execute_command(*words)
 
 
-def wait_until(ready: Callable[[], object], what: str, limit: float) -> None:
+def wait_until(ready: Callable[[], object], what: str, timeout: float) -> None:
     """Wait until ``ready()`` is true.
 
     Raises:
-        TimeoutError: ``limit`` seconds have passed. The message includes ``what``, the expected condition.
+        TimeoutError: ``timeout`` seconds have passed. The message includes ``what``, the expected condition.
     """
-    until = time.monotonic() + limit
+    until = time.monotonic() + timeout
     while not ready():
         if time.monotonic() > until:
-            raise TimeoutError(f"timed out after {limit:g} s waiting until {what}")
+            raise TimeoutError(f"timed out after {timeout:g} s waiting until {what}")
         time.sleep(_POLL)

@@ -70,15 +70,15 @@ class LocalCluster(LocalNodes):
                 ask(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))  # Redis 6 has no ADDSLOTSRANGE
             if index:
                 ask(node, "CLUSTER", "MEET", nodes[0].host, nodes[0].port, _bus_port(nodes[0]))
-        limit = self._start_timeout
+        timeout = self._start_timeout
         wait_until(
             lambda: all(info(node)["cluster_known_nodes"] == str(len(nodes)) for node in nodes),
             "the servers know one another",
-            limit,
+            timeout,
         )
         for index, node in enumerate(nodes[count:]):
             ask(node, "CLUSTER", "REPLICATE", self.id_of(nodes[index % count]))
-        wait_until(lambda: all(map(self._is_ready, nodes)), "the cluster serves all slots", limit)
+        wait_until(lambda: all(map(self._is_ready, nodes)), "the cluster serves all slots", timeout)
 
     def _is_ready(self, node: LocalNode) -> bool:
         following = ask(node, "INFO", "replication").get("master_link_status", "up") == "up"

@@ -15,7 +15,7 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import HOLDER_QUERIES, REENTRANT_UNDO, RELEASE, TYPE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt._redis.timeouts import longest_ns
+from redbolt._redis.timeouts import max_timeout_ns
 from redbolt.errors import quoted
 
 __all__ = ["confirm_eviction", "force_unlock"]
@@ -65,7 +65,7 @@ def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[
         elif unknown and not has_waited:
             # The holder may still be restoring its key on one server, which could complete a quorum together
             # with the unreachable servers. Wait, and check again.
-            yield Sleep(now_ns() + longest_ns(spec.node_timeout_ns))
+            yield Sleep(now_ns() + max_timeout_ns(spec.node_timeout_ns))
             has_waited = True
         else:
             return

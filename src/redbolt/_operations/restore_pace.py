@@ -10,7 +10,7 @@ from typing import Final
 from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._engine.registry import on_close
-from redbolt._redis.timeouts import longest_ns
+from redbolt._redis.timeouts import max_timeout_ns
 from redbolt.lease import Lease
 
 __all__ = ["can_await_all", "claim_lease_restore", "claim_restore"]
@@ -53,7 +53,7 @@ def can_await_all(spec: LockSpec, validity_ns: int) -> bool:
     """Return whether a request can afford to wait for all servers, that is, whether the node timeout is at
     most half of the remaining validity.
     """
-    return longest_ns(spec.node_timeout_ns) <= validity_ns // 2
+    return max_timeout_ns(spec.node_timeout_ns) <= validity_ns // 2
 
 
 on_close(_next_restore_ns.cache_clear)

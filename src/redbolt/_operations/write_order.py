@@ -19,7 +19,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Sender, Sleep, Wait, WakeEvent
 from redbolt._redis.quorum import FAULT, UNDECIDED
-from redbolt._redis.timeouts import EncodedTimeout, longest_ns
+from redbolt._redis.timeouts import EncodedTimeout, max_timeout_ns
 
 if TYPE_CHECKING:
     import weakref
@@ -51,8 +51,16 @@ class Writer:
     """
 
     __slots__ = (
-        "_first_since_ns", "_key", "_limit_ns", "_list", "_loop", "_thread", "_token",
-        "_wake_event", "_write", "is_nested",
+        "_first_since_ns",
+        "_key",
+        "_list",
+        "_loop",
+        "_thread",
+        "_timeout_ns",
+        "_token",
+        "_wake_event",
+        "_write",
+        "is_nested",
     )  # fmt: skip
 
     def __init__(self, sender: Sender, key: bytes, token: bytes, node_timeout_ns: EncodedTimeout) -> None:
@@ -60,7 +68,7 @@ class Writer:
         self._token = token
         self._list = _lists[hash(token) % len(_lists)]
         # A writer waits for a renewal and then for its own reply.
-        self._limit_ns = 2 * longest_ns(node_timeout_ns) + _GRACE_NS
+        self._timeout_ns = 2 * max_timeout_ns(node_timeout_ns) + _GRACE_NS
         self._thread = threading.get_ident()  # looked up now, because gevent may have patched it
         # The list must not keep an event loop or its tasks alive.
         loop = getattr(sender, "loop", None)
@@ -111,7 +119,7 @@ class Writer:
         now = now_ns()
         first = ahead[0]
         first._first_since_ns = first._first_since_ns or now
-        check_ns = min(until_ns, first._first_since_ns + first._limit_ns)
+        check_ns = min(until_ns, first._first_since_ns + first._timeout_ns)
         stuck = first if now >= check_ns else None
         for other in ahead:
             if self._loop is not None and other._loop is self._loop:
@@ -160,7 +168,7 @@ class Writer:
         if votes.verdict != UNDECIDED or self.is_nested:
             return None
         spent_ns = now_ns() - began_ns
-        left_ns = longest_ns(node_timeout_ns) - spent_ns
+        left_ns = max_timeout_ns(node_timeout_ns) - spent_ns
         is_queued = any(vote == FAULT and text.startswith(BEHIND) for vote, text in votes.outcomes())
         return pause_before_repeat(spent_ns, left_ns) if is_queued and left_ns > 0 else None
 

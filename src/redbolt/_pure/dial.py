@@ -31,7 +31,7 @@ from redbolt.node import Node
 __all__ = ["Dial", "Dialing"]
 
 _MAX_AT_ONCE = 4  # the maximum number of connecting threads per node
-_LONGEST = 10.0  # the client's own timeouts are capped at this many seconds
+_MAX_TIMEOUT_S = 10.0  # the client's own timeouts are capped at this many seconds
 _MAX_TEXT = 200
 _OPEN = {"OSError", "RedisError", "ValkeyError"}  # exception classes whose messages contain no secrets
 # Errors that cannot be caused by HELLO, so retrying without HELLO would not help.
@@ -169,8 +169,8 @@ class Dialing:
                 connection.protocol = 2
             for name in ("socket_timeout", "socket_connect_timeout"):
                 own = getattr(connection, name, None)
-                if own is None or own > _LONGEST:
-                    setattr(connection, name, _LONGEST)
+                if own is None or own > _MAX_TIMEOUT_S:
+                    setattr(connection, name, _MAX_TIMEOUT_S)
             connection.connect()
             if self._speaks_3 and str(connection.protocol) == "2":
                 self._says_hello = False  # redis-py itself has tried again without HELLO

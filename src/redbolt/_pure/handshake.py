@@ -13,7 +13,7 @@ from redbolt._pure.request import Request
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
 from redbolt._redis.commands import TYPE
 from redbolt._redis.server_errors import lacks_hello, meaning_of, passes, turns_away
-from redbolt._redis.timeouts import EncodedTimeout, probe_ns
+from redbolt._redis.timeouts import EncodedTimeout, health_check_timeout_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -65,7 +65,7 @@ def ask(conn: Connection, now: int, node_timeout_ns: EncodedTimeout) -> None:
     """
     conn.state = HANDSHAKE
     conn.degraded = True
-    conn.answer_by_ns = now + probe_ns(node_timeout_ns)
+    conn.reply_deadline_ns = now + health_check_timeout_ns(node_timeout_ns)
     with conn.lock:
         conn.put(_PING, 0, _PING_DATA)
         conn.flush()

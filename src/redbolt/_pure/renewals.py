@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 __all__ = ["RenewalScheduler"]
 
 _MS: Final = 1_000_000
-_SURPLUS_NS = 30_000_000_000  # connections that are unused for this long are closed
+_IDLE_TIMEOUT_NS = 30_000_000_000  # connections that are unused for this long are closed
 _MAX_SLACK_NS = 500_000_000
 _BATCH = 128  # the maximum number of leases per batch
 _CROWDED = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
 _MAX_READS = 8
-_LIMIT_NS = 1_000_000_000
+_TIMEOUT_NS = 1_000_000_000
 _CHECK_AGAIN_NS = 1_000_000_000  # wake at least this often, as poll timeouts exclude system suspend time
 
 _QUEUED: Final[Answer] = (FAULT, 0, "an earlier write of the token is unanswered")
@@ -123,7 +123,7 @@ class RenewalScheduler:
                 self._read()
             self._count_all_votes()
             self._end_requests()
-            self._check_silence()  # check before renewing, so that unresponsive nodes are skipped
+            self._check_reply_timeout()  # check before renewing, so that unresponsive nodes are skipped
             self._renew_due()
             self._count_all_votes()
             self._service_set()
@@ -248,7 +248,7 @@ class RenewalScheduler:
         self._used_ns = now
 
     def repeat(
-        self, request: RenewalRequest | RestoreRequest, conn: Connection, variant: int, over_ns: int
+        self, request: RenewalRequest | RestoreRequest, conn: Connection, variant: int, deadline_ns: int
     ) -> bool:
         """Resend a command as ``variant``, unless its lease or deadline has ended. Return whether
         it was sent.
@@ -257,7 +257,7 @@ class RenewalScheduler:
         if renewal is None or conn.state != READY:
             return False
         try:
-            if not self._take(renewal) or now_ns() >= min(over_ns, renewal.validity[2]):
+            if not self._take(renewal) or now_ns() >= min(deadline_ns, renewal.validity[2]):
                 return False
             conn.put(request, variant, request.command.packers[variant](request.arguments))
             return True
@@ -380,7 +380,7 @@ class RenewalScheduler:
         pool = self._pool
         conn_set = self.conn_set
         if conn_set is None:
-            placeholder = Request(PREPARED[TTL.index], (b"",), _LIMIT_NS, 0, len(pool.nodes))
+            placeholder = Request(PREPARED[TTL.index], (b"",), _TIMEOUT_NS, 0, len(pool.nodes))
             conn_set = ConnectionSet(len(pool.nodes), placeholder, now)
             with pool.lock:
                 self.conn_set = conn_set
@@ -412,7 +412,7 @@ class RenewalScheduler:
         renewal.trying = True
         renewal.open_requests += 1
         self._open += 1
-        heappush(self._requests, (request.over_ns, self._number(), request))
+        heappush(self._requests, (request.deadline_ns, self._number(), request))
         for node in self._pool.nodes:
             conn = conn_set.conns[node.index]
             if node.unresponsive:
@@ -460,7 +460,7 @@ class RenewalScheduler:
             if (
                 renewal is None
                 or not self._take(renewal)
-                or now >= min(request.over_ns, renewal.validity[2])
+                or now >= min(request.deadline_ns, renewal.validity[2])
                 or request.verdict not in (WAITING, GRANTED)
             ):
                 request.count_vote(index, DROPPED)
@@ -580,7 +580,7 @@ class RenewalScheduler:
         ttl_ms = (request.started_ns - now) // _MS + request.length_ms
         if conn is None or conn.state != READY or conn.node.unresponsive:
             return
-        if ttl_ms <= 0 or now >= min(request.over_ns, renewal.validity[2]):
+        if ttl_ms <= 0 or now >= min(request.deadline_ns, renewal.validity[2]):
             return
         restoring = RestoreRequest(renewal, restore, now, ttl_ms)
         variant = conn.node.variants[restore.index]
@@ -669,13 +669,13 @@ class RenewalScheduler:
         for conn in list(conn_set.conns):
             if conn is not None and conn.state == READY and self._for_ready[conn.node.index]:
                 self._send_to_ready(conn)
-        self._check_silence()
+        self._check_reply_timeout()
         now = now_ns()
         for node in self._pool.nodes:
             if node.sharing.full_ns and not self._for_ready[node.index]:
                 self._pool.lend(conn_set, node, now)
         conn_set.unfinished = conn_set.is_unfinished()
-        end_ns = now if self._closing else self._used_ns + _SURPLUS_NS
+        end_ns = now if self._closing else self._used_ns + _IDLE_TIMEOUT_NS
         if self._open:
             return
         if now < end_ns:
@@ -686,7 +686,7 @@ class RenewalScheduler:
             self.conn_set = None
         self._closing = False
 
-    def _check_silence(self) -> None:
+    def _check_reply_timeout(self) -> None:
         """Mark nodes with an overdue reply as unresponsive, and abandon connections that stay silent."""
         conn_set, now = self.conn_set, now_ns()
         if conn_set is None:
@@ -695,7 +695,7 @@ class RenewalScheduler:
             if conn is None or conn.state > READY or not conn.awaits():
                 continue
             was_unresponsive = conn.node.unresponsive
-            due_ns = conn.check_silence(now)
+            due_ns = conn.check_reply_timeout(now)
             if conn.node.unresponsive and not was_unresponsive:
                 self._pool.wake()  # maintenance reconnects, and checks whether the node answers again
             if conn.state > READY:

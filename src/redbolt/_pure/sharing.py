@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import ATTENTIVE_NS, CLIENT_LIMIT, FIRST_RETRY_NS, RETRY_LIMIT_NS
+from redbolt._engine.contract import CLIENT_LIMIT, FIRST_RETRY_NS, RETRY_LIMIT_NS, STALLED_WAITER_NS
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -61,7 +61,7 @@ class Sharing:
         for other, looked_ns in self.waiters.copy().items():
             if other is conn:
                 break
-            ahead += now - looked_ns < ATTENTIVE_NS
+            ahead += now - looked_ns < STALLED_WAITER_NS
         return ahead
 
     def must_wait(self, conn: Opening, now: int) -> bool:

@@ -22,9 +22,9 @@ from redbolt._base.system import register_at_fork, select
 
 __all__ = ["WATCHDOG", "Job", "Watchdog"]
 
-_REST_NS: Final = 1_000_000_000  # the thread exits after being idle for this long
+_IDLE_TIMEOUT_NS: Final = 1_000_000_000  # the thread exits after being idle for this long
 _PAUSE_S = 0.1  # the backoff after an error, which prevents a busy loop
-_FORK_S = 0.1  # how long a fork waits for the thread to exit
+_FORK_TIMEOUT_S = 0.1  # how long a fork waits for the thread to exit
 
 
 class Job(Protocol):
@@ -73,7 +73,7 @@ class Watchdog:
         self._ready: set[int] = set()  # the descriptors that the last poll reported as ready
         self._called = False  # work was scheduled since the thread last checked whether to exit
         self._hurried = False  # the thread exits as soon as it runs out of work
-        self._rest_ns = NEVER  # when the thread exits unless new work arrives
+        self._idle_deadline_ns = NEVER  # when the thread exits unless new work arrives
 
     def after_fork(self) -> None:
         """Reset the watchdog in a forked child, which does not have the thread."""
@@ -161,7 +161,7 @@ class Watchdog:
             return
         if threads:
             self.hurry()
-        end = time.monotonic() + _FORK_S
+        end = time.monotonic() + _FORK_TIMEOUT_S
         while any(map(_is_there, threads)) and time.monotonic() < end:
             time.sleep(0.0001)
 
@@ -169,18 +169,18 @@ class Watchdog:
         return all(job.is_idle() for job in list(self._jobs))
 
     def _ends(self) -> bool:
-        """Return whether the thread should exit now. If not, it waits for work until `_rest_ns`."""
+        """Return whether the thread should exit now. If not, it waits for work until `_idle_deadline_ns`."""
         now = clock.now_ns()
         if self._called and not self._hurried:
             self._called = False
-            self._rest_ns = now + _REST_NS
+            self._idle_deadline_ns = now + _IDLE_TIMEOUT_NS
         if not self._all_rest():
-            self._rest_ns = now + _REST_NS
+            self._idle_deadline_ns = now + _IDLE_TIMEOUT_NS
             return False
-        if not self._hurried and now < self._rest_ns:
+        if not self._hurried and now < self._idle_deadline_ns:
             return False
         if not self._hurried and any(job.surplus_ns != NEVER for job in list(self._jobs)):
-            self._rest_ns = now + _REST_NS
+            self._idle_deadline_ns = now + _IDLE_TIMEOUT_NS
             return False
         for job in list(self._jobs):
             job.close_unused()
@@ -271,11 +271,11 @@ class Watchdog:
             for fd, events in job.descriptors.items():
                 poll.register(fd, events)
         # Work that is due after this time does not need to wake the thread.
-        self.wake_ns = min(self._next_due(), self._rest_ns)
+        self.wake_ns = min(self._next_due(), self._idle_deadline_ns)
         # Recompute, because `due` did not wake the thread while `wake_ns` was 0.
-        next_ns = min(self._next_due(), self._rest_ns)
+        next_ns = min(self._next_due(), self._idle_deadline_ns)
         timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
-        timeout = round(1000 * usable_wait(min(timeout, _REST_NS // 1_000_000) / 1000))
+        timeout = round(1000 * usable_wait(min(timeout, _IDLE_TIMEOUT_NS // 1_000_000) / 1000))
         self._ready = {fd for fd, _ in poll.poll(timeout)}
         if reader in self._ready and self._pipe.is_ours():
             self._pipe.drain()

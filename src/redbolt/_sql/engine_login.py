@@ -15,7 +15,7 @@ from redbolt.errors import SetupError
 
 __all__ = ["can_log_in", "connect", "is_told_by_url", "settings_in"]
 
-_PATIENCE: Final = 10  # the connect timeout for an asyncio engine, in seconds
+_CONNECT_TIMEOUT: Final = 10  # the connect timeout for an asyncio engine, in seconds
 _CHOOSE_TABLE: Final = frozenset(
     [
         "host",
@@ -81,7 +81,7 @@ def connect(engine: AlchemyEngine, dialect: Logins) -> object:
     # connection.
     connecting = import_module("sqlalchemy.util").greenlet_spawn(_connect, engine, dialect)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        return runner.run(asyncio.wait_for(connecting, _PATIENCE))
+        return runner.run(asyncio.wait_for(connecting, _CONNECT_TIMEOUT))
 
 
 def _connect(engine: AlchemyEngine, dialect: Logins) -> object:

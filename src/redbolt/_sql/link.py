@@ -50,16 +50,16 @@ __all__ = ["Failures", "Link"]
 T = TypeVar("T")
 _MS: Final = 1_000_000
 # The minimum timeout of a statement, even if it used up its time waiting for the connection.
-_MIN_NS: Final = 500 * _MS
+_MIN_TIMEOUT_NS: Final = 500 * _MS
 _IDLE_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
 _OUTDATED_NS: Final = 3000 * _MS  # after this idle time, a rejected statement is retried on a new connection
 _TRUSTED_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
 # The timeout for checking whether an idle connection blocks maintenance. It is below 1 s, the minimum time
 # that a caller waits for the connection, so the check cannot make a caller time out.
-_ASK_NS: Final = 800 * _MS
+_IDLE_CHECK_TIMEOUT_NS: Final = 800 * _MS
 _GLANCE_NS: Final = 20 * _MS  # how often to check a connection attempt while also waiting for a reply
-_CANCEL_NS: Final = 250 * _MS  # how long callers wait for a cancellation, on top of the connect time
-_ENDING_NS: Final = 2500 * _MS  # how long a background thread tries to cancel a statement
+_CANCEL_WAIT_NS: Final = 250 * _MS  # how long callers wait for a cancellation, on top of the connect time
+_CANCEL_TIMEOUT_NS: Final = 2500 * _MS  # how long a background thread tries to cancel a statement
 _MAX_THREADS: Final = 4  # the maximum number of threads that cancel statements
 _MAX_STUCK: Final = 2  # stop sending once the server has failed to cancel this many statements
 
@@ -70,12 +70,12 @@ class Session(Connection, Protocol):
     Attributes:
         id: the server's session id.
         is_busy: whether the reply to a statement is outstanding.
-        gives_up_ns: how long until the server aborts a blocked statement by itself; 0 if it never does.
+        server_timeout_ns: how long until the server aborts a blocked statement by itself; 0 if it never does.
     """
 
     id: int
     is_busy: bool
-    gives_up_ns: int
+    server_timeout_ns: int
 
     def has_input(self) -> bool:
         """Return whether the socket is readable.
@@ -202,7 +202,7 @@ class Link:
         statement: str,
         values: Values,
         until_ns: int,
-        patience_ns: int,
+        reply_timeout_ns: int,
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
@@ -215,15 +215,15 @@ class Link:
         sent_ns = 0
         try:
             if turns.first is not None or not turns.lock.acquire(False):
-                self._wait_for_turn(purpose, until_ns, patience_ns)
+                self._wait_for_turn(purpose, until_ns, reply_timeout_ns)
 
             now = now_ns()
-            until_ns = max(until_ns, self.replied_ns + patience_ns)
-            is_late = now >= until_ns and self._failed_ns > until_ns - patience_ns
+            until_ns = max(until_ns, self.replied_ns + reply_timeout_ns)
+            is_late = now >= until_ns and self._failed_ns > until_ns - reply_timeout_ns
             if is_late or self.defers_to(other):
                 # Fail without sending: other threads have already failed to reach the database on this link.
                 raise NoEffect(self._cause_of_silence())
-            until_ns = max(until_ns, now + _MIN_NS)
+            until_ns = max(until_ns, now + _MIN_TIMEOUT_NS)
 
             if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
                 self._failures.latest_ns = now
@@ -288,9 +288,9 @@ class Link:
                 raise Unavailable(str(error)) from error
             raise
 
-    def _wait_for_turn(self, purpose: Purpose, until_ns: int, patience_ns: int) -> None:
+    def _wait_for_turn(self, purpose: Purpose, until_ns: int, reply_timeout_ns: int) -> None:
         """Wait for the connection. Waiting counts toward the timeout only while the database is silent."""
-        if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + patience_ns)):
+        if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + reply_timeout_ns)):
             raise NoEffect(self._cause_of_silence())
 
     def _cause_of_silence(self) -> str:
@@ -326,7 +326,7 @@ class Link:
 
     def _adopt(self, opened: Opened) -> Session:
         self.is_pooled = opened.is_pooled
-        self._login_ns = min(opened.login_ns, _ENDING_NS)
+        self._login_ns = min(opened.login_ns, _CANCEL_TIMEOUT_NS)
         return opened.session
 
     def _check(self, session: Session, until_ns: int) -> None:
@@ -409,8 +409,8 @@ class Link:
             return
 
         self._ending_id = session.id
-        ends_ns = max(now_ns(), self._sent_ns + session.gives_up_ns)
-        self._ending_until_ns = ends_ns + _CANCEL_NS + self._login_ns
+        ends_ns = max(now_ns(), self._sent_ns + session.server_timeout_ns)
+        self._ending_until_ns = ends_ns + _CANCEL_WAIT_NS + self._login_ns
         is_started = False
         with suppress(RuntimeError):  # the interpreter is shutting down
             is_started = self._ending.start(partial(_end_statement, session))
@@ -445,7 +445,7 @@ class Link:
         # A pooled connection may occupy one of the pooler's few server connections.
         if self._idle is None or self.is_pooled:
             return False
-        return not self._idle.blocks_maintenance(now_ns() + _ASK_NS)
+        return not self._idle.blocks_maintenance(now_ns() + _IDLE_CHECK_TIMEOUT_NS)
 
     def _close_unless(self, may_keep: Callable[[], bool]) -> None:
         """Close the connection, unless it is in use or ``may_keep()`` returns True."""
@@ -491,7 +491,7 @@ def _end_statement(session: Session) -> tuple[Session, bool]:
     connection and raise `Unavailable`.
     """
     try:
-        session.end_statement(now_ns() + _ENDING_NS)
+        session.end_statement(now_ns() + _CANCEL_TIMEOUT_NS)
     except (NoEffect, Conflict, NoTable):
         return session, True
     except Exception as error:

@@ -28,12 +28,12 @@ __all__ = ["Opened", "Opening"]
 
 _SECOND: Final = 1_000_000_000
 _AGAIN_NS: Final = 2 * _SECOND
-_LOGIN_NS: Final = 10 * _SECOND  # the drivers' connect timeout, unless the user overrides it
+_CONNECT_TIMEOUT_NS: Final = 10 * _SECOND  # the drivers' connect timeout, unless the user overrides it
 # The number of connection attempts that can hang at once, provided that the driver has a connect timeout.
-_USUAL_THREADS: Final = _LOGIN_NS // _AGAIN_NS
+_USUAL_THREADS: Final = _CONNECT_TIMEOUT_NS // _AGAIN_NS
 _MAX_THREADS: Final = _USUAL_THREADS + 3
-_ANSWER_NS: Final = 3 * _SECOND  # the timeout of the first statement; no caller waits longer
-_CANCEL_NS: Final = _SECOND // 4
+_FIRST_REPLY_TIMEOUT_NS: Final = 3 * _SECOND  # the timeout of the first statement; no caller waits longer
+_CANCEL_TIMEOUT_NS: Final = _SECOND // 4
 # Discard an unclaimed connection after this time, since its host name may now point to another server.
 _STALE_NS: Final = 10 * _SECOND
 _CURRENT_NS: Final = 5 * _SECOND  # how long a connection failure is assumed to persist
@@ -123,7 +123,7 @@ class Opening:
             return True
 
         self._under_way = [attempt for attempt in self._under_way if not attempt.done()]
-        pause_ns = _AGAIN_NS if len(self._under_way) < _USUAL_THREADS else _LOGIN_NS
+        pause_ns = _AGAIN_NS if len(self._under_way) < _USUAL_THREADS else _CONNECT_TIMEOUT_NS
         is_due = not self._wanted or now_ns() >= self._began_ns + pause_ns
         if is_due and len(self._under_way) < _MAX_THREADS:
             self._began_ns = now_ns()
@@ -170,11 +170,11 @@ class Opening:
     def _inspect(self, session: Session) -> bool:
         """Send the first statement, and return whether there is a pooler. Close the session on failure."""
         try:
-            own_id = self._table.inspect(session, now_ns() + _ANSWER_NS)
+            own_id = self._table.inspect(session, now_ns() + _FIRST_REPLY_TIMEOUT_NS)
         except BaseException as error:
             is_unanswered = session.is_busy
             if is_unanswered:
-                session.cancel(now_ns() + _CANCEL_NS)
+                session.cancel(now_ns() + _CANCEL_TIMEOUT_NS)
             session.close()
             if is_unanswered:
                 raise Unavailable(_NO_ANSWER) from error

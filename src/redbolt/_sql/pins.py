@@ -162,7 +162,7 @@ class Pin:
     def _take_over(self, row: Row) -> RowGrant | None:
         """Reuse the previous lease, if the transaction still blocks its release and none is in flight."""
         former = self._grant()
-        until_ns = now_ns() + row.patience_ns
+        until_ns = now_ns() + row.reply_timeout_ns
         if former is None or former.lost or not _is_refused(former, until_ns):
             return None
 

@@ -21,7 +21,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import ReleaseEvidence
 from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, Removal, SessionGrant, Unavailable
-from redbolt._sessions.workers import Pauses, Workers, patient_from, sleep_through
+from redbolt._sessions.workers import Pauses, Workers, sleep_through, timeout_start_ns
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.pinned_wait import check_wait
@@ -69,7 +69,7 @@ class Row:
     Attributes:
         id: a hash of the name, so that neither a collation nor an index length limit makes two names equal.
         length_ns: the length of a lease.
-        patience_ns: the timeout for a reply from the database.
+        reply_timeout_ns: the timeout for a reply from the database.
     """
 
     def __init__(self, database: Database, key: bytes, timeout: float) -> None:
@@ -80,7 +80,7 @@ class Row:
         self.length_ns = int(timeout * 1e9)
         # Whether the caller's transaction occupies a connection in the PgBouncer pool that the lock needs.
         self.may_block_pool = False
-        self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
+        self.reply_timeout_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
 
     @property
     def fault(self) -> str:
@@ -94,7 +94,9 @@ class Row:
         self, statement: str, until_ns: int, purpose: Purpose = Purpose.CALL, **values: bytes | int | None
     ) -> Rows:
         """Execute a statement on this row."""
-        return self.database.run(statement, {"id": self.id, **values}, until_ns, self.patience_ns, purpose)
+        return self.database.run(
+            statement, {"id": self.id, **values}, until_ns, self.reply_timeout_ns, purpose
+        )
 
     def state(self, until_ns: int, purpose: Purpose = Purpose.CALL) -> State:
         """Read the row."""
@@ -103,11 +105,11 @@ class Row:
 
     def deadline_after_line(self, until_ns: int) -> int:
         """Extend a deadline to exclude the time spent queued while other statements were executed."""
-        return max(until_ns, self.database.served_ns + self.patience_ns)
+        return max(until_ns, self.database.served_ns + self.reply_timeout_ns)
 
     def persist(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
         """Retry ``question(until_ns)`` until it gets a reply or times out."""
-        until_ns = max(patient_from(self.database.served_ns) + self.patience_ns, at_least_until_ns)
+        until_ns = max(timeout_start_ns(self.database.served_ns) + self.reply_timeout_ns, at_least_until_ns)
         has_failed = False
         while True:
             try:
@@ -242,11 +244,11 @@ class RowGrant(SessionGrant):
 
         try:
             if self.is_abandoned:
-                self.remove(sent_ns + row.patience_ns, Purpose.BACKGROUND)
+                self.remove(sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND)
                 return False
             if not self.held:
                 self.due_ns = sent_ns + row.length_ns
-            elif not self._change(row.statements.renew, sent_ns + row.patience_ns, Purpose.BACKGROUND):
+            elif not self._change(row.statements.renew, sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND):
                 self.note_gone()
             else:
                 self.note_renewal(sent_ns)
@@ -314,9 +316,9 @@ class RowGrant(SessionGrant):
         self.record = record
         row.database.forget(self)
         self.end()
-        while now_ns() + row.patience_ns < self.record_until_ns:
+        while now_ns() + row.reply_timeout_ns < self.record_until_ns:
             try:
-                return remove(patient_from(row.database.served_ns) + row.patience_ns)
+                return remove(timeout_start_ns(row.database.served_ns) + row.reply_timeout_ns)
             except Unavailable as error:
                 if not isinstance(error, Conflict):
                     began_ns = now_ns()
@@ -346,12 +348,12 @@ class _Acquire:
         row = self._row
         database = row.database
         waiter = self._waiter
-        self._began_ns = self._eager_ns = patient_from(database.served_ns)
+        self._began_ns = self._eager_ns = timeout_start_ns(database.served_ns)
         try:
             line = database.join_line(row.id, waiter)
             yield from self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
             if self._has_signed_in and waiter.granted is None:
-                until_ns = patient_from(database.served_ns) + row.patience_ns
+                until_ns = timeout_start_ns(database.served_ns) + row.reply_timeout_ns
                 with suppress(Unavailable):
                     row.run(row.statements.sign_out, until_ns, heir=self._id)
         finally:
@@ -363,22 +365,25 @@ class _Acquire:
         row = self._row
         database = row.database
         waiter = self._waiter
-        limit_ns = end_ns + row.patience_ns
+        limit_ns = end_ns + row.reply_timeout_ns
         is_overtime = False
         asked_ns = self._began_ns
         while not waiter.cancelled:
             now = now_ns()
             silence_ns = now - max(self._began_ns, database.replied_ns)
-            if end_ns == NEVER and database.fault and silence_ns > max(row.length_ns, row.patience_ns):
+            if end_ns == NEVER and database.fault and silence_ns > max(row.length_ns, row.reply_timeout_ns):
                 raise row.unavailable(row.fault)
-            if row.may_block_pool and database.fault and silence_ns >= row.patience_ns:
+            if row.may_block_pool and database.fault and silence_ns >= row.reply_timeout_ns:
                 raise row.unavailable(row.fault)
 
             # Only the first waiter in this process polls. The others sleep until they are woken.
             pause_ns = max(1000, len(line)) * _MS
             if line[0] is waiter or now >= end_ns:
                 try:
-                    if self._try(min(asked_ns + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
+                    if (
+                        self._try(min(asked_ns + row.reply_timeout_ns, limit_ns), now >= end_ns)
+                        or now >= end_ns
+                    ):
                         return
                     pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
                 except Unavailable as error:
@@ -392,7 +397,7 @@ class _Acquire:
             pause_ns = int((0.8 + jitter(0.2)) * pause_ns)
             yield (pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9
             waiter.wake.clear()
-            asked_ns = patient_from(database.served_ns)
+            asked_ns = timeout_start_ns(database.served_ns)
 
     def _try(self, until_ns: int, is_last: bool) -> bool:
         """Acquire the lock if it may be free, or else register as the next waiter.
@@ -448,7 +453,9 @@ class _Acquire:
         }
         for statement in row.statements.take:
             try:
-                taken = row.database.run(statement, values, until_ns, row.patience_ns, on_send=lease.confirm)
+                taken = row.database.run(
+                    statement, values, until_ns, row.reply_timeout_ns, on_send=lease.confirm
+                )
             except NoEffect:
                 self._unanswered = None
                 raise

@@ -18,7 +18,7 @@ from redbolt._engine import Settings
 from redbolt._engine.drivers import LockSpec
 from redbolt._redis.commands import HAND_OFF
 from redbolt._redis.packing import pack_command
-from redbolt._redis.timeouts import longest_ns
+from redbolt._redis.timeouts import max_timeout_ns
 
 __all__ = ["Doors", "doors_for"]
 
@@ -49,7 +49,7 @@ class Doors:
         self.pops = {
             b"%d" % number: pack_command((b"BZPOPMIN", key, _POP_SECONDS)) for number, key in enumerate(keys)
         }
-        self._longest_ns = longest_ns(spec.node_timeout_ns) + _ALLOWANCE_NS
+        self._longest_ns = max_timeout_ns(spec.node_timeout_ns) + _ALLOWANCE_NS
         self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, self._longest_ns, HAND_OFF)
         self.refusals = 0
         self._paused_until_ns = 0
@@ -68,5 +68,5 @@ def doors_for(spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool)
     """Return the `Doors` for these wake-up keys, or None if the connection is shared, or the lease or node
     timeout is too short for a blocking pop.
     """
-    has_time = spec.lease_ms >= _MIN_LEASE_MS and longest_ns(spec.node_timeout_ns) >= _MIN_NODE_TIMEOUT_NS
+    has_time = spec.lease_ms >= _MIN_LEASE_MS and max_timeout_ns(spec.node_timeout_ns) >= _MIN_NODE_TIMEOUT_NS
     return Doors(spec, keys) if has_own_connection and has_time else None

@@ -16,7 +16,7 @@ from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import EXISTS, HOLDER_QUERIES
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt._redis.timeouts import longest_ns, shortened_ns
+from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt.retry import jitter
 
 __all__ = ["has_holder", "is_split", "settle_split"]
@@ -51,10 +51,14 @@ def settle_split(
     round_trip_ns = votes.ended_ns - started_ns
 
     def time_to_spare_ns() -> int:
-        return started_ns + longest_ns(spec.node_timeout_ns) - _MARGIN_NS - round_trip_ns * 5 // 4 - now_ns()
+        return (
+            started_ns + max_timeout_ns(spec.node_timeout_ns) - _MARGIN_NS - round_trip_ns * 5 // 4 - now_ns()
+        )
 
     def remaining() -> LockSpec:
-        return spec._replace(node_timeout_ns=shortened_ns(spec.node_timeout_ns, now_ns() - started_ns))
+        return spec._replace(
+            node_timeout_ns=remaining_timeout_ns(spec.node_timeout_ns, now_ns() - started_ns)
+        )
 
     for retries in range(_MAX_RETRIES):
         if not is_split(votes, spec.quorum) or time_to_spare_ns() < 0:

@@ -13,7 +13,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._redis.timeouts import longest_ns, shortened_ns
+from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt._waiting.queue import HOT_NS, Method, Queue
 from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue, why_no_queue
 
@@ -38,14 +38,14 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
         Whether other processes are in the queue; False if the queue cannot be queried.
     """
     began_ns = now_ns()
-    limit_ns = longest_ns(spec.node_timeout_ns)
+    budget_ns = max_timeout_ns(spec.node_timeout_ns)
     if began_ns < queue.yields_until_ns:
-        yield Sleep(min(queue.yields_until_ns, began_ns + limit_ns // 8))
+        yield Sleep(min(queue.yields_until_ns, began_ns + budget_ns // 8))
 
-    spared_ns = limit_ns // 2 if len(engine.nodes) > 1 else 0
+    spared_ns = budget_ns // 2 if len(engine.nodes) > 1 else 0
     # Deduct at most a quarter of the timeout for the sleep. Anything longer was caused by scheduler delay.
-    paused_ns = min(now_ns() - began_ns, limit_ns // 4)
-    timeout_ns = shortened_ns(spec.node_timeout_ns, paused_ns + spared_ns)
+    paused_ns = min(now_ns() - began_ns, budget_ns // 4)
+    timeout_ns = remaining_timeout_ns(spec.node_timeout_ns, paused_ns + spared_ns)
     has_queue = (
         spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
     )

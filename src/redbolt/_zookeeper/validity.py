@@ -29,24 +29,32 @@ class Validity:
 
     Args:
         connected_ns: when connecting began. The leader itself opens or revalidates the session.
-        granted_ns: the session timeout that the servers negotiated.
-        asked_ns: the requested session timeout. A write never extends the validity by more than this.
+        negotiated_timeout_ns: the session timeout that the servers negotiated.
+        requested_timeout_ns: the requested session timeout. A write never extends the validity by more than
+            this.
     """
 
-    def __init__(self, connected_ns: int, granted_ns: int, asked_ns: int) -> None:
-        self._heard_ns, self._granted_ns, self._asked_ns = connected_ns, granted_ns, asked_ns
+    def __init__(self, connected_ns: int, negotiated_timeout_ns: int, requested_timeout_ns: int) -> None:
+        self._heard_ns, self._negotiated_timeout_ns, self._requested_timeout_ns = (
+            connected_ns,
+            negotiated_timeout_ns,
+            requested_timeout_ns,
+        )
         self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)  # (sent_ns, replied_ns) pairs
 
     def answered(self, sent_ns: int, replied_ns: int) -> None:
         """Note a request that the server has answered."""
-        if not self._requests or sent_ns - self._requests[-1][0] >= self._granted_ns // _SAMPLES:
+        if not self._requests or sent_ns - self._requests[-1][0] >= self._negotiated_timeout_ns // _SAMPLES:
             self._requests.append((sent_ns, replied_ns))
 
     def committed(self, sent_ns: int) -> int:
         """Note a write that a quorum has committed. Return the session's earliest possible expiry."""
-        while self._requests and self._requests[0][1] + self._granted_ns // _PINGS <= sent_ns:
+        while self._requests and self._requests[0][1] + self._negotiated_timeout_ns // _PINGS <= sent_ns:
             self._heard_ns = self._requests.popleft()[0]
-        return min(self._heard_ns + _less_drift(self._granted_ns), sent_ns + _less_drift(self._asked_ns))
+        return min(
+            self._heard_ns + _less_drift(self._negotiated_timeout_ns),
+            sent_ns + _less_drift(self._requested_timeout_ns),
+        )
 
 
 def _less_drift(timeout_ns: int) -> int:

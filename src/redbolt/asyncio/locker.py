@@ -52,10 +52,12 @@ class Locker(Keys):
             NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
+        spec, retry, max_wait = self._acquire_arguments(
+            key, timeout, retry_times, retry_delay, blocking_timeout
+        )
         engine = self._engine_for(key)
         sender = loop_engine(engine)
-        return token_of(await run_async(acquire_key(engine, sender, spec, retry, limit, []), sender))
+        return token_of(await run_async(acquire_key(engine, sender, spec, retry, max_wait, []), sender))
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.

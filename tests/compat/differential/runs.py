@@ -80,7 +80,7 @@ def record(case, servers, way, engine_kind):
         patch.setenv("REDBOLT_ENGINE", engine_kind)
         clients.replace_defaults(side, case, servers, patch)
         if case.outlasts_limit:
-            patch.setattr("redbolt.compat.redis_py._route._LIMIT", case.timeout)
+            patch.setattr("redbolt.compat.redis_py._route._DEFAULT_TIMEOUT", case.timeout)
         run = Run(case, servers, side)
         if way != "library":
             assert redbolt.engine(run.lock.inner).name == engine_kind

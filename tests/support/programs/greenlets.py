@@ -429,7 +429,7 @@ def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, 
         if when == MADE:
             # Only a running watchdog is a reason to refuse. An idle one may end before the library is loaded.
             watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
-            watchdog._REST_NS *= 600
+            watchdog._IDLE_TIMEOUT_NS *= 600
             with lock:
                 eventually(watchdog.WATCHDOG._only_one.locked)
             greenlets.now(MADE)

@@ -27,7 +27,7 @@ from redbolt.errors import SetupError
 __all__ = ["Connection"]
 
 
-_SETUP_NS: Final = 10_000_000_000
+_SETUP_TIMEOUT_NS: Final = 10_000_000_000
 # After a write that changed nothing, recheck whether the server is read-only, but at most this often.
 _CHECK_NS: Final = 1_000_000_000
 
@@ -76,7 +76,7 @@ class Connection:
     If ``borrow`` is given, it opens the connection through Django or SQLAlchemy.
     """
 
-    gives_up_ns = 1_000_000_000
+    server_timeout_ns = 1_000_000_000
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened: _PyMySqlConnection = log_in(settings, borrow)
@@ -91,7 +91,7 @@ class Connection:
         self._may_be_read_only = False
         self._replicates_text = False
         try:
-            until_ns = now_ns() + _SETUP_NS
+            until_ns = now_ns() + _SETUP_TIMEOUT_NS
             self._set_up_session(until_ns)
             self._check_server(until_ns)
         except BaseException:

@@ -68,7 +68,7 @@ class Connection:
     """
 
     # No server-side timeout is set. It would be session state, which a pooler leaks to other clients.
-    gives_up_ns = 0
+    server_timeout_ns = 0
 
     def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         self._opened = log_in(settings, borrow)
