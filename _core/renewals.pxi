@@ -5,26 +5,26 @@
 
 # ---- the heap ----
 
-cdef inline void heap_set(Engine_* e, int place, RenewedLease* k) noexcept nogil:
-    e.leases[place] = k
-    k.place = place
+cdef inline void heap_set(Engine_* e, int heap_index, RenewedLease* k) noexcept nogil:
+    e.leases[heap_index] = k
+    k.heap_index = heap_index
 
 
 cdef void heap_move(Engine_* e, RenewedLease* k) noexcept nogil:
     """Move the lease up or down to its correct place in the heap."""
-    cdef int place = k.place, other
-    while place and e.leases[(place - 1) // 2].due_ns > k.due_ns:
-        heap_set(e, place, e.leases[(place - 1) // 2])
-        place = (place - 1) // 2
+    cdef int heap_index = k.heap_index, other
+    while heap_index and e.leases[(heap_index - 1) // 2].due_ns > k.due_ns:
+        heap_set(e, heap_index, e.leases[(heap_index - 1) // 2])
+        heap_index = (heap_index - 1) // 2
     while True:
-        other = 2 * place + 1
+        other = 2 * heap_index + 1
         if other + 1 < e.lease_count and e.leases[other + 1].due_ns < e.leases[other].due_ns:
             other += 1
         if other >= e.lease_count or e.leases[other].due_ns >= k.due_ns:
             break
-        heap_set(e, place, e.leases[other])
-        place = other
-    heap_set(e, place, k)
+        heap_set(e, heap_index, e.leases[other])
+        heap_index = other
+    heap_set(e, heap_index, k)
 
 
 cdef bint heap_add(Engine_* e, RenewedLease* k) noexcept nogil:
@@ -46,14 +46,14 @@ cdef bint heap_add(Engine_* e, RenewedLease* k) noexcept nogil:
 cdef void heap_remove(Engine_* e, RenewedLease* k) noexcept nogil:
     cdef RenewedLease* last
     cdef RenewedLease** shrunk
-    if k.place < 0:
+    if k.heap_index < 0:
         return
     last = e.leases[e.lease_count - 1]
     rb_store(&e.lease_count, e.lease_count - 1)
     if last != k:
-        heap_set(e, k.place, last)
+        heap_set(e, k.heap_index, last)
         heap_move(e, last)
-    k.place = -1
+    k.heap_index = -1
     if e.lease_room > 64 and e.lease_count < e.lease_room // 4:
         shrunk = <RenewedLease**>realloc(e.leases, e.lease_room // 2 * sizeof(RenewedLease*))
         if shrunk != NULL:

@@ -236,7 +236,7 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
     target.tls = source.tls
     target.is_counted = source.is_counted
     target.was_accepted = source.was_accepted
-    target.place = source.place
+    target.address_index = source.address_index
     target.born_ns = source.born_ns
     target.replied_ns = source.replied_ns
     target.grants_ns = source.grants_ns

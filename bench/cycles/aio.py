@@ -23,7 +23,7 @@ from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, rate, ratios, summary
 from bench.peers import Redbolt, Threads, Worker
-from bench.stock.run import Entry, Place, measure
+from bench.stock.run import Entry, RunConfig, measure
 
 __all__ = ["GROUPS", "NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
 
@@ -197,7 +197,7 @@ class Stock(_Asyncio):
         where = "one node" if len(urls) == 1 else f"{len(urls)} nodes"
         super().__init__(setup, f"stock, {TASKS} contenders, {where}, {work:,} deductions")
         self.passes = passes
-        self.place = Place([*urls], TASKS, 1, work, STOCK_TIMEOUT)
+        self.config = RunConfig([*urls], TASKS, 1, work, STOCK_TIMEOUT)
         self.entries = [*self.choose("Lock" if len(urls) == 1 else "RedLock")]
 
     @property
@@ -225,7 +225,7 @@ class Stock(_Asyncio):
         yield Entry("no lock, asyncio", "none", {"loop": "asyncio"}, beside="asyncio")
 
     def run(self, step: Callable[[], None]) -> Result:
-        rows = measure(self.entries, self.place, self.passes, lambda title: None, step)
+        rows = measure(self.entries, self.config, self.passes, lambda title: None, step)
         return {"title": self.title, "rows": [*map(as_result, rows), *self.missing]}
 
 
@@ -243,11 +243,11 @@ def as_result(row: Mapping[str, Any]) -> Result:
 def scenarios(setup: Setup, groups: Sequence[str], quick: bool) -> Iterator[Callable[[], Scenario]]:
     """Yield a factory for each scenario in ``groups``, or for all scenarios if ``groups`` is empty."""
     groups = groups or GROUPS
-    places = [setup.urls[:1], *([setup.urls] if len(setup.urls) > 1 else [])]
+    server_sets = [setup.urls[:1], *([setup.urls] if len(setup.urls) > 1 else [])]
     if "cycles" in groups:
-        yield from (partial(Cycles, setup, urls) for urls in places)
+        yield from (partial(Cycles, setup, urls) for urls in server_sets)
     if "tasks" in groups:
         yield partial(ManyTasks, setup)
     if "stock" in groups:
         passes = min(QUICK_PASSES if quick else PASSES, setup.plan.passes)
-        yield from (partial(Stock, setup, urls, WORK, passes) for urls in places)
+        yield from (partial(Stock, setup, urls, WORK, passes) for urls in server_sets)

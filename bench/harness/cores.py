@@ -45,16 +45,16 @@ class Cores:
             return
         first, *others = self._all
         for pid in self._servers:
-            _place(pid, others if how == "apart" else [first])
-        _place(os.getpid(), [first])
+            _set_affinity(pid, others if how == "apart" else [first])
+        _set_affinity(os.getpid(), [first])
 
     def close(self) -> None:
         """Remove the CPU pinning from this process and the servers."""
         for pid in (*self._servers, os.getpid()):
-            _place(pid, self._all)
+            _set_affinity(pid, self._all)
 
 
-def _place(pid: int, cores: Iterable[int]) -> None:
+def _set_affinity(pid: int, cores: Iterable[int]) -> None:
     for thread in os.listdir(f"/proc/{pid}/task"):
         with suppress(ProcessLookupError):  # the thread has ended meanwhile
             os.sched_setaffinity(int(thread), cores)

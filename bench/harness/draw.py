@@ -128,8 +128,8 @@ def figure(data: dict[str, Any]) -> Any:
     drawn = Figure(figsize=(wide, total))
     top = total - HEAD - 0.25
     for one, height in zip(panels, heights, strict=True):
-        place = (left / wide, (top - height) / total, PLOT / wide, height / total)
-        panel(drawn.add_axes(place), one)
+        position = (left / wide, (top - height) / total, PLOT / wide, height / total)
+        panel(drawn.add_axes(position), one)
         top -= height + GAP
 
     def say(text: str, inches: float, **how: Any) -> None:
@@ -211,8 +211,8 @@ def overview_figure(data: dict[str, Any]) -> Any:
             say(one["title"], left, top + 0.18, size=10.5, weight="bold")
             say(one["note"], left, top + 0.39, size=9, color=FAINT)
             rows = BAR_ROW * len(one["rows"])
-            place = (left + BAR_LABEL) / wide, 1 - (top + BAR_HEAD + rows) / total
-            bars(drawn.add_axes((*place, BAR_PLOT / wide, rows / total)), one)
+            position = (left + BAR_LABEL) / wide, 1 - (top + BAR_HEAD + rows) / total
+            bars(drawn.add_axes((*position, BAR_PLOT / wide, rows / total)), one)
         top += height
 
     names = {"ours": "redbolt", "peer": "alternatives", "limit": "the bare commands, sent from C"}

@@ -33,7 +33,7 @@ from bench.harness.environments import Unavailable
 from bench.harness.report import RANGE, Progress, head, table
 from bench.peers import CONTENDING
 from bench.stock import alone as stock_alone
-from bench.stock.run import Entry, Place, measure
+from bench.stock.run import Entry, RunConfig, measure
 from redbolt import Node
 from redbolt.local import LocalNodes
 
@@ -178,7 +178,7 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
         ordered = sorted(nodes, key=lambda node: Node.from_url(node.url).address, reverse=True)
         urls = [node.url for node in ordered]
         stop = ordered[-1] if args.stop else None
-        place = Place(urls, args.contenders, args.processes, args.work, args.limit, args.even, stop)
+        config = RunConfig(urls, args.contenders, args.processes, args.work, args.limit, args.even, stop)
         top = head(urls, f"{len(urls)} by TCP", "each library as it does", ["stock", *argv])
         engines = stock_alone.ENGINES if args.nodes == 1 else ()
         progress = Progress(len(rows) * args.passes + len(engines), sys.stderr)
@@ -186,7 +186,7 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
             baseline = None if args.stop else compiled(urls)
             if baseline:
                 stack.enter_context(closing(baseline))
-            results = measure(rows, place, args.passes, progress.begin, progress.step, baseline)
+            results = measure(rows, config, args.passes, progress.begin, progress.step, baseline)
         alone = []
         for engine in engines:
             progress.begin(f"redbolt Lock, {engine}, one contender alone")

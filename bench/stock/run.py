@@ -25,7 +25,7 @@ from bench.stock.figures import figures, judge, outage, targets
 from bench.workers.pools import start
 from redbolt.local import LocalNode
 
-__all__ = ["Entry", "Place", "measure"]
+__all__ = ["Entry", "RunConfig", "measure"]
 
 HEAD_START_NS = 50_000_000
 """The delay between the start message and the run, so that all processes start at the same moment."""
@@ -57,7 +57,7 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Place:
+class RunConfig:
     """The setup of a run: nodes, contenders, processes, the size of the stock, and the timeout in seconds.
 
     With ``even`` a contender stops when it has sold its share. The node ``stop`` is stopped when half of the
@@ -73,18 +73,18 @@ class Place:
     stop: LocalNode | None = None
 
 
-def crowds(entry: Entry, place: Place, key: str, stock: str) -> list[Crowd]:
+def crowds(entry: Entry, config: RunConfig, key: str, stock: str) -> list[Crowd]:
     """Distribute the contenders of a row evenly over its processes."""
-    contenders, processes = (1, 1) if entry.alone else (place.contenders, place.processes)
-    share = -(-place.work // contenders)
+    contenders, processes = (1, 1) if entry.alone else (config.contenders, config.processes)
+    share = -(-config.work // contenders)
     # Without a lock, lost updates can raise the stock again, so the run cannot rely on it reaching zero.
-    most = 2 * share if entry.library == "none" else share if place.even else place.work
+    most = 2 * share if entry.library == "none" else share if config.even else config.work
     kind = NodeCrowd if "program" in entry.options else Crowd
     sizes = [len(range(first, contenders, processes)) for first in range(processes)]
-    return [kind(entry.library, entry.options, place.urls, key, stock, size, most) for size in sizes]
+    return [kind(entry.library, entry.options, config.urls, key, stock, size, most) for size in sizes]
 
 
-def run(entry: Entry, place: Place, key: str) -> Result:
+def run(entry: Entry, config: RunConfig, key: str) -> Result:
     """Let the contenders of one row sell the stock, and return the figures.
 
     Raises:
@@ -94,28 +94,28 @@ def run(entry: Entry, place: Place, key: str) -> Result:
         raise Unavailable(entry.unfit)
     stock, stopped_ns = f"{key}:stock", None
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
-        client: Any = stack.enter_context(redis.Redis.from_url(place.urls[0]))
-        client.set(stock, place.work)
-        ask = start(stack, crowds(entry, place, key, stock))
+        client: Any = stack.enter_context(redis.Redis.from_url(config.urls[0]))
+        client.set(stock, config.work)
+        ask = start(stack, crowds(entry, config, key, stock))
         if missing := ask(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP_TIMEOUT)[0].get("missing"):
             raise Unavailable(missing)
         start_ns = time.monotonic_ns() + HEAD_START_NS
-        end_ns = start_ns + int(place.seconds * 1e9)
+        end_ns = start_ns + int(config.seconds * 1e9)
         selling = thread.submit(ask, methodcaller("sell", start_ns, end_ns), end_ns / 1e9)
-        while place.stop and not stopped_ns and wait([selling], LOOK).not_done:
-            if int(client[stock]) <= place.work // 2:
-                stack.callback(place.stop.resume)
+        while config.stop and not stopped_ns and wait([selling], LOOK).not_done:
+            if int(client[stock]) <= config.work // 2:
+                stack.callback(config.stop.resume)
                 stopping_ns = time.monotonic_ns()
-                place.stop.pause()
+                config.stop.pause()
                 stopped_ns = stopping_ns, time.monotonic_ns()
         replies, left = selling.result(), int(client[stock])
-    result = figures(replies, start_ns, place.work, left, place.even)
-    return result | (outage(replies, stopped_ns, start_ns, end_ns if left else 0) if place.stop else {})
+    result = figures(replies, start_ns, config.work, left, config.even)
+    return result | (outage(replies, stopped_ns, start_ns, end_ns if left else 0) if config.stop else {})
 
 
 def measure(
     rows: Sequence[Entry],
-    place: Place,
+    config: RunConfig,
     passes: int,
     begin: Callable[[str], None],
     step: Callable[[], None],
@@ -139,7 +139,7 @@ def measure(
                 begin(entry.title)
                 try:
                     before = cycles()
-                    done[entry].append(run(entry, place, next(keys)) | {"cycles": (before + cycles()) / 2})
+                    done[entry].append(run(entry, config, next(keys)) | {"cycles": (before + cycles()) / 2})
                 except Unavailable as error:
                     results[entry] = {"notes": [f"not run: {error}"]}
                 except (RuntimeError, OSError, EOFError) as error:
@@ -151,7 +151,7 @@ def measure(
     complete = {entry: runs for entry, runs in done.items() if entry not in results}
     alone = {entry.beside: runs for entry, runs in complete.items() if entry.alone}
     by_library = {entry.library: runs for entry, runs in complete.items()}
-    shape = place.contenders, place.processes, len(place.urls)
+    shape = config.contenders, config.processes, len(config.urls)
     for entry, runs in complete.items():
         base = alone.get(entry.beside, [])
         results[entry] = judge(runs, base, locked=entry.library != "none")

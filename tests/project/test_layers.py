@@ -51,7 +51,7 @@ LAYERS = [
 
 OPEN_TO_THE_CORE = {*LAYERS[: LAYERS.index("_pure")], "node"}
 UPWARD_FROM_THE_CORE = {
-    "places.pxi": {"_holders"},
+    "call_sites.pxi": {"_holders"},
     "steps.pxi": {"_waiting", "_holders", "_operations", "lease"},
 }
 """These files are the native twins of code in higher layers, and import from those inside a function."""

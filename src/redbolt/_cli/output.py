@@ -32,9 +32,9 @@ def say_where(as_json: bool, nodes: Iterable[str], prefix: str | None = None, fa
     """
     if as_json or not (failed or _is_on_terminal()):
         return
-    places = "; ".join(admin_for(url).location(url) for url in nodes)
+    locations = "; ".join(admin_for(url).location(url) for url in nodes)
     under = "no prefix but what you typed" if prefix is None else f"the prefix {quoted(prefix)}"
-    say(f"redbolt: looked on {places}, with {under}", err=True)
+    say(f"redbolt: looked on {locations}, with {under}", err=True)
 
 
 def _is_on_terminal() -> bool:

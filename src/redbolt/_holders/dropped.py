@@ -28,7 +28,7 @@ def expect_release(lease: object, key: bytes, label: bytes, is_lost: Callable[[]
     """Arrange a warning in case the lease is garbage-collected before `forget` is called. ``label`` ends with
     the file and line of the acquire, or is empty.
     """
-    details = id(lease), key, label or _place_of_caller(), is_lost
+    details = id(lease), key, label or _call_site(), is_lost
     expected[id(lease)] = weakref.ref(lease, MethodType(on_freed, details))
 
 
@@ -54,16 +54,16 @@ def on_freed(
     number, key, label, is_lost = details
     if expected.pop(number, None) is None or process.fork_is_pending() or is_lost():
         return
-    place = b":".join(label.split(b":")[-2:]).decode(errors="replace")
+    call_site = b":".join(label.split(b":")[-2:]).decode(errors="replace")
     _log.warning(
         "lock %s, acquired at %s, was not released and is no longer renewed: %s. It expires with its lease",
         quoted(key),
-        place,
+        call_site,
         why,
     )
 
 
-def _place_of_caller() -> bytes:
+def _call_site() -> bytes:
     frame = get_frame(1)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
         frame = outer

@@ -12,13 +12,13 @@ from redbolt._base.interpreter import get_frame
 from redbolt._base.tokens import clean
 from redbolt._holders.open_transaction import warn_if_in_transaction
 
-__all__ = ["Holder", "is_library", "label_for", "place_label"]
+__all__ = ["Holder", "call_site_label", "is_library", "label_for"]
 
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
-# Cython implementation: `place_label` in _core/places.pxi.
-def place_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
+# Cython implementation: `call_site_label` in _core/call_sites.pxi.
+def call_site_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
     """Build a token label from the thread or task name and the innermost call site in user code.
 
     The search begins ``depth`` frames above this function. If ``warns`` is true, also warn about an open

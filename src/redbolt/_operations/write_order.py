@@ -43,7 +43,7 @@ _lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
 
 
 class Writer:
-    """One call's place among the writers of a token.
+    """One call's entry in the list of a token's writers.
 
     Attributes:
         is_nested: whether this call blocks an earlier writer, as a signal handler does. That writer's reply

@@ -100,8 +100,8 @@ def _kind_of(vendor: str) -> str:
 def _names(kind: str, settings: Mapping[str, Any], schema: str | None) -> tuple[str, str]:
     """Return the values for `Address.shown` and `Address.table`."""
     parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
-    place = ":".join(filter(None, parts))
-    shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
+    server = ":".join(filter(None, parts))
+    shown = f"{kind}://{server}/{settings.get('dbname') or settings.get('database') or ''}"
 
     # On PostgreSQL, these settings determine the default schema.
     more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]

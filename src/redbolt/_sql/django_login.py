@@ -13,7 +13,7 @@ from redbolt._sql.logins import Logins
 __all__ = ["Login", "configured", "is_in_pooled_transaction", "unwrap"]
 
 _SERVER: Final = ("host", "hostaddr", "unix_socket", "port", "service")
-_PLACE: Final = (*_SERVER, "dbname", "database", "options")
+_ADDRESS_OPTIONS: Final = (*_SERVER, "dbname", "database", "options")
 _HIGHEST_PID: Final = 1 << 22  # the highest possible process id on Linux
 _SECRETS: Final = ("password", "passwd")
 _CREDENTIALS: Final = ("user", *_SECRETS)
@@ -33,7 +33,7 @@ class Login:
         self.params = wrapper.get_connection_params()
 
         options = [item for item in self._settings["OPTIONS"].items() if item[0] not in _SECRETS]
-        self.key = f"{_place(self.params)} {self._settings['USER']} {options}"
+        self.key = f"{_address_values(self.params)} {self._settings['USER']} {options}"
 
     def is_outdated(self) -> bool:
         """Return whether Django's database settings have changed since this snapshot was taken."""
@@ -44,9 +44,9 @@ class Login:
         settings: Mapping[str, Any] = self._wrapper.settings_dict
         params = self._wrapper.get_connection_params()
         # Django now uses another database, but our leases are still in the original one.
-        if _place(params) != _place(self.params):
+        if _address_values(params) != _address_values(self.params):
             settings = self._settings
-            is_same_server = _place(params, _SERVER) == _place(self.params, _SERVER)
+            is_same_server = _address_values(params, _SERVER) == _address_values(self.params, _SERVER)
             credentials = {name: params[name] for name in _CREDENTIALS if is_same_server and name in params}
             params = self.params | credentials
 
@@ -75,7 +75,7 @@ def _without_pool(backend: type[DjangoConnection]) -> type[DjangoConnection]:
     return next(kind for kind in backend.__mro__ if kind.__module__.startswith("django."))
 
 
-def _place(params: Mapping[str, Any], names: tuple[str, ...] = _PLACE) -> list[object]:
+def _address_values(params: Mapping[str, Any], names: tuple[str, ...] = _ADDRESS_OPTIONS) -> list[object]:
     return list(map(params.get, names))
 
 

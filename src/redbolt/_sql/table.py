@@ -106,8 +106,10 @@ class Table:
             connection.run(self.statements.create, {}, until_ns)
         except SetupError as error:
             state = "has vanished" if was_in_use else "is missing"
-            place = "" if self._schema is None else f" in the schema {self._schema!r}"
-            raise SetupError(f"the table {TABLE}{place} {state}, and cannot be created: {error}") from error
+            schema_text = "" if self._schema is None else f" in the schema {self._schema!r}"
+            raise SetupError(
+                f"the table {TABLE}{schema_text} {state}, and cannot be created: {error}"
+            ) from error
 
         self._history.tables.clear()
         if was_in_use:

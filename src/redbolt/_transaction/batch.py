@@ -94,11 +94,11 @@ class Run(Transaction):
         """
         if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # injected exceptions have no args
             return
-        place = None if self._error is None else self._error.__traceback__
-        while place is not None and place.tb_next is not None:
-            place = place.tb_next
+        traceback = None if self._error is None else self._error.__traceback__
+        while traceback is not None and traceback.tb_next is not None:
+            traceback = traceback.tb_next
 
-        if place is None or is_at_raise(place):
+        if traceback is None or is_at_raise(traceback):
             return
         errors = []
         # Rerun up to twice, because an asynchronous exception may hit the first rerun as well.

@@ -12,7 +12,7 @@ from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._holders.statements import exit_of_statement, watch, watched
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
-from redbolt._transaction.call import QueueEntry, TransactionCall
+from redbolt._transaction.call import TransactionCall, WaitingTransaction
 from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
@@ -57,7 +57,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         bound = exit_of_statement(self)
         call = self._call
         locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
-        pipelined = QueueEntry(call)
+        pipelined = WaitingTransaction(call)
         engine = locks.lock._lock_engine
         try:
             if call.acquire_all is not None:

@@ -12,14 +12,14 @@ cdef extern from "Python.h":
     PyFrameObject* PyFrame_GetBack(PyFrameObject* frame)
 
 cdef enum:
-    PLACES = 251
+    CALL_SITE_CACHE_SIZE = 251
 
-cdef list places = [None] * PLACES  # a direct-mapped cache
+cdef list call_site_cache = [None] * CALL_SITE_CACHE_SIZE  # a direct-mapped cache
 cdef object labels = None           # `redbolt._holders.labels`, imported on first use
 
 
 @final
-cdef class SourceLine:
+cdef class CallSite:
     """A call site (one bytecode instruction), with the label of its latest caller."""
 
     cdef object code, line, caller
@@ -46,37 +46,37 @@ cdef inline object frame_above(frame):
     return above
 
 
-cdef SourceLine place_of(frame):
+cdef CallSite call_site_of(frame):
     global labels
     code = frame_code(<PyFrameObject*>frame)
     cdef int instruction = PyFrame_GetLasti(<PyFrameObject*>frame)
-    cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % PLACES
-    cdef SourceLine place = <SourceLine>places[slot]
-    if place is None or place.code is not code or place.instruction != instruction:
+    cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % CALL_SITE_CACHE_SIZE
+    cdef CallSite call_site = <CallSite>call_site_cache[slot]
+    if call_site is None or call_site.code is not code or call_site.instruction != instruction:
         from redbolt._holders import blocks, labels
 
-        place = SourceLine.__new__(SourceLine)
-        place.code, place.instruction, place.line = code, instruction, frame.f_lineno
-        place.is_between = code.co_name in blocks.BETWEEN
-        place.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
-        places[slot] = place
-    return place
+        call_site = CallSite.__new__(CallSite)
+        call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
+        call_site.is_between = code.co_name in blocks.BETWEEN
+        call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
+        call_site_cache[slot] = call_site
+    return call_site
 
 
-cdef bytes place_label(source, bint is_thread):
+cdef bytes call_site_label(source, bint is_thread):
     """Return the label that names the calling thread or task and its call site.
 
-    This is the Cython implementation of `redbolt._holders.labels.place_label`.
+    This is the Cython implementation of `redbolt._holders.labels.call_site_label`.
     """
     frame = current_frame()
-    cdef SourceLine place = place_of(frame)
-    while place.is_skipped:
+    cdef CallSite call_site = call_site_of(frame)
+    while call_site.is_skipped:
         frame = frame_above(frame)
         if frame is None:
             break
-        place = place_of(frame)
+        call_site = call_site_of(frame)
     caller = "" if source is None else name_of_thread(source) if is_thread else source.get_name()
-    if place.caller is not caller:
-        label = labels.label_for(caller, place.code.co_filename, place.line)
-        place.caller, place.label = caller, label
-    return place.label
+    if call_site.caller is not caller:
+        label = labels.label_for(caller, call_site.code.co_filename, call_site.line)
+        call_site.caller, call_site.label = caller, label
+    return call_site.label
