@@ -64,8 +64,8 @@ cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
 
     The value is nonzero if the node does not support or permit this kind of connection.
     """
-    cdef bint has_hung_up = rb_load64(&node.track_again_ns) != 0
+    cdef bint has_hung_up = rb_load64(&node.tracking_retry_ns) != 0
     if kind == ORDINARY or not (node.no_push or (node.no_tracking and kind == TRACKING_WATCH)):
         return 0
-    # Read `track_again_ns` a second time, because another thread may set or clear it meanwhile.
-    return HUNG_UP if has_hung_up or rb_load64(&node.track_again_ns) else 1
+    # Read `tracking_retry_ns` a second time, because another thread may set or clear it meanwhile.
+    return HUNG_UP if has_hung_up or rb_load64(&node.tracking_retry_ns) else 1

@@ -56,7 +56,7 @@ cpdef inline int64_t give_up_ns(int64_t valid_until_ns, int64_t lease_ms, Encode
     return valid_until_ns - min(node_timeout_ns, lease_ms * 125_000)
 
 
-cpdef inline int64_t renewal_pause_ns(int failures, int64_t lease_ms) noexcept nogil:
+cpdef inline int64_t renewal_backoff_ns(int failures, int64_t lease_ms) noexcept nogil:
     cdef int64_t doubled = <int64_t>10_000_000 << min(failures, 10)
     return min(doubled, min(<int64_t>1_000_000_000, lease_ms * 100_000))
 
@@ -124,7 +124,7 @@ cdef bint is_rejection(const char* text, size_t length) noexcept nogil:
     return False
 
 
-cdef inline bint is_worth_repeating(int meaning, const char* text, size_t length) noexcept nogil:
+cdef inline bint is_delete_retryable(int meaning, const char* text, size_t length) noexcept nogil:
     if starts_with(text, length, b"MOVED ") or starts_with(text, length, b"ASK "):
         return False
     return meaning == UNKNOWN or passes(meaning)
@@ -159,9 +159,9 @@ def rejects(bytes error not None):
     return bool(is_rejection(error, len(error)))
 
 
-def wants_repeat(bytes error not None):
-    """Expose the C version of `redbolt._redis.server_errors.wants_repeat` to the comparison test."""
-    return bool(is_worth_repeating(meaning_in(error, len(error)), error, len(error)))
+def should_retry_delete(bytes error not None):
+    """Expose the C version of `redbolt._redis.server_errors.should_retry_delete` to the comparison test."""
+    return bool(is_delete_retryable(meaning_in(error, len(error)), error, len(error)))
 
 
 def lacks_hello(bytes error not None):

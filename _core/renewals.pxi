@@ -211,7 +211,7 @@ cdef bint do_what_is_due(Engine_* e) noexcept nogil:
                 prepare_renewal_set(e, k)
                 connected = True
             if e.renewal_set == NULL or is_full(e, k):
-                set_due(e, k, min(now + FULL_NS, lease_deadline_ns(k)), 0)
+                set_due(e, k, min(now + FULL_BACKLOG_DELAY_NS, lease_deadline_ns(k)), 0)
             else:
                 begin_renewal(e, k, now)
     if connected and e.renewal_set != NULL:

@@ -3,8 +3,8 @@
 
 from libc.string cimport strstr
 
-cdef int64_t RETRY_LIMIT_NS = contract.RETRY_LIMIT_NS
-cdef int64_t FIRST_RETRY_NS = contract.FIRST_RETRY_NS
+cdef int64_t MAX_REJECTION_BACKOFF_NS = contract.MAX_REJECTION_BACKOFF_NS
+cdef int64_t MIN_REJECTION_BACKOFF_NS = contract.MIN_REJECTION_BACKOFF_NS
 cdef int64_t SPARE_TIMEOUT_NS = contract.SPARE_TIMEOUT_NS
 cdef int64_t STALLED_WAITER_NS = contract.STALLED_WAITER_NS
 cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
@@ -60,9 +60,9 @@ cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept 
     """
     cdef int64_t now = rb_now_ns()
     cdef int64_t full_ns = rb_load64(&node.full_ns) or now
-    cdef int64_t backoff_ns = RETRY_LIMIT_NS if strstr(cause, CLIENT_LIMIT) != NULL else FIRST_RETRY_NS + now - full_ns
+    cdef int64_t backoff_ns = MAX_REJECTION_BACKOFF_NS if strstr(cause, CLIENT_LIMIT) != NULL else MIN_REJECTION_BACKOFF_NS + now - full_ns
     copy_cause(node.refusal, cause, strlen(cause))
-    rb_store64(&node.retry_ns, now + min(backoff_ns, RETRY_LIMIT_NS))
+    rb_store64(&node.retry_ns, now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS))
     rb_store64(&node.full_ns, full_ns)
     rb_store64(&e.refused_ns, now)
     watchdog_due(now)
@@ -143,7 +143,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
-    cdef bint retries = not conn.looked_ns and now >= retry_ns and rb_swap64(&node.retry_ns, retry_ns, now + RETRY_LIMIT_NS)
+    cdef bint retries = not conn.looked_ns and now >= retry_ns and rb_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
     if not full_ns or not has_other_sockets(node, conn) or retries:
         stop_waiting(node, conn)
         conn.tests_limit = full_ns != 0
@@ -154,7 +154,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
 
     note_waiting(node, conn, now)
     conn.state = CONNECTING
-    conn.again_ns = now
+    conn.connect_retry_ns = now
     watchdog_due(now + MS)
     return True
 
@@ -209,7 +209,7 @@ cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int a
     stop_waiting(node, conn)
     move_socket(spare, conn)
     free(spare)
-    conn.again_ns = conn.recv_blocks = 0
+    conn.connect_retry_ns = conn.recv_blocks = 0
     conn.has_replied = 1
     conn.state = READY
     conn.reader = rb_reader(&conn.reply)

@@ -250,7 +250,7 @@ cdef bint has_more_to_send() noexcept nogil:
     take_retired()
     one = watchdog_retired
     while one != NULL:
-        if (one.out.length or (one.pending_undos and one.repeat_ns)) and not one.node.unresponsive:
+        if (one.out.length or (one.pending_undos and one.retry_ns)) and not one.node.unresponsive:
             return True
         one = one.next
     while e != NULL and not found:
@@ -296,7 +296,7 @@ cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_d
     cdef int i
     cdef int64_t now = rb_now_ns()
     for i in range(e.nodes):
-        node_repeat_undos(e.node[i], now, due)
+        node_retry_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
     others = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < AFTERMATH_NS and has_pending_undos(e))
     if e.idle == NULL and (others or e.used_at == e.closings):
@@ -567,10 +567,10 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
                 rb_reset_on_close(one.fd)  # otherwise the kernel could deliver the commands much later
         elif not retired_ended(one):
             alive += 1
-            if 0 < one.repeat_ns <= now:
-                repeat_elsewhere(one)
+            if 0 < one.retry_ns <= now:
+                resend_undos(one)
                 due[0] = min(due[0], now)
-            due[0] = min(due[0], one.until_ns, one.repeat_ns or MAX_NS)
+            due[0] = min(due[0], one.until_ns, one.retry_ns or MAX_NS)
             watch(fds, one.fd, POLLIN | POLLOUT if one.out.length else POLLIN)
             link = &one.next
             continue
@@ -580,7 +580,7 @@ cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
         free_retired(one)
 
 
-cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
+cdef void resend_undos(RetiredConnection* one) noexcept nogil:
     """Queue a retired connection's undo commands, so that other connections send them.
 
     The second call for a connection skips the commands that only repeat an unanswered delete.
@@ -588,16 +588,16 @@ cdef void repeat_elsewhere(RetiredConnection* one) noexcept nogil:
     cdef int i
     pthread_mutex_lock(&one.node.mutex)
     for i in range(one.pending_undos):
-        if one.repeat_ns or one.pending_undo[i].undoes_write:
+        if one.retry_ns or one.pending_undo[i].undoes_write:
             node_add_undo(one.node, packed_keep(one.pending_undo[i]))
-    one.repeat_ns = 0
+    one.retry_ns = 0
     pthread_mutex_unlock(&one.node.mutex)
 
 
 cdef void free_retired(RetiredConnection* one) noexcept nogil:
     """Close and free a retired connection, and leave its undo commands to other connections."""
     cdef int i
-    repeat_elsewhere(one)
+    resend_undos(one)
     for i in range(one.pending_undos):
         packed_free(one.pending_undo[i])
     rb_close(one.fd)

@@ -36,7 +36,7 @@ enum {
 
 #define MILLISECONDS INT64_C(1000000)
 #define WAITS_NS (3 * MILLISECONDS)
-#define PAUSE_NS (2 * MILLISECONDS)
+#define DELAY_AFTER_RELEASE_NS (2 * MILLISECONDS)
 #define TIMEOUT_NS (30000 * MILLISECONDS)
 
 /* Indexes into the board, the shared-memory array that handoff_board.py describes. */
@@ -363,7 +363,7 @@ int64_t handoff_run(struct contender *c, int64_t *cells, int64_t *took_ns)
         b[HELD] = turn;
         if (await_waiter(c, b, turn) < 0 || release(c, b, turn) < 0)
             return -1;
-        sleep_ns(PAUSE_NS);
+        sleep_ns(DELAY_AFTER_RELEASE_NS);
     }
     return done;
 }

@@ -17,7 +17,7 @@ from time import perf_counter_ns
 from typing import Any, TextIO
 
 from bench.harness.aio_locks import LIBRARIES, Holder, loop_factory, versions
-from bench.harness.runner import PAUSE, Failures, Slice, quiet
+from bench.harness.runner import FAILURE_BACKOFF, Failures, Slice, quiet
 
 __all__ = ["crowd", "cycles", "main", "serve"]
 
@@ -46,7 +46,7 @@ async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -
             failures.add(False)
         except Exception as error:
             failures.add(granted, error)
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(FAILURE_BACKOFF)
         now = clock()
     return took_ns, begin, now
 

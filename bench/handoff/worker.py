@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from importlib.metadata import version
 from typing import Any
 
-from bench.baselines.handoff_board import PAUSE, Board
+from bench.baselines.handoff_board import DELAY_AFTER_RELEASE, Board
 from bench.harness.contenders import LIBRARIES, Holder, Library, Lines, Unfit, granted, warm_up
 
 __all__ = ["Tally", "contend"]
@@ -61,7 +61,7 @@ def contend(lock: Holder, library: Library, board: Board, number: int) -> Tally:
         board.await_waiter(turn)
         board.release(turn)
         lock.release()
-        time.sleep(PAUSE)
+        time.sleep(DELAY_AFTER_RELEASE)
         turn += 2
     return tally
 

@@ -23,7 +23,7 @@ from bench.harness.names import section_id
 from bench.harness.report import head
 from bench.overview.screen import WIDTH, Section, draw, verdict
 from bench.overview.sections import Run
-from bench.switch.requests import WORK
+from bench.switch.requests import IDLE_TIME
 from redbolt.local import LocalNodes
 
 __all__ = ["run"]
@@ -108,7 +108,7 @@ def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) ->
 
     return {
         "uncontended lock on loopback": partial(pinned, measuring.uncontended_lock, urls[0], near, 0),
-        "uncontended lock": partial(measuring.uncontended_lock, distant[0], far, WORK),
+        "uncontended lock": partial(measuring.uncontended_lock, distant[0], far, IDLE_TIME),
         "occasional lock": partial(measuring.occasional_lock, distant[0], far),
         "nested blocks": partial(measuring.nested_blocks, distant[0], far, is_private=True),
         "uncontended RedLock on loopback": partial(pinned, measuring.quorum, urls, near, nodes[-1]),
@@ -120,7 +120,7 @@ def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) ->
 def _on_own_servers(measuring: Run, urls: Sequence[str]) -> Steps:
     where = "on your server"
     steps: Steps = {
-        "uncontended lock": partial(measuring.uncontended_lock, urls[0], where, WORK),
+        "uncontended lock": partial(measuring.uncontended_lock, urls[0], where, IDLE_TIME),
         "occasional lock": partial(measuring.occasional_lock, urls[0], where),
         "nested blocks": partial(measuring.nested_blocks, urls[0], where),
         "uncontended RedLock": partial(measuring.quorum, urls, "from --nodes"),

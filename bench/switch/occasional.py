@@ -18,9 +18,9 @@ from bench.switch.busy import INSTALLED, REDIS_PY
 from bench.switch.requests import LEASE, Requests
 from bench.workers import pools
 
-__all__ = ["PAUSE", "measure"]
+__all__ = ["INTERVAL", "measure"]
 
-PAUSE = 3  # the interval between a worker's acquires, in seconds
+INTERVAL = 3  # the interval between a worker's acquires, in seconds
 LOCK = "Lock"
 ROWS = (REDIS_PY, INSTALLED, LOCK)
 WORKERS_PER_ROW = 20
@@ -51,7 +51,7 @@ class Worker:
         """Sleep until this worker's offset in the pass, run the cycles, and return their times in ns."""
         requests = self._requests
         time.sleep(max(0.0, start + self.offset - time.monotonic()))
-        return requests.run(PAUSE, cycles).took_ns
+        return requests.run(INTERVAL, cycles).took_ns
 
 
 def measure(url: str, prefix: str, passes: int, step: Callable[[], None]) -> dict[str, list[Slice]]:
@@ -61,20 +61,20 @@ def measure(url: str, prefix: str, passes: int, step: Callable[[], None]) -> dic
     """
     rows = ROWS * WORKERS_PER_ROW
     workers = [
-        Worker(url, f"{prefix}{number}:", row, PAUSE * (number + 0.5) / len(rows))
+        Worker(url, f"{prefix}{number}:", row, INTERVAL * (number + 0.5) / len(rows))
         for number, row in enumerate(rows)
     ]
     slices: dict[str, list[Slice]] = {row: [] for row in ROWS}
     with ExitStack() as stack:
         ask = pools.start(stack, workers)
         start = time.monotonic()
-        ask(methodcaller("lock", start, WARM_UP), start + PAUSE)
+        ask(methodcaller("lock", start, WARM_UP), start + INTERVAL)
 
         for _ in range(passes):
-            start = max(start + PAUSE, time.monotonic())
-            replies = ask(methodcaller("lock", start, 1), start + PAUSE)
+            start = max(start + INTERVAL, time.monotonic())
+            replies = ask(methodcaller("lock", start, 1), start + INTERVAL)
             for first, row in enumerate(ROWS):
                 took_ns = array("q", (took for [took] in replies[first :: len(ROWS)]))
-                slices[row].append(Slice(took_ns, len(took_ns) / PAUSE))
+                slices[row].append(Slice(took_ns, len(took_ns) / INTERVAL))
             step()
     return slices

@@ -17,7 +17,7 @@ import redbolt
 import redbolt.asyncio
 from bench.baselines.baseline import connect, pack
 from bench.harness.runner import Plan, figures, interleave
-from bench.switch.requests import LEASE, WORK, Requests, TaskRequests
+from bench.switch.requests import IDLE_TIME, LEASE, Requests, TaskRequests
 
 __all__ = ["ROWS", "measure"]
 
@@ -46,7 +46,7 @@ def measure(urls: Sequence[str], plan: Plan, step: Callable[[], None]) -> dict[s
         stack.callback(redbolt.close)
 
         def thread(name: str, make: Any, *arguments: Any, **options: Any) -> Requests:
-            return Requests(name, partial(make, *arguments, **options), "order:", pause=WORK)
+            return Requests(name, partial(make, *arguments, **options), "order:", idle_time=IDLE_TIME)
 
         def task(name: str, make: Any, *arguments: Any, **options: Any) -> Requests:
             return TaskRequests(name, partial(make, *arguments, **options), "order:", loop)

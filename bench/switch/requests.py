@@ -13,10 +13,10 @@ from typing import Any
 import redbolt.compat
 from bench.harness.runner import Slice
 
-__all__ = ["LEASE", "WORK", "Requests", "TaskRequests", "installed"]
+__all__ = ["IDLE_TIME", "LEASE", "Requests", "TaskRequests", "installed"]
 
 LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
-WORK = 0.001
+IDLE_TIME = 0.001
 """The idle time between requests, in seconds. Without it, requests would queue up in the latency proxy."""
 
 
@@ -46,10 +46,10 @@ class Requests:
         make: Callable[[str], Any],
         prefix: str,
         setting: Callable[[], AbstractContextManager[object]] = nullcontext,
-        pause: float = 0.0,
+        idle_time: float = 0.0,
     ) -> None:
-        """``pause`` is the time between two requests in seconds, which simulates other work."""
-        self._pause = pause
+        """``idle_time`` is the time between two requests in seconds, which simulates other work."""
+        self._idle_time = idle_time
         self.name = name
         self._make = make
         self._names = map(f"{prefix}{id(self):x}:{{}}".format, count())
@@ -66,8 +66,8 @@ class Requests:
                     pass
                 now = perf_counter_ns()
                 took_ns.append(now - start)
-                if self._pause:
-                    sleep(self._pause)
+                if self._idle_time:
+                    sleep(self._idle_time)
         return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class TaskRequests(Requests):
     def __init__(
         self, name: str, make: Callable[[str], Any], prefix: str, loop: asyncio.AbstractEventLoop
     ) -> None:
-        super().__init__(name, make, prefix, pause=WORK)
+        super().__init__(name, make, prefix, idle_time=IDLE_TIME)
         self._loop = loop
 
     def run(self, seconds: float, limit: int) -> Slice:
@@ -96,5 +96,5 @@ class TaskRequests(Requests):
                 pass
             now = perf_counter_ns()
             took_ns.append(now - start)
-            await asyncio.sleep(self._pause)
+            await asyncio.sleep(self._idle_time)
         return Slice(took_ns, len(took_ns) / (now - begin) * 1e9)

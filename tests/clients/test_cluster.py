@@ -306,9 +306,9 @@ def test_no_time_left_to_go_to_the_other_server(
         pass
     move.begin()
     move.end()
-    next_try = SlotEngine.next_try
+    next_retry = SlotEngine.next_retry
     with monkeypatch.context() as late:
-        late.setattr(SlotEngine, "next_try", lambda engine, votes, *limits: next_try(engine, votes, 0, 0))
+        late.setattr(SlotEngine, "next_retry", lambda engine, votes, *limits: next_retry(engine, votes, 0, 0))
         with pytest.raises(NodesUnavailable, match="MOVED"):
             lock.acquire(blocking=False)
         assert lock.acquire(blocking=False)

@@ -10,7 +10,7 @@ import redis
 import redbolt
 from redbolt._base.log import warn_once
 from redbolt.compat import install
-from redbolt.compat.redis_py._pause import WaitingAcquire
+from redbolt.compat.redis_py._waiting import WaitingAcquire
 from tests.support.clients import SLACK
 from tests.support.docs import ROOT
 
@@ -48,16 +48,16 @@ def waiter_listens(side, node):
     """Acquire a lock that is released after the first attempt, and return whether the waiter listened."""
     client = side.connect(node)
     side.do(client.set("name", "taken"))
-    begin_pause, pause = WaitingAcquire.begin_pause, WaitingAcquire.pause
+    begin_wait, pause = WaitingAcquire.begin_wait, WaitingAcquire.wait
 
     def release_and_begin(*arguments):
         with redis.Redis.from_url(getattr(node, "url", node)) as holder:
             holder.delete("name")
-        return begin_pause(*arguments)
+        return begin_wait(*arguments)
 
     with (
-        mock.patch.object(WaitingAcquire, "begin_pause", release_and_begin),
-        mock.patch.object(WaitingAcquire, "pause", autospec=True, side_effect=pause) as listen,
+        mock.patch.object(WaitingAcquire, "begin_wait", release_and_begin),
+        mock.patch.object(WaitingAcquire, "wait", autospec=True, side_effect=pause) as listen,
         side.ours(client, "name", 50, sleep=0.01, blocking_timeout=10 * SLACK) as lock,
     ):
         assert redbolt.engine(lock.inner).name in ("native", "pure")

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt.compat.redis_py import _pause
+from redbolt.compat.redis_py import _waiting
 from tests.compat.sides import Side
 from tests.compat.test_client_shapes import cluster, cluster_client  # noqa: F401
 from tests.support.clients import eventually, raw
@@ -18,7 +18,7 @@ LONG = 40
 
 
 def waiters():
-    return [waiter for line in list(_pause._lines.values()) for waiter in line]
+    return [waiter for line in list(_waiting._lines.values()) for waiter in line]
 
 
 def is_listening(count=1):

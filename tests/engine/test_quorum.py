@@ -106,7 +106,7 @@ def test_the_core_reads_errors_as_python_does() -> None:
         assert core.meaning_of(text) == meaning, text
         assert core.lacks_hello(text) == server_errors.lacks_hello(text), text
         assert core.rejects(text) == server_errors.rejects(text), text
-        assert core.wants_repeat(text) == server_errors.wants_repeat(text), text
+        assert core.should_retry_delete(text) == server_errors.should_retry_delete(text), text
     assert seen == set(Meaning)
 
 
@@ -131,7 +131,7 @@ def test_the_core_plans_renewals_as_python_does() -> None:
             assert core.renewed_life_ms(*life) == quorum_rules.renewed_life_ms(*life), life
     for failures, lease in itertools.product((*range(15), 100, 2**31 - 1), leases):
         pause = (failures, lease)
-        assert core.renewal_pause_ns(*pause) == quorum_rules.renewal_pause_ns(*pause), pause
+        assert core.renewal_backoff_ns(*pause) == quorum_rules.renewal_backoff_ns(*pause), pause
 
 
 @pytest.mark.parametrize("decider", DECIDERS.values(), ids=DECIDERS)
@@ -144,6 +144,6 @@ def test_when_a_lease_is_renewed(decider: Any) -> None:
     assert decider.renewed_life_ms(0, lease, drift, -drift - 1) < 0
     assert decider.give_up_ns(29_698_000_000, lease, 50_000_000) == 29_648_000_000
     assert decider.give_up_ns(1_000_000_000, 800, 200_000_000) == 900_000_000
-    pauses = [decider.renewal_pause_ns(failures, lease) // 1_000_000 for failures in range(9)]
+    pauses = [decider.renewal_backoff_ns(failures, lease) // 1_000_000 for failures in range(9)]
     assert pauses == [10, 20, 40, 80, 160, 320, 640, 1000, 1000]
-    assert decider.renewal_pause_ns(9, 200) == 20_000_000
+    assert decider.renewal_backoff_ns(9, 200) == 20_000_000

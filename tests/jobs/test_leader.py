@@ -223,7 +223,7 @@ def test_a_pause_follows_a_fault(
             clock(DUE)
             eventually(lambda: made and not made[0].leads)
 
-    monkeypatch.setattr("redbolt.election._PAUSE", 0.2)
+    monkeypatch.setattr("redbolt.election._ERROR_BACKOFF", 0.2)
     with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
         made.append(me)
         eventually(lambda: len(tries) >= 2)

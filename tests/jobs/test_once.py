@@ -276,7 +276,7 @@ def test_hosts_that_begin_at_the_same_moment(
     job_of, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If each of them gets some of the servers, and nobody a quorum, they try again."""
-    monkeypatch.setattr("redbolt._operations.once._PAUSES", (2 * SLACK, 2 * SLACK))
+    monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (2 * SLACK, 2 * SLACK))
     for at, node in enumerate(valkeys):
         raw(node, "CONFIG", "RESETSTAT")
         raw(node, "SET", "report", f"host {at % 3}", "PX", 60_000)
@@ -292,7 +292,7 @@ def test_hosts_that_begin_at_the_same_moment(
     job = job_of(redbolt.once([node.url for node in valkeys], "report", "24h", engine=engine_kind), runs)
     assert job() == 1
     others.join()
-    monkeypatch.setattr("redbolt._operations.once._PAUSES", (60 * SLACK,))
+    monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (60 * SLACK,))
     begun = time.monotonic()
     assert job() is None  # at once, since a quorum remembers the run
     assert time.monotonic() - begun < 5 * SLACK
@@ -317,7 +317,7 @@ def test_a_stall_of_the_servers_does_not_lose_the_run(job_of, engine_kind, caplo
 @pytest.mark.slow
 def test_a_token_that_is_left_from_an_outage_does_not_lose_the_run(job_of, valkey, monkeypatch) -> None:
     """The attempt of another host arrives when the server answers again, and its undo a little later."""
-    real = redbolt._operations.once._pause
+    real = redbolt._operations.once._random_backoff
     commands = iter([("SET", "report", "unanswered"), ("DEL", "report")])
 
     def pause(longest):
@@ -325,7 +325,7 @@ def test_a_token_that_is_left_from_an_outage_does_not_lose_the_run(job_of, valke
         raw(valkey, *next(commands, ("PING",)))
         return real(longest)
 
-    monkeypatch.setattr("redbolt._operations.once._pause", pause)
+    monkeypatch.setattr("redbolt._operations.once._random_backoff", pause)
     job = job_of(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
     valkey.pause()
     assert job()

@@ -146,14 +146,14 @@ def test_the_pause_outlasts_that_of_a_polling_candidate(election, options, pause
         me = await stand(**options)
         assert await call(me.wait, LIMIT)
         await call(me.step_down)
-        assert me._pause == pause
+        assert me._rejoin_delay == pause
 
     election(scenario)
 
 
 @pytest.mark.slow
 def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valkey, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election._PAUSE", 0.05)
+    monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
     user = uuid.uuid4().hex
 
     async def scenario(stand):
@@ -176,7 +176,7 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valke
 
 
 def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, module, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election._PAUSE", 0.05)
+    monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
 
     def fail(*arguments, **options):
         raise OSError("too many open files")

@@ -6,7 +6,7 @@ from redbolt._base import log
 
 
 def test_each_cause_is_logged_once(caplog, monkeypatch):
-    monkeypatch.setattr(log, "_PAUSE_S", 0)
+    monkeypatch.setattr(log, "_ERROR_BACKOFF_S", 0)
     survivor = log.Survivor("the thread")
     for kind in (KeyError, KeyError, OSError, KeyError):
         with survivor:

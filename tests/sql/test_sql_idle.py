@@ -87,7 +87,7 @@ def test_it_is_checked_once_after_the_other_one_was_reset(database, network, clo
 
 def test_no_statement_is_sent_on_one_that_the_server_has_closed(database, clock, monkeypatch):
     lock = idle_lock(database.url)
-    monkeypatch.setattr("redbolt._sql.row._RETRY_NS", 60 * 10**9)  # leaves no time for a second try
+    monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)  # leaves no time for a second try
     for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
         database.end_sessions()
         eventually(lambda: not database.sessions(), 20)

@@ -314,7 +314,7 @@ def test_a_server_that_refuses_writes_has_changed_nothing(engine_kind, node, cod
 def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, valkey, monkeypatch, cause):
     """The server is gone before a second copy can ask for the receipt."""
     monkeypatch.setattr(script_calls, "_RESOLVE_NS", 100_000_000)
-    monkeypatch.setattr(script_calls, "_PAUSE_NS", 100_000_000)
+    monkeypatch.setattr(script_calls, "_MIN_BACKOFF_NS", 100_000_000)
     raw(valkey, "ACL", "SETUSER", "hasty", "reset", "on", ">secret", "~*", "+@all", "-wait")
     url = proxy.url.replace("//", "//hasty:secret@")
     stock = new_stock(url, log="log") if cause == "a write fails" else new_stock(url, replicas=1)

@@ -10,7 +10,7 @@ from types import TracebackType
 
 __all__ = ["Survivor", "warn_once"]
 
-_PAUSE_S = 0.1
+_ERROR_BACKOFF_S = 0.1
 
 
 @cache
@@ -35,7 +35,7 @@ class Survivor:
         if not isinstance(error, Exception):
             return False
         self.note(error)
-        time.sleep(_PAUSE_S)
+        time.sleep(_ERROR_BACKOFF_S)
         return True
 
     def note(self, error: BaseException) -> None:

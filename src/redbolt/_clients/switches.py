@@ -27,7 +27,7 @@ _SWITCHED: Final = "+switch-master"
 _PROMOTED: Final = "+promoted-slave"
 """The failover leader publishes this event at once, but +switch-master only after all replicas follow."""
 _SILENCE: Final = 5.0  # seconds without a message before the sentinel is pinged
-_PAUSE: Final = 0.5  # seconds to wait after trying all sentinels, before trying them again
+_BACKOFF: Final = 0.5  # seconds to wait after trying all sentinels, before trying them again
 
 
 class _Watch:
@@ -53,7 +53,7 @@ class _Watch:
                     self._listen(address)
                 if self._is_over:
                     return
-            sleep_until(now_ns() + int(_PAUSE * 1e9), unless=lambda: self._is_over)
+            sleep_until(now_ns() + int(_BACKOFF * 1e9), unless=lambda: self._is_over)
 
     def _listen(self, address: tuple[str, int]) -> None:
         try:
@@ -96,7 +96,7 @@ class _Watch:
                 shut_down(reading, socket.SHUT_RDWR)
             except OSError:
                 pass  # the connection is already closed
-        self._thread.join(_PAUSE)
+        self._thread.join(_BACKOFF)
 
 
 _watches: dict[SentinelPrimary, _Watch] = {}

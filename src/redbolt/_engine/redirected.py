@@ -19,9 +19,9 @@ from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
 from redbolt.errors import quoted
 
-__all__ = ["ask_until_served", "redirection"]
+__all__ = ["redirection", "retry_while_redirected"]
 
-_PAUSE_NS: Final = 20_000_000
+_BACKOFF_NS: Final = 20_000_000
 
 
 def redirection(votes: Votes) -> str:
@@ -32,7 +32,7 @@ def redirection(votes: Votes) -> str:
     return ""
 
 
-def ask_until_served(
+def retry_while_redirected(
     engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
 ) -> Operation[Votes]:
     """Retry a read-only command and the pipelined commands of ``new_votes`` until none is redirected.
@@ -52,4 +52,4 @@ def ask_until_served(
                 spec.key,
                 {engine.nodes[0].address: cause},
             )
-        yield Sleep(now_ns() + _PAUSE_NS)
+        yield Sleep(now_ns() + _BACKOFF_NS)

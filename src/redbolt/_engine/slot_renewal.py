@@ -83,7 +83,7 @@ class SlotRenewal:
         arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
         self._engine.inner.request(votes, *arguments)
         # Do not wait for the migration, because other leases are also due.
-        self._engine.request_again(Request(votes, *arguments), migration_wait_ns=0)
+        self._engine.retry_request(Request(votes, *arguments), migration_wait_ns=0)
         if votes.verdict == GRANTED and not self.is_stopped:
             valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
             self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))

@@ -31,7 +31,7 @@ class ReleaseEvidence(NamedTuple):
 
     Attributes:
         was_there: this request has found the token.
-        is_repeat: an earlier request may have removed the token.
+        is_retry: an earlier request may have removed the token.
         is_overdue: the lease had ended before this request was sent.
         is_doubt_reported: the earlier request belongs to a call that has ended with an exception, so the
             caller knows that its result is unknown.
@@ -40,7 +40,7 @@ class ReleaseEvidence(NamedTuple):
     """
 
     was_there: bool
-    is_repeat: bool = False
+    is_retry: bool = False
     is_overdue: bool = False
     is_doubt_reported: bool = False
     is_undisputed: bool = False
@@ -50,7 +50,7 @@ def judge_release(evidence: ReleaseEvidence) -> Outcome:
     """Decide whether a lock was released, was lost, or is in doubt."""
     if evidence.was_there:
         return Outcome.RELEASED
-    if not evidence.is_repeat or evidence.is_overdue:
+    if not evidence.is_retry or evidence.is_overdue:
         return Outcome.LOST
     if evidence.is_doubt_reported or evidence.is_undisputed:
         return Outcome.RELEASED

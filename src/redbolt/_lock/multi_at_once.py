@@ -306,7 +306,7 @@ def _release_again(pairs: Pairs, engine: Sender) -> Operation[None]:
         report = ReleaseReport([(lock, lease)]) if events.observers else None
         error = None
         try:
-            yield from release(lock, engine, lease, is_repeat=True)
+            yield from release(lock, engine, lease, is_retry=True)
         except LockError as problem:
             error = problem
             problems.append(problem)

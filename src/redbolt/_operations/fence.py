@@ -22,7 +22,7 @@ from redbolt._base.log import warn_once
 from redbolt._engine import Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Request, Sender
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.redirected import ask_until_served
+from redbolt._engine.redirected import retry_while_redirected
 from redbolt._holders.loss_messages import explain_loss
 from redbolt._redis.command import script
 from redbolt._redis.commands import RAISE_FENCE, Command
@@ -110,7 +110,7 @@ def count_again(
     Raises:
         LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.
     """
-    votes = yield from ask_until_served(engine, spec, is_owner, partial(spec.votes, engine))
+    votes = yield from retry_while_redirected(engine, spec, is_owner, partial(spec.votes, engine))
     if not lease.held:  # the lease has ended, so a later holder may already have a lower fence
         return
     if votes.verdict == UNDECIDED:

@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
     from redbolt.lease import Lease
 
-__all__ = ["BEHIND", "Writer", "in_order", "is_being_written", "pause_before_repeat"]
+__all__ = ["BEHIND", "Writer", "backoff_before_retry", "in_order", "is_being_written"]
 
 T = TypeVar("T")
 
 BEHIND: Final = "queued behind"
 """The engine's failure text for a request that is queued behind a write whose reply another thread reads."""
 
-_SHORTEST_PAUSE_NS: Final = 1_000_000
+_MIN_BACKOFF_NS: Final = 1_000_000
 _GRACE_NS: Final = 1_000_000_000  # how long a writer may exceed its timeouts before it is skipped
 _LOOP_CHECK_NS: Final = 100_000_000  # nothing signals that another event loop has stopped
 
@@ -161,16 +161,16 @@ class Writer:
         if (terms := lease.renewal_terms) is not None and terms.renewed:
             lease.note_unanswered(0, terms.lease_ms * 1_000_000 - terms.drift_ns)
 
-    def pause_if_queued(self, votes: Votes, began_ns: int, node_timeout_ns: EncodedTimeout) -> Sleep | None:
-        """Return the pause after which to repeat a write that failed because it was queued behind another,
-        such as that of a cancelled task. Return None if a repeat cannot help, or if the time is up.
+    def backoff_if_queued(self, votes: Votes, began_ns: int, node_timeout_ns: EncodedTimeout) -> Sleep | None:
+        """Return the backoff before retrying a write that failed because it was queued behind another, such
+        as that of a cancelled task. Return None if a retry cannot help, or if the timeout has expired.
         """
         if votes.verdict != UNDECIDED or self.is_nested:
             return None
         spent_ns = now_ns() - began_ns
         left_ns = max_timeout_ns(node_timeout_ns) - spent_ns
         is_queued = any(vote == FAULT and text.startswith(BEHIND) for vote, text in votes.outcomes())
-        return pause_before_repeat(spent_ns, left_ns) if is_queued and left_ns > 0 else None
+        return backoff_before_retry(spent_ns, left_ns) if is_queued and left_ns > 0 else None
 
     def leave(self) -> None:
         """Leave the list, and wake the next writer. Idempotent."""
@@ -209,9 +209,9 @@ def is_being_written(lease: Lease) -> bool:
     return bool(writers) and any(writer._token == token for writer in writers.copy())
 
 
-def pause_before_repeat(spent_ns: int, left_ns: int) -> Sleep:
-    """Return the pause before a queued command is sent again. It grows, because each try queues a copy."""
-    return Sleep(now_ns() + min(max(_SHORTEST_PAUSE_NS, spent_ns // 8), left_ns))
+def backoff_before_retry(spent_ns: int, left_ns: int) -> Sleep:
+    """Return the backoff before a queued command is resent. It grows, because each retry queues a copy."""
+    return Sleep(now_ns() + min(max(_MIN_BACKOFF_NS, spent_ns // 8), left_ns))
 
 
 def _forget_writers() -> None:

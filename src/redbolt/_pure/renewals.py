@@ -26,7 +26,7 @@ from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import TTL
-from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_pause_ns, verdict
+from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_backoff_ns, verdict
 from redbolt._redis.timeouts import EncodedTimeout
 from redbolt.retry import jitter
 
@@ -247,7 +247,7 @@ class RenewalScheduler:
         self._unsent[conn] = None
         self._used_ns = now
 
-    def repeat(
+    def resend_as_variant(
         self, request: RenewalRequest | RestoreRequest, conn: Connection, variant: int, deadline_ns: int
     ) -> bool:
         """Resend a command as ``variant``, unless its lease or deadline has ended. Return whether
@@ -264,7 +264,7 @@ class RenewalScheduler:
         finally:
             self._put_down()
 
-    def ask_again(self, request: RenewalRequest, index: int) -> None:
+    def resend_after_reconnect(self, request: RenewalRequest, index: int) -> None:
         """Send a renewal on the next connection to a node."""
         self._for_ready[index].append(request)
 
@@ -537,14 +537,14 @@ class RenewalScheduler:
             if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
                 node.resolver.refresh()  # this makes `Cluster` take over renewing the migrating key
         renewal.failed += 1
-        pause_ns = renewal_pause_ns(renewal.failures, renewal.lease_ms)
+        backoff_ns = renewal_backoff_ns(renewal.failures, renewal.lease_ms)
         renewal.failures += 1
-        renewal.retry_ns = self._with_a_quorum(
-            now + int(pause_ns * (0.5 + jitter(0.5))), renewal.settings.quorum
+        renewal.retry_ns = self._delay_retry_for_quorum(
+            now + int(backoff_ns * (0.5 + jitter(0.5))), renewal.settings.quorum
         )
         self._schedule(renewal)
 
-    def _with_a_quorum(self, when_ns: int, quorum: int) -> int:
+    def _delay_retry_for_quorum(self, when_ns: int, quorum: int) -> int:
         """Return ``when_ns``, or the next reconnect time if no quorum of nodes would be available by then."""
         nodes = [node for node in self._pool.nodes if not node.unresponsive]
         unreachable = [node.next_connect_ns for node in nodes if node.is_backing_off(when_ns)]

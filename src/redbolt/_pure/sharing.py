@@ -10,7 +10,12 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import CLIENT_LIMIT, FIRST_RETRY_NS, RETRY_LIMIT_NS, STALLED_WAITER_NS
+from redbolt._engine.contract import (
+    CLIENT_LIMIT,
+    MAX_REJECTION_BACKOFF_NS,
+    MIN_REJECTION_BACKOFF_NS,
+    STALLED_WAITER_NS,
+)
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
@@ -43,8 +48,12 @@ class Sharing:
         self.refusal = cause
         self.refused_ns = now
         self.full_ns = self.full_ns or now
-        backoff_ns = RETRY_LIMIT_NS if CLIENT_LIMIT in cause else FIRST_RETRY_NS + now - self.full_ns
-        self.retry_ns = now + min(backoff_ns, RETRY_LIMIT_NS)
+        backoff_ns = (
+            MAX_REJECTION_BACKOFF_NS
+            if CLIENT_LIMIT in cause
+            else MIN_REJECTION_BACKOFF_NS + now - self.full_ns
+        )
+        self.retry_ns = now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS)
 
     def has_sockets(self) -> bool:
         return bool(self.users or self.spares)
@@ -69,7 +78,7 @@ class Sharing:
         if not self.full_ns or not self.has_sockets():
             return False
         if conn not in self.waiters and now >= self.retry_ns:
-            self.retry_ns = now + RETRY_LIMIT_NS
+            self.retry_ns = now + MAX_REJECTION_BACKOFF_NS
             return False
         self.waiters[conn] = now
         return True

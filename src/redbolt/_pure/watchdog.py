@@ -23,7 +23,7 @@ from redbolt._base.system import register_at_fork, select
 __all__ = ["WATCHDOG", "Job", "Watchdog"]
 
 _IDLE_TIMEOUT_NS: Final = 1_000_000_000  # the thread exits after being idle for this long
-_PAUSE_S = 0.1  # the backoff after an error, which prevents a busy loop
+_ERROR_BACKOFF_S = 0.1  # the backoff after an error, which prevents a busy loop
 _FORK_TIMEOUT_S = 0.1  # how long a fork waits for the thread to exit
 
 
@@ -224,7 +224,7 @@ class Watchdog:
                 self._sleep(reader)
             except BaseException as error:
                 self._survivor.note(error)
-                time.sleep(_PAUSE_S)
+                time.sleep(_ERROR_BACKOFF_S)
 
     def _check_pipe(self) -> int:
         """Return the wake-up pipe's descriptor. If the application has closed the pipe, also check the
@@ -247,7 +247,7 @@ class Watchdog:
                     job.do_work()
                 except BaseException as error:
                     self._survivor.note(error)
-                    job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
+                    job.due_ns = min(job.due_ns, clock.now_ns() + int(_ERROR_BACKOFF_S * 1e9))
             # Drop a job that has nothing scheduled, even if it has never run.
             if _is_quiet(job):
                 self._jobs.pop(job, None)

@@ -9,7 +9,7 @@ from redbolt._base.clock import now_ns
 from redbolt._operations.once import Period, Schedule
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
-from redbolt._sessions.workers import Pauses
+from redbolt._sessions.workers import BlockingSteps
 from redbolt.errors import NodesUnavailable
 from redbolt.retry import jitter
 
@@ -17,7 +17,7 @@ __all__ = ["OnceLock"]
 
 # Extra wait after an outage, since unanswered attempts may still block the lock.
 _CLEANUP_NS: Final = 2_000_000_000
-_PAUSE: Final = 0.5  # the maximum polling interval of a waiting call, in seconds
+_MAX_POLL_INTERVAL: Final = 0.5  # the maximum polling interval of a waiting call, in seconds
 
 
 class OnceLock(SessionLock):
@@ -33,7 +33,7 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> BlockingSteps:
         """Take the lock, and keep it only if the job may run now."""
         called_ns = now_ns()
         until_ns = called_ns + self._wait_ns
@@ -44,7 +44,7 @@ class OnceLock(SessionLock):
         # joined the queue.
         while pending.granted is None and not pending.cancelled and (left_ns := until_ns - now_ns()) > 0:
             pending.wake.clear()  # the previous attempt may have left the event set
-            yield min((0.2 + jitter(0.8)) * _PAUSE, left_ns / 1e9)
+            yield min((0.2 + jitter(0.8)) * _MAX_POLL_INTERVAL, left_ns / 1e9)
             waited_ns = now_ns() - called_ns
             yield from self._take_despite_outage(label, now_ns(), pending)
 
@@ -66,7 +66,9 @@ class OnceLock(SessionLock):
             pending.granted = None
             grant.withdraw()
 
-    def _take_despite_outage(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
+    def _take_despite_outage(
+        self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
+    ) -> BlockingSteps:
         """Retry the acquire until the servers answer, for at most ``timeout``."""
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
@@ -81,7 +83,7 @@ class OnceLock(SessionLock):
     def _note_success(self) -> None:
         self._succeeded = True
 
-    def _release_grant(self, grant: SessionGrant) -> Pauses:
+    def _release_grant(self, grant: SessionGrant) -> BlockingSteps:
         """Release the lock, and store the record of this run."""
         period = self._period
         began_ms = self._began_ms

@@ -38,16 +38,16 @@ class Lost(Loss):
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
-        for pause in self._pauses(timeout):
+        for interval in self._poll_intervals(timeout):
             assert self._grant is not None
-            self._grant.over.wait(pause)
+            self._grant.over.wait(interval)
         return self.is_set()
 
     def _expiry_ns(self) -> int | None:
         grant = self._grant
         return None if grant is None or grant.ended else grant.valid_until_ns()
 
-    def _pauses(self, timeout: Seconds | None) -> Iterator[float]:
+    def _poll_intervals(self, timeout: Seconds | None) -> Iterator[float]:
         """Yield the sleep durations for `wait`. They are short, since no event signals a session's expiry."""
         for end_ns in self._wake_times(None if timeout is None else seconds(timeout, "timeout", zero=True)):
             yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))

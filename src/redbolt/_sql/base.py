@@ -18,7 +18,7 @@ from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.jobs import OnceLock
-from redbolt._sessions.workers import Pauses
+from redbolt._sessions.workers import BlockingSteps
 from redbolt._sql.address import occupies_pooled_connection, read_address
 from redbolt._sql.database import database_at
 from redbolt._sql.pins import pins_by_owner
@@ -85,12 +85,12 @@ class SqlBase(SessionLock):
         address = self._address
         return (address.follow() if address.follow else address).table, self._server_key
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> Pauses:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> BlockingSteps:
         row = self._session_backend
         row.may_block_pool = occupies_pooled_connection(self._address)
         return row.acquire(label, deadline_ns, pending)
 
-    def _release_grant(self, grant: SessionGrant) -> Pauses:
+    def _release_grant(self, grant: SessionGrant) -> BlockingSteps:
         if isinstance(grant, RowGrant) and grant.pin is None:
             warn_if_in_transaction()
         yield from grant.release()

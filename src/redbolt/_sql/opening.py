@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 __all__ = ["Opened", "Opening"]
 
 _SECOND: Final = 1_000_000_000
-_AGAIN_NS: Final = 2 * _SECOND
+_RETRY_INTERVAL_NS: Final = 2 * _SECOND
 _CONNECT_TIMEOUT_NS: Final = 10 * _SECOND  # the drivers' connect timeout, unless the user overrides it
 # The number of connection attempts that can hang at once, provided that the driver has a connect timeout.
-_USUAL_THREADS: Final = _CONNECT_TIMEOUT_NS // _AGAIN_NS
+_USUAL_THREADS: Final = _CONNECT_TIMEOUT_NS // _RETRY_INTERVAL_NS
 _MAX_THREADS: Final = _USUAL_THREADS + 3
 _FIRST_REPLY_TIMEOUT_NS: Final = 3 * _SECOND  # the timeout of the first statement; no caller waits longer
 _CANCEL_TIMEOUT_NS: Final = _SECOND // 4
@@ -106,7 +106,7 @@ class Opening:
                 self.failed_ns = now_ns()
                 raise Unavailable(self.refusal or "not connected in time")
 
-            left_ns = min(until_ns - now_ns(), _AGAIN_NS // 10)
+            left_ns = min(until_ns - now_ns(), _RETRY_INTERVAL_NS // 10)
             wait(self._wanted or self._under_way, left_ns / 1e9, FIRST_COMPLETED)
         return self.take()
 
@@ -123,8 +123,8 @@ class Opening:
             return True
 
         self._under_way = [attempt for attempt in self._under_way if not attempt.done()]
-        pause_ns = _AGAIN_NS if len(self._under_way) < _USUAL_THREADS else _CONNECT_TIMEOUT_NS
-        is_due = not self._wanted or now_ns() >= self._began_ns + pause_ns
+        backoff_ns = _RETRY_INTERVAL_NS if len(self._under_way) < _USUAL_THREADS else _CONNECT_TIMEOUT_NS
+        is_due = not self._wanted or now_ns() >= self._began_ns + backoff_ns
         if is_due and len(self._under_way) < _MAX_THREADS:
             self._began_ns = now_ns()
             attempt = start_errand(self._open)

@@ -154,7 +154,7 @@ class Pin:
             return grant if changed else None
 
         with suppress(Unavailable):  # fall back to the normal acquire, which handles retries and timeouts
-            if grant := row.persist(write):
+            if grant := row.retry_until_reply(write):
                 self._grant = weakref.ref(grant)
                 return grant
         return None

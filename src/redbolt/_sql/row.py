@@ -21,7 +21,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import ReleaseEvidence
 from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, Removal, SessionGrant, Unavailable
-from redbolt._sessions.workers import Pauses, Workers, sleep_through, timeout_start_ns
+from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.pinned_wait import check_wait
@@ -36,7 +36,7 @@ __all__ = ["Row", "RowGrant"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
-_RETRY_NS: Final = 50 * _MS  # the backoff after a failure
+_BACKOFF_NS: Final = 50 * _MS  # the backoff after a failure
 _HEIR_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
 # How long a registration as the next waiter keeps other waiters out. A live waiter refreshes it.
 _HEIR_US: Final = 1_000_000
@@ -107,7 +107,7 @@ class Row:
         """Extend a deadline to exclude the time spent queued while other statements were executed."""
         return max(until_ns, self.database.served_ns + self.reply_timeout_ns)
 
-    def persist(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
+    def retry_until_reply(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
         """Retry ``question(until_ns)`` until it gets a reply or times out."""
         until_ns = max(timeout_start_ns(self.database.served_ns) + self.reply_timeout_ns, at_least_until_ns)
         has_failed = False
@@ -118,14 +118,14 @@ class Row:
                 if not has_failed:
                     until_ns = self.deadline_after_line(until_ns)
                     has_failed = True
-                if now_ns() + _RETRY_NS >= until_ns:
+                if now_ns() + _BACKOFF_NS >= until_ns:
                     raise
-                time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
+                time.sleep(0.002 if isinstance(error, Conflict) else _BACKOFF_NS / 1e9)
 
     def ask(self, question: Callable[[int], T]) -> T:
-        """Retry a query as `persist` does, but raise the public `NodesUnavailable` on failure."""
+        """Retry a query as `retry_until_reply` does, but raise the public `NodesUnavailable` on failure."""
         try:
-            return self.persist(question)
+            return self.retry_until_reply(question)
         except Unavailable as error:
             raise self.unavailable(str(error)) from error
 
@@ -136,7 +136,7 @@ class Row:
             text += _POOL_IS_FULL
         return NodesUnavailable(text, self.key)
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> Pauses:
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> BlockingSteps:
         return _Acquire(self, label, waiter).run(deadline_ns)
 
     def free(self) -> int:
@@ -253,19 +253,19 @@ class RowGrant(SessionGrant):
             else:
                 self.note_renewal(sent_ns)
         except (Unavailable, SetupError) as error:
-            self.due_ns = now_ns() + self._pause_after(error)
+            self.due_ns = now_ns() + self._backoff_after(error)
         return not self.is_abandoned or sent_ns < self.until_ns
 
-    def _pause_after(self, error: Exception) -> int:
+    def _backoff_after(self, error: Exception) -> int:
         """Return the backoff before the next retry.
 
         It starts short if a transaction blocks the release, because that transaction is usually about to
         commit.
         """
         if not self.is_abandoned or not isinstance(error, Conflict):
-            return _RETRY_NS
+            return _BACKOFF_NS
         abandoned_ns = self.until_ns - self.row.length_ns
-        return min(max((now_ns() - abandoned_ns) // 4, 2 * _MS), _RETRY_NS)
+        return min(max((now_ns() - abandoned_ns) // 4, 2 * _MS), _BACKOFF_NS)
 
     def is_there(self) -> bool:
         if self.row.ask(self.row.state).token != self.token:
@@ -285,7 +285,7 @@ class RowGrant(SessionGrant):
 
     def withdraw(self) -> None:
         with suppress(LockLost, ReleaseUnconfirmed):
-            sleep_through(self.release())
+            run_blocking_steps(self.release())
 
     def remove_now(self, record: bytes | None, is_lost: bool) -> Removal:
         row = self.row
@@ -300,7 +300,7 @@ class RowGrant(SessionGrant):
                     return ReleaseEvidence(was_there)
                 # A release leaves the fencing token in the row, and each later holder increases it.
                 is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
-                return ReleaseEvidence(False, is_repeat=True, is_undisputed=is_undisputed)
+                return ReleaseEvidence(False, is_retry=True, is_undisputed=is_undisputed)
             except Conflict:
                 is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
                 if not is_pinned and now_ns() < began_ns + _BUSY_NS:
@@ -322,8 +322,8 @@ class RowGrant(SessionGrant):
             except Unavailable as error:
                 if not isinstance(error, Conflict):
                     began_ns = now_ns()
-            yield _RETRY_NS / 1e9
-        return row.persist(remove, self.record_until_ns)
+            yield _BACKOFF_NS / 1e9
+        return row.retry_until_reply(remove, self.record_until_ns)
 
 
 class _Acquire:
@@ -338,17 +338,18 @@ class _Acquire:
         self._label = label
         self._waiter = waiter
         self._id = fresh_token()
-        self._began_ns = self._eager_ns = 0  # the polling interval grows with the time since `_eager_ns`
+        # The polling interval grows with the time since `_backoff_reset_ns`.
+        self._began_ns = self._backoff_reset_ns = 0
         self._has_tried = False
         self._has_signed_in = False
         self._unanswered: RowGrant | None = None
 
-    def run(self, deadline_ns: int | None) -> Pauses:
+    def run(self, deadline_ns: int | None) -> BlockingSteps:
         """Wait until the lock is granted, the deadline passes or the waiter is cancelled, then clean up."""
         row = self._row
         database = row.database
         waiter = self._waiter
-        self._began_ns = self._eager_ns = timeout_start_ns(database.served_ns)
+        self._began_ns = self._backoff_reset_ns = timeout_start_ns(database.served_ns)
         try:
             line = database.join_line(row.id, waiter)
             yield from self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
@@ -361,7 +362,7 @@ class _Acquire:
             if self._unanswered is not None:
                 self._unanswered.abandon()
 
-    def _wait(self, line: list[PendingAcquire], end_ns: int) -> Pauses:
+    def _wait(self, line: list[PendingAcquire], end_ns: int) -> BlockingSteps:
         row = self._row
         database = row.database
         waiter = self._waiter
@@ -377,7 +378,7 @@ class _Acquire:
                 raise row.unavailable(row.fault)
 
             # Only the first waiter in this process polls. The others sleep until they are woken.
-            pause_ns = max(1000, len(line)) * _MS
+            backoff_ns = max(1000, len(line)) * _MS
             if line[0] is waiter or now >= end_ns:
                 try:
                     if (
@@ -385,17 +386,17 @@ class _Acquire:
                         or now >= end_ns
                     ):
                         return
-                    pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
+                    backoff_ns = min(max((now - self._backoff_reset_ns) // 8, 2 * _MS), 100 * _MS)
                 except Unavailable as error:
                     if not is_overtime and now_ns() >= end_ns:
                         limit_ns = row.deadline_after_line(limit_ns)
                         is_overtime = True
                     if now_ns() >= limit_ns:
                         raise row.unavailable(str(error)) from error
-                    pause_ns = 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
+                    backoff_ns = 2 * _MS if isinstance(error, Conflict) else _BACKOFF_NS
 
-            pause_ns = int((0.8 + jitter(0.2)) * pause_ns)
-            yield (pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9
+            backoff_ns = int((0.8 + jitter(0.2)) * backoff_ns)
+            yield (backoff_ns if now >= end_ns else min(backoff_ns, end_ns - now_ns())) / 1e9
             waiter.wake.clear()
             asked_ns = timeout_start_ns(database.served_ns)
 
@@ -438,7 +439,7 @@ class _Acquire:
             row.statements.sign_in, until_ns, Purpose.POLL, heir=self._id, waited=waited_us, length=_HEIR_US
         )
         if changed and not is_heir:
-            self._eager_ns = now_ns()
+            self._backoff_reset_ns = now_ns()
 
     def _take(self, until_ns: int) -> bool:
         """Try to write a new token into the row. Returns whether the lock was granted."""

@@ -22,7 +22,7 @@ from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
-__all__ = ["METHODS", "STALE_NS", "Watch", "growing_pause_ns"]
+__all__ = ["METHODS", "STALE_NS", "Watch", "exponential_backoff_ns"]
 
 METHODS: Final = tuple(Method)
 _BY_NAME: Final = {method.value: method for method in Method}
@@ -41,7 +41,7 @@ STALE_NS: Final = 5000 * _MS
 _RENEWAL_NS: Final = 100 * _MS
 
 
-def growing_pause_ns(failures: int, request_ns: int = 0) -> int:
+def exponential_backoff_ns(failures: int, request_ns: int = 0) -> int:
     """Return a random backoff of up to one second. The upper bound starts at twice ``request_ns`` and doubles
     with each consecutive failure.
     """
@@ -255,7 +255,7 @@ class Watch:
         elif not value:  # the connection was lost
             node.is_tracked = False
             node.losses += 1
-            node.ask_ns = node.free_ns = now + growing_pause_ns(node.losses)
+            node.ask_ns = node.free_ns = now + exponential_backoff_ns(node.losses)
         else:
             self._note_unsupported(ticket, index, value == HUNG_UP, now)
 

@@ -109,7 +109,7 @@ def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
 
 def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
     """A delete that is answered with an error, such as ``LOADING``, is not repeated."""
-    yield mock.patch.object(connection, "wants_repeat", return_value=False)
+    yield mock.patch.object(connection, "should_retry_delete", return_value=False)
 
 
 def _in_stock(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:

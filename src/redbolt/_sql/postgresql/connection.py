@@ -41,7 +41,7 @@ _CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")
 _OUTAGES: Final = ("08", "53", "57", "58")
 _CANCELLED: Final = "57014"
 # Resend cancel requests at this interval: one that arrives before its statement is ignored.
-_CANCEL_AGAIN_NS: Final = 500_000_000
+_CANCEL_RETRY_INTERVAL_NS: Final = 500_000_000
 _RUNNING: Final = (
     "FROM pg_catalog.pg_stat_activity WHERE pid = %(session)s AND pid <> pg_backend_pid()"
     " AND state = 'active' AND strpos(query, 'redbolt_locks') > 0"
@@ -148,7 +148,7 @@ class Connection:
         while self.is_busy and now_ns() < until_ns:
             # Let errors propagate: a failed cancel request may still hit a later statement.
             self._request_cancel(until_ns)
-            self.wait(min(until_ns, now_ns() + _CANCEL_AGAIN_NS))
+            self.wait(min(until_ns, now_ns() + _CANCEL_RETRY_INTERVAL_NS))
         self._receive(until_ns)
 
     def has_input(self) -> bool:

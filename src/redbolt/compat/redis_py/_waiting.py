@@ -53,7 +53,7 @@ class WaitingAcquire:
     Attributes:
         may_wake: False for the whole process after ``install(wake=False)``.
         sender: the sender of the latest attempt; None if the library's client sent it.
-        has_paused: whether the call has waited, in which case `close` must be called.
+        has_waited: whether the call has waited, in which case `close` must be called.
         may_restart: whether the call may restart with a new token. One restart is allowed after each wait.
         has_awaited_undo: whether the call has already timed out waiting for the rollback of its token.
         error: the error to raise instead of returning False, if the lock was free but a pending rollback
@@ -62,7 +62,7 @@ class WaitingAcquire:
 
     may_wake: ClassVar[bool] = True
     sender: Any = None
-    has_paused = False
+    has_waited = False
     may_restart = True
     has_awaited_undo = False
     error: Exception | None = None
@@ -103,11 +103,11 @@ class WaitingAcquire:
 
     def note_wait(self) -> None:
         """Mark this acquire as waiting, and count it in the waiter metrics."""
-        if not self.has_paused and events.wait_observers:
+        if not self.has_waited and events.wait_observers:
             self._counted = events.CountedWait(name_of(self._lock), type(self._lock).__name__)
-        self.has_paused = True
+        self.has_waited = True
 
-    def begin_pause(self, seconds: Any) -> Any:
+    def begin_wait(self, seconds: Any) -> Any:
         """Start a wait. Return the sender whose engine can end it early, or None if the caller must sleep."""
         self.note_wait()
         self.may_restart = True
@@ -119,7 +119,7 @@ class WaitingAcquire:
             return None
         return sender if type(seconds) in (int, float) and _SHORTEST < seconds < _LONGEST else None
 
-    def pause(self, sender: Any, seconds: float) -> Operation[None]:
+    def wait(self, sender: Any, seconds: float) -> Operation[None]:
         """Wait until ``seconds`` have passed or the key may be free."""
         until_ns = now_ns() + int(seconds * 1e9)
         engine = sender._caller_engine()
@@ -204,10 +204,10 @@ class WaitingAcquire:
             self._counted.end()
 
 
-def _sender_for_pause(seconds: float) -> tuple[WaitingAcquire | None, Any]:
+def _sender_for_wait(seconds: float) -> tuple[WaitingAcquire | None, Any]:
     """Start a wait, and return the waiter and its sender. The sender is None if a test mocks the clock."""
     waiter = current_waiter.get()
-    sender = None if waiter is None else waiter.begin_pause(seconds)
+    sender = None if waiter is None else waiter.begin_wait(seconds)
     return waiter, sender if type(TIME.monotonic) is BuiltinFunctionType else None
 
 
@@ -218,7 +218,7 @@ class _Time:
         return getattr(time, name)
 
     def sleep(self, seconds: float) -> None:
-        waiter, sender = _sender_for_pause(seconds)
+        waiter, sender = _sender_for_wait(seconds)
         is_real = str(getattr(time.sleep, "__module__", "")).partition(".")[0] in (
             "time",
             "gevent",
@@ -227,7 +227,7 @@ class _Time:
         if waiter is None or sender is None or not is_real:
             time.sleep(seconds)
         else:
-            sender._run_steps(waiter.pause(sender, seconds))
+            sender._run_steps(waiter.wait(sender, seconds))
 
 
 class _Asyncio:
@@ -237,11 +237,11 @@ class _Asyncio:
         return getattr(asyncio, name)
 
     async def sleep(self, seconds: float) -> None:
-        waiter, sender = _sender_for_pause(seconds)
+        waiter, sender = _sender_for_wait(seconds)
         if waiter is None or sender is None or getattr(asyncio.sleep, "__module__", "") != "asyncio.tasks":
             await asyncio.sleep(seconds)
         else:
-            await sender._run_steps(waiter.pause(sender, seconds))
+            await sender._run_steps(waiter.wait(sender, seconds))
 
 
 TIME: Final[Any] = _Time()

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from redbolt._holders.calls import Calls
 from redbolt._redis.commands import Command
 
-__all__ = ["Send", "cluster_retries", "new_connection", "repeat", "words_of"]
+__all__ = ["Send", "cluster_retries", "new_connection", "retry_with_client_policy", "words_of"]
 
 Send: TypeAlias = Callable[..., Calls]
 """Sends a command, given as its name and arguments, and returns the reply."""
@@ -32,9 +32,9 @@ def words_of(command: Command, *arguments: bytes) -> tuple[str | bytes | int, ..
     return name.decode(), *rest
 
 
-def repeat(
+def retry_with_client_policy(
     client: Any,
-    one_try: Callable[[Send], Calls],
+    attempt: Callable[[Send], Calls],
     error: Exception | None,
     drive: Callable[[Calls], Any],
     on_failure: Callable[[Any, Exception], Any],
@@ -53,19 +53,21 @@ def repeat(
     if pool is None:
         if error is not None and not cluster_retries(client):
             raise error
-        return (yield from one_try(partial(_send_by_client, client)))
+        return (yield from attempt(partial(_send_by_client, client)))
 
     connection = new_connection(pool)
     errors = [] if error is None else [error]
 
-    def next_try() -> Any:
+    def next_attempt() -> Any:
         if errors:
             raise errors.pop()
-        return drive(one_try(partial(_send_on, pool, connection))) if may_connect else connection.disconnect()
+        return drive(attempt(partial(_send_on, pool, connection))) if may_connect else connection.disconnect()
 
     try:
-        result = yield partial(connection.retry.call_with_retry, next_try, partial(on_failure, connection))
-        return result if may_connect else (yield from one_try(partial(_send_by_client, client)))
+        result = yield partial(
+            connection.retry.call_with_retry, next_attempt, partial(on_failure, connection)
+        )
+        return result if may_connect else (yield from attempt(partial(_send_by_client, client)))
     except GeneratorExit:
         connection = None  # skip the disconnect, because a task that is being destroyed cannot await
         raise
