@@ -80,7 +80,7 @@ cdef void track_on(
     pthread_mutex_lock(&conn.mutex)
     conn.gathers = 1
     if conn.state == READY:
-        conn_probe(e, cs, conn, rb_now_ns(), node_timeout_ns)
+        conn_check_health(e, cs, conn, rb_now_ns(), node_timeout_ns)
     if conn.state == CLOSED and lacks_tracking(node, cs.kind):
         notify(cs, TRACKING_LOST, i, 0, lacks_tracking(node, cs.kind))
     elif node.unresponsive or (conn.silent and conn.state == READY):  # a timeout is only reported once

@@ -140,12 +140,12 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     their tokens are recorded, so that no request overlooks them.
     """
     cdef EncodedTimeout node_timeout_ns = e.node[conn.node].connect_timeout_ns
-    cdef bint shaky = conn.state < READY, was_probed = conn.is_probed
+    cdef bint shaky = conn.state < READY, was_in_health_check = conn.in_health_check
     if shaky:
         pthread_mutex_lock(&e.mutex)
     pthread_mutex_lock(&conn.mutex)
     service_connection(e, conn, False, now, due)
-    if was_probed and conn.state == CLOSED and e.waiting & bit_of(conn.node):
+    if was_in_health_check and conn.state == CLOSED and e.waiting & bit_of(conn.node):
         conn_open(e, NULL, conn, conn.node_timeout_ns)  # losing an idle connection is not a fault
     check_connect_timeout(e, NULL, conn, now)
     if node_timeout_ns and CLOSED < conn.state < HANDSHAKE:
@@ -270,7 +270,7 @@ cdef void prepare_renewal_set(Engine_* e, const RenewedLease* k) noexcept nogil:
             pthread_mutex_lock(&conn.mutex)
             conn_read(e, NULL, conn)
             if conn.state == READY:
-                conn_probe(e, NULL, conn, rb_now_ns(), k.node_timeout_ns)
+                conn_check_health(e, NULL, conn, rb_now_ns(), k.node_timeout_ns)
             pthread_mutex_unlock(&conn.mutex)
         if conn.state == CLOSED and not node.unresponsive and not is_backing_off(node, rb_now_ns()):
             pthread_mutex_lock(&e.mutex)

@@ -216,7 +216,7 @@ cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int a
     if conn.reader == NULL:
         conn_fail(e, cs, conn, b"out of memory", True)
         return True
-    conn_probe(e, cs, conn, rb_now_ns(), conn.node_timeout_ns)
+    conn_check_health(e, cs, conn, rb_now_ns(), conn.node_timeout_ns)
     if conn.state == READY:
         conn_ready(e, cs, conn)
     return conn.state != CLOSED

@@ -1,14 +1,14 @@
 # Chooses which variant of a command to send; see rule 19 of `redbolt._engine.contract`. Callers hold the
 # connection's mutex.
 
-cdef bytes _trial_token = contract.TRIAL_TOKEN
-cdef const char* TRIAL_TOKEN = _trial_token
+cdef bytes _probe_token = contract.PROBE_TOKEN
+cdef const char* PROBE_TOKEN = _probe_token
 
 
 cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
     """Choose the command variant for a request that waits for its reply.
 
-    If needed, also queue a trial command that tests whether the node supports the preferred variant.
+    If needed, also queue a probe that tests whether the node supports the preferred variant.
     """
     cdef NodeState* node = r.engine.node[conn.node]
     cdef int best = node.variant[r.command]
@@ -25,8 +25,8 @@ cdef inline int take_variant(Request* r, Connection* conn) noexcept nogil:
 
     if node.answered[r.command] >> best & 1:
         return best
-    if node.stood_in[r.command] and not (node.no_trials or conn.has_trial or r.asking):
-        queue_trial(r, conn, best)
+    if node.stood_in[r.command] and not (node.no_probes or conn.has_probe or r.asking):
+        queue_probe(r, conn, best)
     node.stood_in[r.command] = 1
     r.stood_in |= bit_of(conn.node)
     return safe_variant(conn, r.command)
@@ -43,41 +43,41 @@ cdef bint replace_stand_in(Request* r, Connection* conn, int meaning) noexcept n
     return True
 
 
-cdef void queue_trial(const Request* r, Connection* conn, int variant) noexcept nogil:
+cdef void queue_probe(const Request* r, Connection* conn, int variant) noexcept nogil:
     """Test whether the node supports a non-script command variant, by queuing it with a dummy token."""
     cdef Bytes[MAX_ARGS] arg
     cdef Text text = Text(NULL, 0, 0)
     cdef PendingReply reply_slot
     memcpy(arg, r.arg, sizeof(arg))
-    arg[1].bytes = TRIAL_TOKEN
-    arg[1].length = strlen(TRIAL_TOKEN)
+    arg[1].bytes = PROBE_TOKEN
+    arg[1].length = strlen(PROBE_TOKEN)
     if prepared[r.command].after:
         arg[prepared[r.command].after] = arg[1]
 
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
-    reply_slot.is_trial = 1
+    reply_slot.is_probe = 1
     reply_slot.due_ns = request_due_ns(r)
     reply_slot.sent_ns = reply_slot.due_ns - r.node_timeout_ns
     if pack(&text, r.command, variant, arg) and conn_hold(conn, text.bytes, text.length, &reply_slot):
-        conn.has_trial = 1
+        conn.has_probe = 1
     free(text.bytes)
 
 
-cdef void learn_from_trial(NodeState* node, Connection* conn, const PendingReply* trial) noexcept nogil:
+cdef void handle_probe_reply(NodeState* node, Connection* conn, const PendingReply* probe) noexcept nogil:
     """Record whether the node supports the tested variant.
 
-    The command after the trial reports any other error.
+    The command after the probe reports any other error.
     """
     cdef int deleted = 0
-    conn.has_trial = 0
+    conn.has_probe = 0
     if is_error(&conn.reply):
         if error_meaning(&conn.reply) in (VARIANT, UNKNOWN):
-            note_lacking_variant(node, conn, trial.command, trial.variant)
-    elif decode(&conn.reply, prepared[trial.command].decoder, NULL, &deleted) != BROKEN:
-        conn.proven[trial.command] |= <uint8_t>(1 << trial.variant)
-        node.answered[trial.command] |= <uint8_t>(1 << trial.variant)
+            note_lacking_variant(node, conn, probe.command, probe.variant)
+    elif decode(&conn.reply, prepared[probe.command].decoder, NULL, &deleted) != BROKEN:
+        conn.proven[probe.command] |= <uint8_t>(1 << probe.variant)
+        node.answered[probe.command] |= <uint8_t>(1 << probe.variant)
 
 
 cdef void note_lacking_variant(NodeState* node, Connection* conn, int command, int variant) noexcept nogil:

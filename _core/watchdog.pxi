@@ -388,7 +388,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
         # Probe all connections now; otherwise each dead connection would cost a separate timeout.
         if is_doubtful(node, conn) or not node.no_ping:
-            conn_probe(e, NULL, conn, now, SILENCE_TIMEOUT_NS)
+            conn_check_health(e, NULL, conn, now, SILENCE_TIMEOUT_NS)
     if conn.step_deadline_ns:
         conn_check_step_timeout(e, NULL, conn)
         due[0] = min(due[0], conn.step_deadline_ns or now)

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._engine import Engine
-from redbolt._engine.contract import TRIAL_TOKEN
+from redbolt._engine.contract import PROBE_TOKEN
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_connections.helpers import is_delete
@@ -185,7 +185,7 @@ def test_order_holds_for_many_threads_and_tokens(engine_of) -> None:
         assert not broken
         assert all("SET" not in of_one[1:] for of_one in names.values())
         with check_of_time():
-            assert len(names.keys() - {TRIAL_TOKEN}) == 160
+            assert len(names.keys() - {PROBE_TOKEN}) == 160
         engine.close()
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from redbolt._engine import Engine, Settings
-from redbolt._engine.contract import TRIAL_TOKEN
+from redbolt._engine.contract import PROBE_TOKEN
 from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TIME, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
@@ -184,7 +184,7 @@ def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
     held_back = []
 
     def answer(argv):
-        if TRIAL_TOKEN in argv:
+        if PROBE_TOKEN in argv:
             held_back.append(b":0\r\n" if argv[0] == b"DELEX" else unknown_command(argv))
             return None
         return (held_back.pop() if held_back else b"") + b":1\r\n"

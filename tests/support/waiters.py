@@ -9,7 +9,7 @@ from typing import TypeAlias
 import pytest
 
 from redbolt import Lock, ReentrantLock
-from redbolt._engine.contract import TRIAL_TOKEN
+from redbolt._engine.contract import PROBE_TOKEN
 from redbolt._redis.commands import (
     ACQUIRE,
     HAND_OFF,
@@ -174,7 +174,7 @@ def line(deployment: Deployment) -> Iterator[Waiters]:
 
 def writes(seen: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
     """The commands from a `Monitor` that may write. A script counts as one command."""
-    commands = [argv for argv in seen if TRIAL_TOKEN.decode() not in argv]
+    commands = [argv for argv in seen if PROBE_TOKEN.decode() not in argv]
     return [argv for argv in commands if argv[0] not in READS and not argv[0].startswith(".")]
 
 

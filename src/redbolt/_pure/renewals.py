@@ -394,7 +394,7 @@ class RenewalScheduler:
             if conn is None:
                 self._follow_up(conn_set, pool.open(conn_set, node, now, node_timeout_ns), now)
             elif conn.state == READY and conn.fresh_until_ns < now:
-                conn.make_sure(now, node_timeout_ns)
+                conn.check_health(now, node_timeout_ns)
                 self._follow_up(conn_set, conn, now)
 
     def _try(self, renewal: Renewal, prepared: PreparedCommand, now: int) -> None:

@@ -12,7 +12,7 @@ import redis
 
 import redbolt
 from redbolt import Locker, NodesUnavailable
-from redbolt._engine.contract import TRIAL_TOKEN
+from redbolt._engine.contract import PROBE_TOKEN
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
     LIMIT,
@@ -252,7 +252,7 @@ def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
         assert locker.acquire("key", timeout=1.0001) is not None
         assert locker.extend("key", "token", 0.29) is True
         assert locker.extend("key", "token", seconds=5) is True
-        sent = [one.argv for one in node.received() if TRIAL_TOKEN not in one.argv]
+        sent = [one.argv for one in node.received() if PROBE_TOKEN not in one.argv]
     assert [argv[-1] for argv in sent] == [b"30000", b"700", b"1001", b"290", b"5000"]
     assert sent[0] == (b"SET", b"key", sent[0][2], b"NX", b"PX", b"30000")
     assert sent[4][2:] == (b"1", b"key", b"token", b"5000")

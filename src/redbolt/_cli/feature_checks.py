@@ -11,7 +11,7 @@ import redis
 import redbolt
 from redbolt._operations.once import record_key
 
-__all__ = ["unfit_types"]
+__all__ = ["check_features"]
 
 
 def _hold(lock: Any) -> None:
@@ -44,7 +44,7 @@ def _limit(url: str, name: str) -> None:
     limiter.reset()
 
 
-_TRIALS: Final[dict[str, Callable[[str, str], object]]] = {
+_CHECKS: Final[dict[str, Callable[[str, str], object]]] = {
     "FairLock": lambda url, name: _hold(redbolt.FairLock(url, name, 5, blocking_timeout=1)),
     "ReadWriteLock": _read_and_write,
     "Semaphore": lambda url, name: _hold(
@@ -57,16 +57,16 @@ _TRIALS: Final[dict[str, Callable[[str, str], object]]] = {
 }
 
 
-def unfit_types(url: str, name: str, client: Any) -> list[str]:
+def check_features(url: str, name: str, client: Any) -> list[str]:
     """Test each feature with the lock name ``name``, and return a message for each failure.
 
     ``client`` is used to delete the keys that the tests leave behind.
     """
     record = record_key(name.encode())
     found = []
-    for what, trial in _TRIALS.items():
+    for what, check in _CHECKS.items():
         try:
-            trial(url, name)
+            check(url, name)
         except (redbolt.RedboltError, ValueError) as error:
             found.append(f"{what} cannot be used: {error}")
         for key in name, record, record + b":last":
