@@ -235,7 +235,7 @@ def test_waiting_threads_share_two_connections_and_enter_in_order(database):
 
 
 def test_a_waiter_is_not_overtaken_and_leaves_no_claim(database, monkeypatch):
-    monkeypatch.setattr(row, "_HEIR_US", 60_000_000)
+    monkeypatch.setattr(row, "_NEXT_WAITER_TTL_US", 60_000_000)
     holder, waiter, may_end = Lock(database.url, "job"), Lock(elsewhere(database), "job"), Event()
 
     def wait():

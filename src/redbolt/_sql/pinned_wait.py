@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 __all__ = ["check_wait"]
 
 _TAKE_NS: Final = 500_000_000  # a polling waiter needs at most this long to acquire a free lock
-_HEIR_NS: Final = 1_000_000_000  # how long a dead process registered as next waiter can block the others
+# How long a dead process registered as next waiter can block the others.
+_NEXT_WAITER_TTL_NS: Final = 1_000_000_000
 
 
 def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
@@ -31,8 +32,12 @@ def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
         return
 
     now = now_ns()
-    other_heir = state.heir if state.heir_left_us > 0 and state.heir != waiter_id else b""
-    if now - _first_seen_free(row.id, state.fence, other_heir) < _TAKE_NS + (_HEIR_NS if other_heir else 0):
+    other_waiter = (
+        state.next_waiter if state.next_waiter_left_us > 0 and state.next_waiter != waiter_id else b""
+    )
+    if now - _first_seen_free(row.id, state.fence, other_waiter) < _TAKE_NS + (
+        _NEXT_WAITER_TTL_NS if other_waiter else 0
+    ):
         return
 
     # If the token is still there, a whole lease has passed without a renewal or a release.
@@ -47,7 +52,7 @@ def check_wait(row: Row, state: State, began_ns: int, waiter_id: bytes) -> None:
 
 
 @lru_cache(4096)
-def _first_seen_free(row_id: bytes, fence: int, heir: bytes) -> int:
+def _first_seen_free(row_id: bytes, fence: int, next_waiter: bytes) -> int:
     """Return when this process first saw the row without a holder, with this fence and next waiter.
 
     The cache remembers the time of the first call, so all waiters in the process share it.

@@ -37,9 +37,9 @@ __all__ = ["Row", "RowGrant"]
 T = TypeVar("T")
 _MS: Final = 1_000_000
 _BACKOFF_NS: Final = 50 * _MS  # the backoff after a failure
-_HEIR_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
+_REGISTER_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
 # How long a registration as the next waiter keeps other waiters out. A live waiter refreshes it.
-_HEIR_US: Final = 1_000_000
+_NEXT_WAITER_TTL_US: Final = 1_000_000
 _BUSY_NS: Final = 250 * _MS  # if a row stays locked for longer, assume that a user's transaction locks it
 _POOL_IS_FULL: Final = (
     ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
@@ -57,9 +57,9 @@ class State(NamedTuple):
     fence: int = 0
     left_us: int = 0
     record: bytes = b""
-    heir: bytes = b""
-    heir_waited_us: int = 0
-    heir_left_us: int = 0
+    next_waiter: bytes = b""
+    next_waiter_waited_us: int = 0
+    next_waiter_left_us: int = 0
     now_us: int = 0
 
 
@@ -341,7 +341,7 @@ class _Acquire:
         # The polling interval grows with the time since `_backoff_reset_ns`.
         self._began_ns = self._backoff_reset_ns = 0
         self._has_tried = False
-        self._has_signed_in = False
+        self._has_registered = False
         self._unanswered: RowGrant | None = None
 
     def run(self, deadline_ns: int | None) -> BlockingSteps:
@@ -353,10 +353,10 @@ class _Acquire:
         try:
             line = database.join_line(row.id, waiter)
             yield from self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
-            if self._has_signed_in and waiter.granted is None:
+            if self._has_registered and waiter.granted is None:
                 until_ns = timeout_start_ns(database.served_ns) + row.reply_timeout_ns
                 with suppress(Unavailable):
-                    row.run(row.statements.sign_out, until_ns, heir=self._id)
+                    row.run(row.statements.unregister_waiter, until_ns, heir=self._id)
         finally:
             database.leave_line(row.id, waiter)
             if self._unanswered is not None:
@@ -414,31 +414,38 @@ class _Acquire:
 
         waited_ns = now_ns() - self._began_ns
         state = self._row.state(until_ns, Purpose.POLL)
-        heir = state.heir if state.heir_left_us > 0 else None
-        if state.left_us <= 0 and heir in (None, self._id) and self._take(until_ns):
+        next_waiter = state.next_waiter if state.next_waiter_left_us > 0 else None
+        if state.left_us <= 0 and next_waiter in (None, self._id) and self._take(until_ns):
             return True
         check_wait(self._row, state, self._began_ns, self._id)
 
-        if heir == self._id:
-            is_due = state.heir_left_us < _HEIR_US // 2
+        if next_waiter == self._id:
+            is_due = state.next_waiter_left_us < _NEXT_WAITER_TTL_US // 2
         else:
-            is_due = waited_ns > _HEIR_AFTER_NS and (heir is None or state.heir_waited_us < waited_ns // 1000)
+            is_due = waited_ns > _REGISTER_AFTER_NS and (
+                next_waiter is None or state.next_waiter_waited_us < waited_ns // 1000
+            )
         if is_due:
-            self._sign_in(until_ns, is_heir=heir == self._id)
+            self._register_as_next_waiter(until_ns, is_next_waiter=next_waiter == self._id)
         return False
 
-    def _sign_in(self, until_ns: int, is_heir: bool) -> None:
+    def _register_as_next_waiter(self, until_ns: int, is_next_waiter: bool) -> None:
         """Register as the next waiter, or refresh the registration.
 
         A new registration resets the polling backoff.
         """
         row = self._row
-        self._has_signed_in = True
+        self._has_registered = True
         waited_us = (now_ns() - self._began_ns) // 1000
         changed = row.run(
-            row.statements.sign_in, until_ns, Purpose.POLL, heir=self._id, waited=waited_us, length=_HEIR_US
+            row.statements.register_waiter,
+            until_ns,
+            Purpose.POLL,
+            heir=self._id,
+            waited=waited_us,
+            length=_NEXT_WAITER_TTL_US,
         )
-        if changed and not is_heir:
+        if changed and not is_next_waiter:
             self._backoff_reset_ns = now_ns()
 
     def _take(self, until_ns: int) -> bool:

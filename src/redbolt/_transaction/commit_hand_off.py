@@ -14,7 +14,7 @@ from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import PipelinedCommands, Waiter
 from redbolt.lease import Lease
 
-__all__ = ["Heir"]
+__all__ = ["CommitHandOff"]
 
 
 class _HandOffGrant(NamedTuple):
@@ -26,10 +26,11 @@ class _HandOffGrant(NamedTuple):
     maybe_written: int = 1
 
 
-class Heir:
+class CommitHandOff:
     """A hand-off of the lock to the next waiter, as part of a commit.
 
-    Each step is recorded before it takes effect, so `settle` can be called after an interrupt at any point.
+    Each step is recorded before it takes effect, so `deliver_or_requeue` can be called after an interrupt at
+    any point.
 
     Attributes:
         waiter: the first waiter in the queue; None if it does not accept a hand-off.
@@ -76,7 +77,7 @@ class Heir:
                 self.lease = Lease(waiter.spec.key, waiter.spec.lease_ms, grant)
         return self.lease is not None and waiter.generation == process.generation
 
-    def settle(self) -> None:
+    def deliver_or_requeue(self) -> None:
         """Deliver the lease to the waiter. If there is no lease, requeue the waiter at the front.
 
         This method is idempotent.
