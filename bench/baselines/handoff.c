@@ -4,8 +4,8 @@
  * SET key token NX PX to all nodes, and has the lock when a quorum has granted it.  The holder deletes its
  * token on all nodes and notifies the waiter, in one write per node.  It writes to the first node last, so
  * that the other nodes receive the delete before the waiter's SET.  The caller connects the sockets and packs
- * the commands.  Turns and waiting times are those of handoff_board.py, but here a contender announces that it
- * waits only after its first attempt was refused.
+ * the commands.  Hold numbers and waiting times are those of handoff_board.py, but here a contender announces
+ * that it waits only after its first attempt was refused.
  */
 #include <errno.h>
 #include <fcntl.h>
@@ -239,7 +239,7 @@ static int await_word(struct contender *c)
     return 0;
 }
 
-/* ---- taking turns with the other contender ---- */
+/* ---- alternating with the other contender ---- */
 
 /* Returns whether the thread with this system-wide id is sleeping.  Without /proc, always returns true. */
 static int asleep(int64_t thread)
@@ -267,11 +267,11 @@ static int64_t this_thread(void)
 #endif
 }
 
-/* Waits until the other contender has acquired the lock for the previous turn. */
-static int await_turn(struct contender *c, board b, int64_t turn)
+/* Waits until the other contender has acquired the lock for the previous hold. */
+static int await_holder(struct contender *c, board b, int64_t hold_index)
 {
     int64_t end = now_ns() + TIMEOUT_NS;
-    while (b[HELD] < turn - 1) {
+    while (b[HELD] < hold_index - 1) {
         if (now_ns() > end)
             return fail(c, 0, "timed out waiting for the other contender to acquire", 0);
         sleep_ns(1 * MILLISECONDS);
@@ -280,18 +280,18 @@ static int await_turn(struct contender *c, board b, int64_t turn)
 }
 
 /* Waits until the other contender is blocked on the lock, then sleeps for a random extra time. */
-static int await_waiter(struct contender *c, board b, int64_t turn)
+static int await_waiter(struct contender *c, board b, int64_t hold_index)
 {
-    if (turn >= b[LAST])
+    if (hold_index >= b[LAST])
         return 0;
     int64_t end = now_ns() + TIMEOUT_NS;
-    while (b[ASKED] != turn + 1 || now_ns() - b[ASKED_NS] < WAITS_NS || !asleep(b[WAITER])) {
+    while (b[ASKED] != hold_index + 1 || now_ns() - b[ASKED_NS] < WAITS_NS || !asleep(b[WAITER])) {
         if (now_ns() > end)
             return fail(c, 0, "timed out waiting for the other contender to request the lock", 0);
         sleep_ns(MILLISECONDS / 2);
     }
     if (now_ns() > b[UNTIL_NS])
-        b[LAST] = turn + 1;
+        b[LAST] = hold_index + 1;
     uint32_t random;
     if (getentropy(&random, sizeof random) < 0)
         return fail(c, 0, "getentropy", errno);
@@ -300,7 +300,7 @@ static int await_waiter(struct contender *c, board b, int64_t turn)
 }
 
 /* Waits for the other contender's release and acquires.  Returns the hand-off time in ns, or -1 on error. */
-static int64_t acquire(struct contender *c, board b, int64_t turn)
+static int64_t acquire(struct contender *c, board b, int64_t hold_index)
 {
     int granted = try_once(c);
     if (granted)
@@ -309,7 +309,7 @@ static int64_t acquire(struct contender *c, board b, int64_t turn)
         return -1;
     b[WAITER] = this_thread();
     b[ASKED_NS] = now_ns();
-    b[ASKED] = turn;
+    b[ASKED] = hold_index;
     if (await_word(c) < 0)
         return -1;
     for (int tries = 0; (granted = try_once(c)) == 0; tries++) {
@@ -320,18 +320,18 @@ static int64_t acquire(struct contender *c, board b, int64_t turn)
     int64_t took_ns = now_ns() - b[RELEASED_NS];
     if (granted < 0)
         return -1;
-    if (b[RELEASED] != turn - 1 || took_ns < 0)
+    if (b[RELEASED] != hold_index - 1 || took_ns < 0)
         return fail(c, 0, "both contenders held the lock at once", 0);
     if (b[RELEASED_NS] - b[ASKED_NS] < WAITS_NS)
         return fail(c, 0, "the lock was released before this contender was waiting", 0);
     return took_ns;
 }
 
-static int release(struct contender *c, board b, int64_t turn)
+static int release(struct contender *c, board b, int64_t hold_index)
 {
-    enum round how = turn < b[LAST] ? PASS_ON : DROP;
+    enum round how = hold_index < b[LAST] ? PASS_ON : DROP;
     b[RELEASED_NS] = now_ns();
-    b[RELEASED] = turn;
+    b[RELEASED] = hold_index;
     int released = run_round(c, how);
     return released ? released : fail(c, 0, "the lock was lost before its release", 0);
 }
@@ -342,26 +342,26 @@ int32_t handoff_size(void)
     return sizeof(struct contender);
 }
 
-/* Takes every second turn, and stores the durations of the hand-offs to this contender, except the first, in
+/* Takes every second hold, and stores the durations of the hand-offs to this contender, except the first, in
  * `took_ns`.  Returns their number, or -1 with the reason in c->error. */
 int64_t handoff_run(struct contender *c, int64_t *cells, int64_t *took_ns)
 {
     board b = (board)cells;
     int64_t done = 0;
-    for (int64_t turn = c->number; turn <= b[LAST]; turn += 2) {
-        if (turn) {
+    for (int64_t hold_index = c->number; hold_index <= b[LAST]; hold_index += 2) {
+        if (hold_index) {
             int64_t took;
-            if (await_turn(c, b, turn) < 0 || (took = acquire(c, b, turn)) < 0)
+            if (await_holder(c, b, hold_index) < 0 || (took = acquire(c, b, hold_index)) < 0)
                 return -1;
-            if (turn > 1)
+            if (hold_index > 1)
                 took_ns[done++] = took;
         } else {
             int granted = try_once(c);
             if (granted <= 0)
                 return granted < 0 ? -1 : fail(c, 0, "somebody else holds the lock", 0);
         }
-        b[HELD] = turn;
-        if (await_waiter(c, b, turn) < 0 || release(c, b, turn) < 0)
+        b[HELD] = hold_index;
+        if (await_waiter(c, b, hold_index) < 0 || release(c, b, hold_index) < 0)
             return -1;
         sleep_ns(DELAY_AFTER_RELEASE_NS);
     }

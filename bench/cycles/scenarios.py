@@ -292,7 +292,7 @@ class OneStopped(Scenario):
         settled: dict[str, list[Slice]] = {row.name: [] for row in self.rows}
         worst_ns = dict.fromkeys(stopped, 0)
 
-        def turn(number: int, into: dict[str, list[Slice]]) -> None:
+        def run_pass(number: int, into: dict[str, list[Slice]]) -> None:
             for plan in (self.settling, self.plan):
                 for row in order(self.rows, number):
                     with quiet():
@@ -303,11 +303,11 @@ class OneStopped(Scenario):
                     step()
 
         for number in range(self.plan.passes):
-            turn(number, healthy)
+            run_pass(number, healthy)
             node = self.nodes[number % len(self.setup.urls)]
             node.pause()
             try:
-                turn(number, stopped)
+                run_pass(number, stopped)
             finally:
                 node.resume()
 

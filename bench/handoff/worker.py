@@ -8,7 +8,7 @@ The protocol consists of lines of JSON:
    path of the ``board``, and ``contenders``, the numbers of its contenders: 0, 1 or both.
 2. It creates a lock for each contender, warms the locks up on separate keys, and writes ``versions`` of the
    packages; or ``missing`` with the reason, if it cannot use the library.
-3. For each further line its contenders take all their turns, each in its own thread. The process writes
+3. For each further line its contenders run all their holds, each in its own thread. The process writes
    ``took_ns``, the duration of each hand-off to one of them except the first, and ``gave_up``.
 
 The process exits immediately at the end of its standard input.
@@ -49,20 +49,20 @@ def contend(lock: Holder, library: Library, board: Board, number: int) -> Tally:
     """Alternate with the other contender, and time each hand-off; see `bench.baselines.handoff_board`."""
     tally = Tally()
     clock = time.monotonic_ns
-    turn = number
-    while turn <= board.last:
-        if turn:
-            board.ask(turn)
+    hold_index = number
+    while hold_index <= board.last:
+        if hold_index:
+            board.ask(hold_index)
         while not granted(lock, library):
             tally.gave_up += 1
-        took_ns = board.hold(turn, clock())
-        if turn > 1:
+        took_ns = board.hold(hold_index, clock())
+        if hold_index > 1:
             tally.took_ns.append(took_ns)
-        board.await_waiter(turn)
-        board.release(turn)
+        board.await_waiter(hold_index)
+        board.release(hold_index)
         lock.release()
         time.sleep(DELAY_AFTER_RELEASE)
-        turn += 2
+        hold_index += 2
     return tally
 
 
@@ -100,9 +100,9 @@ def main() -> None:
     with ThreadPoolExecutor(len(numbers)) as pool:
         tell({"versions": ", ".join(f"{package} {version(package)}" for package in begun["packages"])})
 
-        def one(turns: Contender) -> Tally:
+        def one(run_holds: Contender) -> Tally:
             try:
-                return turns()
+                return run_holds()
             except BaseException:
                 traceback.print_exc()
                 os._exit(1)  # exit the whole process, or the other contender would wait forever

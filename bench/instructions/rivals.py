@@ -39,7 +39,7 @@ def contending(row: Row, url: str) -> Iterator[None]:
             raise Unavailable(f"a contender process for the row {row.name!r} exited unexpectedly")
 
 
-def take_turn(row: Row, shop: Shop) -> None:
+def hold_once(row: Row, shop: Shop) -> None:
     with row.rivals_lock(shop):
         sold = int(shop.client.get(SOLD) or 0)
         time.sleep(HOLD)
@@ -51,11 +51,11 @@ def main(name: str, url: str) -> None:
     row = ROWS[name]
     row.add_package()
     shop = Shop(url)
-    take_turn(row, shop)
+    hold_once(row, shop)
     print("ready", flush=True)
 
     while not select.select([sys.stdin], [], [], 0)[0]:
-        take_turn(row, shop)
+        hold_once(row, shop)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 "use strict";
-// One contender that uses node redlock. It follows the protocol and turn order of bench/handoff/worker.py.
+// One contender that uses node redlock. It follows the protocol and hold order of bench/handoff/worker.py.
 
 const fs = require("node:fs");
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warmUp } = require("./node_redlock.js");
@@ -22,9 +22,9 @@ class Board {
     this.cell.writeBigInt64LE(BigInt(value));
     fs.writeSync(this.file, this.cell, 0, 8, 8 * at);
   }
-  waits(turn) {
+  waits(holdIndex) {
     return (
-      this.get(ASKED) === turn &&
+      this.get(ASKED) === holdIndex &&
       Number(clock()) - this.get(ASKED_NS) >= WAITS_NS &&
       / S [^)]*$/.test(fs.readFileSync(`/proc/${this.get(WAITER)}/stat`, "latin1"))
     );
@@ -42,29 +42,29 @@ async function until(condition, ms) {
 async function contend(lock, board, number) {
   const took = [];
   let gaveUp = 0;
-  for (let turn = number; turn <= board.get(LAST); turn += 2) {
-    if (turn) {
-      await until(() => board.get(HELD) >= turn - 1, 1);
+  for (let holdIndex = number; holdIndex <= board.get(LAST); holdIndex += 2) {
+    if (holdIndex) {
+      await until(() => board.get(HELD) >= holdIndex - 1, 1);
       board.set(WAITER, process.pid);
       board.set(ASKED_NS, clock());
-      board.set(ASKED, turn);
+      board.set(ASKED, holdIndex);
     }
     while (!(await lock.acquire())) gaveUp += 1;
     const now = Number(clock());
-    if (turn) {
+    if (holdIndex) {
       const released = board.get(RELEASED_NS);
-      if (board.get(RELEASED) !== turn - 1 || released > now) throw new Error("two holders at once");
+      if (board.get(RELEASED) !== holdIndex - 1 || released > now) throw new Error("two holders at once");
       if (released - board.get(ASKED_NS) < WAITS_NS) throw new Error("the lock was released too early");
-      if (turn > 1) took.push(now - released);
+      if (holdIndex > 1) took.push(now - released);
     }
-    board.set(HELD, turn);
-    if (turn < board.get(LAST)) {
-      await until(() => board.waits(turn + 1), 0.5);
-      if (Number(clock()) > board.get(UNTIL_NS)) board.set(LAST, turn + 1);
+    board.set(HELD, holdIndex);
+    if (holdIndex < board.get(LAST)) {
+      await until(() => board.waits(holdIndex + 1), 0.5);
+      if (Number(clock()) > board.get(UNTIL_NS)) board.set(LAST, holdIndex + 1);
       await sleep((board.get(JITTER_NS) / 1e6) * Math.random());
     }
     board.set(RELEASED_NS, clock());
-    board.set(RELEASED, turn);
+    board.set(RELEASED, holdIndex);
     if (!(await lock.release())) throw new Error("failed to release the lock");
     await sleep(2);
   }

@@ -19,7 +19,7 @@ __all__ = ["NUMBERS", "Call", "Caller", "TaskCallers", "ThreadCallers"]
 Call = Callable[[int], Any]
 NUMBERS = count(10_000_000)
 """The counter that numbers the calls. All rows share it, so that no lock name is used twice."""
-TURNS = 3
+MIN_CALLS_PER_CALLER = 3
 """A slice continues until callers have started this many calls on average, to make starvation visible."""
 
 
@@ -28,7 +28,7 @@ class _Period:
 
     def __init__(self, seconds: float, limit: int, callers: int) -> None:
         self._limit = limit
-        self._least = next(NUMBERS) + TURNS * callers
+        self._least = next(NUMBERS) + MIN_CALLS_PER_CALLER * callers
         self.begin_ns = perf_counter_ns()
         self._end_ns = self.begin_ns + int(seconds * 1e9)
 

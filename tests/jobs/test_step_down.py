@@ -27,7 +27,7 @@ def server(engine_kind, valkey):
 @pytest.fixture
 def election(module, server, monkeypatch):
     """Runs ``scenario(stand)``, where ``await stand(on_change)`` adds a candidate."""
-    monkeypatch.setattr("redbolt.election._TURN", 0.2)
+    monkeypatch.setattr("redbolt.election._SESSION_ACQUIRE_TIMEOUT", 0.2)
     shared = {"name": uuid.uuid4().hex, **server}
 
     async def main(scenario):

@@ -21,7 +21,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.listener import Listener
 from redbolt._redis.commands import QUEUE_JOIN
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._waiting.table import STREAK_TURNS
+from redbolt._waiting.table import STREAK_HOLDS
 from tests.support import steps
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.event_loops import on_loop, soon
@@ -335,7 +335,7 @@ def test_a_holder_that_loops_leaves_the_lock_free_after_a_run(engine_kind, valke
     new = partial(redbolt.Lock, valkey.url, name, 10 * LONG, node_timeout=LONG, engine=engine_kind)
     lock, waiters = new(), Waiters(new)
     clock(LONG)
-    for _ in range(STREAK_TURNS):
+    for _ in range(STREAK_HOLDS):
         with lock:
             clock(0.1)
     clock(-LONG)  # the pause now outlasts the test

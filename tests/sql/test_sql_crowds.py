@@ -11,7 +11,7 @@ import redbolt.asyncio.sql
 from redbolt import LockError, NodesUnavailable
 from redbolt._base.clock import now_ns
 from redbolt._sql.database import Database
-from redbolt._sql.turns import Purpose, Turns
+from redbolt._sql.priority_lock import PriorityLock, Purpose
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.crowds import Crowd
@@ -126,7 +126,7 @@ def test_a_release_goes_first_and_calls_take_turns_with_polls():
         served.append(purpose)
         turns.lock.release()
 
-    turns = Turns()
+    turns = PriorityLock()
     standing = set()
     served = []
     poll, call, release = Purpose.POLL, Purpose.CALL, Purpose.RELEASE

@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting.table import MAX_STREAKS, STREAK_TURNS
+from redbolt._waiting.table import MAX_STREAKS, STREAK_HOLDS
 from tests.support.clients import raw
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters
@@ -16,7 +16,7 @@ from tests.support.waiting import calls
 
 def run(lock, clock, seconds=0.1):
     """Hold the lock until its next acquire has to yield."""
-    for _ in range(STREAK_TURNS):
+    for _ in range(STREAK_HOLDS):
         with lock:
             clock(seconds)
     with check_of_time():
@@ -29,7 +29,7 @@ def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, name, 60, engine=engine_kind)
     run(lock, clock, 0.002)
     raw(valkey, "CONFIG", "RESETSTAT")
-    for _ in range(STREAK_TURNS - 1):
+    for _ in range(STREAK_HOLDS - 1):
         with lock:
             with check_of_time():
                 assert raw(valkey, "KEYS", "*") == [name]
@@ -74,7 +74,7 @@ def test_a_free_lock_needs_no_rights_for_the_queue(engine_kind, valkey, clock):
 
 def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, clock):
     one, other = (redbolt.Semaphore(valkey.url, "name", 9, timeout=60, engine=engine_kind) for _ in range(2))
-    for _ in range(2 * STREAK_TURNS):
+    for _ in range(2 * STREAK_HOLDS):
         with one, other:
             clock(0.1)
     assert not one._wait_queue.yields_until_ns
@@ -83,7 +83,7 @@ def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, c
 @pytest.mark.slow
 def test_a_run_outlasts_many_other_names(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
-    for turn in range(STREAK_TURNS):
+    for turn in range(STREAK_HOLDS):
         with lock:
             clock(0.002)
             for number in range(50):

@@ -29,7 +29,7 @@ from redbolt._base.pipe import Pipe
 __all__ = ["run_haltable"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
-_TURN_S: Final = 0.0005
+_POLL_INTERVAL_S: Final = 0.0005
 
 _threads: set[_Thread] = set()  # threads that have neither ended nor halted
 _is_exiting = False
@@ -116,7 +116,7 @@ def _halt_all() -> None:
         for thread in unsafe:
             if thread.wake is not None:
                 thread.wake()
-        _taken_lock().acquire(timeout=_TURN_S)
+        _taken_lock().acquire(timeout=_POLL_INTERVAL_S)
 
 
 class _LastHandler:

@@ -54,7 +54,7 @@ class LoopAdapter:
 
     def flush_soon(self) -> None:
         """Schedule the queued commands to be sent at the end of this loop iteration."""
-        self._loop.after_turn(self._flush)
+        self._loop.call_after_iteration(self._flush)
 
     def run_timers_by(self, due_ns: int) -> None:
         """Run the connections' timers at ``due_ns`` or earlier."""

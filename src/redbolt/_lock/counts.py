@@ -14,13 +14,13 @@ from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
 from redbolt._operations.acquisition import Acquisition
-from redbolt._operations.leases import count_turns, forget, new_lease, undo
+from redbolt._operations.leases import add_to_streak, forget, new_lease, undo
 from redbolt._operations.queries import ask_number
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
-from redbolt._waiting.table import STREAK_NS, STREAK_TURNS
+from redbolt._waiting.table import STREAK_HOLDS, STREAK_NS
 from redbolt._waiting.turns import LONG_TURN_NS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -136,11 +136,11 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
         # unknown, so estimate it from the time since the previous release.
         *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
         now = now_ns()
-        # If `STREAK_TURNS` acquisitions at this rate would keep other processes waiting too long, let them go
+        # If `STREAK_HOLDS` acquisitions at this rate would keep other processes waiting too long, let them go
         # first now.
-        if ended_ns and (now - ended_ns) * STREAK_TURNS > LONG_TURN_NS:
+        if ended_ns and (now - ended_ns) * STREAK_HOLDS > LONG_TURN_NS:
             semaphore._wait_queue.yield_turn(0)
-        count_turns(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_TURNS))
+        add_to_streak(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_HOLDS))
     return free
 
 

@@ -41,8 +41,8 @@ from redbolt._sql.address import Address
 from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
 from redbolt._sql.errand import dispose_later, start_errand
 from redbolt._sql.opening import Opened, Opening
+from redbolt._sql.priority_lock import PriorityLock, Purpose
 from redbolt._sql.table import Table
-from redbolt._sql.turns import Purpose, Turns
 from redbolt.errors import SetupError
 
 __all__ = ["Failures", "Link"]
@@ -169,7 +169,7 @@ class Link:
         self._failures = failures
         self._failed_ns = 0
         self._table = table
-        self._turns = Turns()
+        self._priority_lock = PriorityLock()
         self._pid = os.getpid()
 
         self._idle: Session | None = None
@@ -210,12 +210,12 @@ class Link:
 
         Raises `NoEffect` if this link `defers_to` the other link.
         """
-        turns = self._turns
+        priority_lock = self._priority_lock
         session = None
         sent_ns = 0
         try:
-            if turns.first is not None or not turns.lock.acquire(False):
-                self._wait_for_turn(purpose, until_ns, reply_timeout_ns)
+            if priority_lock.first is not None or not priority_lock.lock.acquire(False):
+                self._wait_for_connection(purpose, until_ns, reply_timeout_ns)
 
             now = now_ns()
             until_ns = max(until_ns, self.replied_ns + reply_timeout_ns)
@@ -266,7 +266,7 @@ class Link:
             finally:
                 # Avoid `suppress`: it runs Python code, so an interrupt could arrive before the release.
                 try:
-                    turns.lock.release()
+                    priority_lock.lock.release()
                 except RuntimeError:
                     pass
 
@@ -288,9 +288,9 @@ class Link:
                 raise Unavailable(str(error)) from error
             raise
 
-    def _wait_for_turn(self, purpose: Purpose, until_ns: int, reply_timeout_ns: int) -> None:
+    def _wait_for_connection(self, purpose: Purpose, until_ns: int, reply_timeout_ns: int) -> None:
         """Wait for the connection. Waiting counts toward the timeout only while the database is silent."""
-        if not self._turns.wait(purpose, lambda: max(until_ns, self.replied_ns + reply_timeout_ns)):
+        if not self._priority_lock.wait(purpose, lambda: max(until_ns, self.replied_ns + reply_timeout_ns)):
             raise NoEffect(self._cause_of_silence())
 
     def _cause_of_silence(self) -> str:
@@ -452,7 +452,7 @@ class Link:
         # A scheduled greenlet survives a fork, so this may run in a child process. The child must not close
         # its parent's connection.
         is_inherited = os.getpid() != self._pid
-        if is_inherited or not self._turns.lock.acquire(False):
+        if is_inherited or not self._priority_lock.lock.acquire(False):
             return
 
         may_stay = False
@@ -464,10 +464,10 @@ class Link:
                 if not may_stay:
                     self.close()
             finally:
-                self._turns.lock.release()
+                self._priority_lock.lock.release()
 
     def close(self) -> None:
-        with self._turns.lock:
+        with self._priority_lock.lock:
             self._opening.drop()
             self._ending.drop()
             idle, self._idle = self._idle, None

@@ -25,7 +25,7 @@ from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt._sql.pinned_wait import check_wait
-from redbolt._sql.turns import Purpose
+from redbolt._sql.priority_lock import Purpose
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
 from redbolt.retry import jitter
 

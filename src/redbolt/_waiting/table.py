@@ -15,14 +15,14 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["MAX_STREAKS", "STREAK_NS", "STREAK_TURNS", "QueueKey", "Table", "all_leases", "table_for"]
+__all__ = ["MAX_STREAKS", "STREAK_HOLDS", "STREAK_NS", "QueueKey", "Table", "all_leases", "table_for"]
 
 QueueKey: TypeAlias = tuple[bytes, Engine]
 """The key of a queue in a table: the lock's key and its engine."""
 
-# A process lets other processes go first once it has held a lock at least `STREAK_TURNS` times in a row, for
+# A process lets other processes go first once it has held a lock at least `STREAK_HOLDS` times in a row, for
 # at least `STREAK_NS` in total. Such a series of acquisitions is called a streak.
-STREAK_TURNS: Final = 16
+STREAK_HOLDS: Final = 16
 STREAK_NS: Final = 16_000_000
 MAX_STREAKS: Final = 256
 _FEW: Final = 64

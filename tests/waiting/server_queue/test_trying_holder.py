@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 import redbolt
-from redbolt._waiting.table import STREAK_TURNS
+from redbolt._waiting.table import STREAK_HOLDS
 from tests.support.actors import WAYS
 from tests.support.proxy import FaultProxy
 from tests.support.rivals import Rivals
@@ -26,7 +26,7 @@ def rivals(request, engine_kind, valkeys):
 
 
 def begin_last_turn_of_run(holder, clock):
-    for turn in range(STREAK_TURNS):
+    for turn in range(STREAK_HOLDS):
         if turn:
             holder.release()
         assert holder.do(lambda: holder.lock.acquire(blocking=False))

@@ -12,7 +12,7 @@ from enum import IntEnum
 
 from redbolt._base.clock import now_ns
 
-__all__ = ["Purpose", "Turns"]
+__all__ = ["PriorityLock", "Purpose"]
 
 
 class Purpose(IntEnum):
@@ -27,7 +27,7 @@ class Purpose(IntEnum):
     BACKGROUND = 3
 
 
-class Turns:
+class PriorityLock:
     """A lock that queues the waiting threads by `Purpose`.
 
     Attributes:
