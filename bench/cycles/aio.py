@@ -68,7 +68,7 @@ class _Asyncio(Scenario):
         super().__init__(setup, title)
         self.native: dict[str, str] = {}
         """Maps each native-engine row to its event loop. Only these rows have performance targets."""
-        self.rivals: dict[str, str] = {}
+        self.peer_loops: dict[str, str] = {}
         """Maps each peer library's row to its event loop."""
         self.loops = LOOPS if find_spec("uvloop") else LOOPS[:1]
         if self.loops != LOOPS:
@@ -101,7 +101,7 @@ class _Asyncio(Scenario):
         for loop in self.loops:
             name = f"redis.asyncio Lock, {'' if HIREDIS_AVAILABLE else 'without hiredis, '}{loop}"
             self.rows.append(self.worker(name, "redis.asyncio", loop, urls, tasks))
-            self.rivals[name] = loop
+            self.peer_loops[name] = loop
 
     def add_peers(self, urls: Sequence[str], many_nodes: bool = True) -> None:
         """Add a row for each peer library's async RedLock on each event loop, installing it if needed."""
@@ -110,7 +110,7 @@ class _Asyncio(Scenario):
                 for loop in self.loops:
                     name = f"{title}, {loop}"
                     self.rows.append(self.worker(name, library, loop, urls))
-                    self.rivals[name] = loop
+                    self.peer_loops[name] = loop
             except (Unavailable, ImportError) as error:
                 self.leave_out(title, str(error))
 
@@ -142,14 +142,14 @@ class Cycles(_Asyncio):
         if loop in self.bounds:
             if baseline:
                 targets.append(at_most(self.bounds[loop], "baseline", baseline["baseline"]["median"]))
-            if rival := self.rival(loop, slices):
-                times = median(ratios(slices[rival], mine))
-                targets.append(at_least(FASTER, f"faster than {rival}", times))
+            if peer := self.fastest_peer(loop, slices):
+                times = median(ratios(slices[peer], mine))
+                targets.append(at_least(FASTER, f"faster than {peer}", times))
         return {"row": name, **figures(mine), **baseline, "targets": targets}
 
-    def rival(self, loop: str, slices: Mapping[str, Sequence[Slice]]) -> str | None:
+    def fastest_peer(self, loop: str, slices: Mapping[str, Sequence[Slice]]) -> str | None:
         """Return the row name of the fastest peer library on this event loop, or None if none ran."""
-        names = [name for name, its in self.rivals.items() if its == loop and name in slices]
+        names = [name for name, its in self.peer_loops.items() if its == loop and name in slices]
         return min(names, key=lambda name: figures(slices[name])["p50_us"], default=None)
 
 

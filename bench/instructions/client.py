@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.harness import environments
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
-from bench.instructions.rivals import ROOT, contending
+from bench.instructions.contenders import ROOT, contending
 from bench.instructions.rows import ROWS, Row, Shop
 from redbolt._base.clock import NEVER
 from redbolt._pure import engine as pure

@@ -153,7 +153,7 @@ class Row:
         peer: the title of the reference row on the same side; this row's count is divided by that row's. None
             for a row that is not redbolt's, which has no share and is not checked.
         calls: how many calls one `run` makes.
-        rivals_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
+        contender_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
         package: the name of the requirements file in bench/pins, if the row needs another library.
     """
 
@@ -162,7 +162,7 @@ class Row:
     run: Callable[[Shop], object]
     peer: str | None = None
     calls: int = 1
-    rivals_lock: Callable[[Shop], Any] | None = None
+    contender_lock: Callable[[Shop], Any] | None = None
     package: str | None = None
 
     @property
@@ -175,7 +175,7 @@ class Row:
 
     @property
     def contended(self) -> bool:
-        return self.rivals_lock is not None
+        return self.contender_lock is not None
 
     def add_package(self) -> None:
         """Make the row's package importable, installing it if needed. The redis-py version is unchanged."""
@@ -226,26 +226,26 @@ _ROWS = [
     Row(
         CLIENT, "RateLimiter, new name", lambda shop: shop.new(redbolt.RateLimiter, "5/s").acquire(), _SCRIPT
     ),
-    Row(CLIENT, "hot Lock", _with(Shop.hot_lock), _LOCK, rivals_lock=Shop.hot_lock),
+    Row(CLIENT, "hot Lock", _with(Shop.hot_lock), _LOCK, contender_lock=Shop.hot_lock),
     Row(
         CLIENT,
         "hot ReentrantLock",
         _with(Shop.hot_reentrant_lock),
         _LOCK,
-        rivals_lock=Shop.hot_reentrant_lock,
+        contender_lock=Shop.hot_reentrant_lock,
     ),
     Row(
         CLIENT,
         "hot transaction",
         lambda shop: shop.sell_in_transaction(shop.hot_lock()),
         _SALE,
-        rivals_lock=Shop.hot_lock,
+        contender_lock=Shop.hot_lock,
     ),
     Row(
         CLIENT,
         "hot python-redis-lock",
         _with(Shop.hot_python_redis_lock),
-        rivals_lock=Shop.hot_python_redis_lock,
+        contender_lock=Shop.hot_python_redis_lock,
         package="python-redis-lock",
     ),
     Row(SERVER, "GET", lambda shop: shop.client.get("stock:chair")),
@@ -265,7 +265,7 @@ _ROWS = [
         "hot Lock, with a GET and a SET",
         lambda shop: shop.sell_under(shop.hot_lock()),
         _LOCK,
-        rivals_lock=Shop.hot_lock,
+        contender_lock=Shop.hot_lock,
     ),
 ]
 ROWS = {row.name: row for row in _ROWS}

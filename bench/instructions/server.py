@@ -8,7 +8,7 @@ from pathlib import Path
 from bench.harness.environments import Unavailable
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
-from bench.instructions.rivals import RIVALS, contending
+from bench.instructions.contenders import CONTENDERS, contending
 from bench.instructions.rows import SOLD, Row, Shop
 from redbolt.local import LocalNodes, find_server
 
@@ -33,7 +33,7 @@ class Laps:
 
     def run(self, row: Row) -> Batch:
         """Run one batch. In a contended row, the other contenders' acquires also count as calls."""
-        for _ in range(CALLS // (RIVALS + 1) if row.contended else CALLS):
+        for _ in range(CALLS // (CONTENDERS + 1) if row.contended else CALLS):
             row.run(self._shop)
 
         sold_before = self._sold

@@ -14,7 +14,7 @@ from bench.harness.environments import Unavailable
 from bench.instructions.rows import ROWS, SOLD, Row, Shop
 
 ROOT = Path(__file__).parents[2]
-RIVALS = 3
+CONTENDERS = 3
 HOLD = 0.005
 """How many seconds a contender holds the lock, so that the others are waiting again when it releases."""
 
@@ -24,23 +24,23 @@ def contending(row: Row, url: str) -> Iterator[None]:
     """Run the row's contenders, if it has any. Each has held the lock once before the block begins."""
     command = [sys.executable, "-m", __spec__.name, row.name, url]
     with ExitStack() as stack:
-        rivals = [
+        contenders = [
             stack.enter_context(
                 subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             )
-            for _ in range(RIVALS if row.contended else 0)
+            for _ in range(CONTENDERS if row.contended else 0)
         ]
-        for rival in rivals:
-            rival.stdout.readline()
+        for contender in contenders:
+            contender.stdout.readline()
 
         yield
 
-        if any(rival.poll() is not None for rival in rivals):
+        if any(contender.poll() is not None for contender in contenders):
             raise Unavailable(f"a contender process for the row {row.name!r} exited unexpectedly")
 
 
 def hold_once(row: Row, shop: Shop) -> None:
-    with row.rivals_lock(shop):
+    with row.contender_lock(shop):
         sold = int(shop.client.get(SOLD) or 0)
         time.sleep(HOLD)
         shop.client.set(SOLD, sold + 1)
