@@ -23,12 +23,12 @@ from redbolt._base import process as _process
 from redbolt._engine import event_loop, loop_state, registry
 from redbolt._operations import hot_turn
 from redbolt._pure import (
+    batching_connection,
     connection,
     connection_set,
     descriptors,
     engine,
     late_deletes,
-    loop_connection,
     loop_connections,
     maintenance,
     opening,
@@ -263,7 +263,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             if "new_token" in vars(module):
                 stack.enter_context(mock.patch.object(module, "new_token", new_token))
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
-        users = loop_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
+        users = batching_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
         for name, stand_in in sockets(world):
             for module in users:
                 if hasattr(module, name):

@@ -17,7 +17,7 @@ from redbolt._operations.queries import ask_number
 from redbolt._profile.keywords import UnfencedKeywords
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
-from redbolt._redis.command import DERIVES_KEYS
+from redbolt._redis.command_definition import DERIVES_KEYS
 from redbolt._redis.commands import PERMIT_COUNT
 from redbolt._redis.keys import tagged
 from redbolt._redis.packing import pack_command

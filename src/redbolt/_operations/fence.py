@@ -24,7 +24,7 @@ from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Request
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import retry_while_redirected
 from redbolt._holders.loss_messages import explain_loss
-from redbolt._redis.command import script
+from redbolt._redis.command_definition import script
 from redbolt._redis.commands import RAISE_FENCE, Command
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, UNDECIDED, YES

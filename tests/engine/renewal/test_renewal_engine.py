@@ -384,7 +384,7 @@ def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch
         return False
 
     kept = keep(one)
-    monkeypatch.setattr("redbolt._pure.renewals.RenewalScheduler._is_written_elsewhere", look)
+    monkeypatch.setattr("redbolt._pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", look)
     clock(DUE)
     assert in_hand.wait(5 * SLACK)
     calls = [InBackground(kept.renewal.stop), InBackground(kept.renewal.pause)]

@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from redbolt._redis.command import source_of
+from redbolt._redis.command_definition import source_of
 from tests.support.monitor import Monitor
 from tests.support.rivals import SLEEPERS, TICKETS
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
     from redbolt._pure.node_state import NodeState
 
-__all__ = ["LoopConnection"]
+__all__ = ["BatchingConnection"]
 
 # The limit on unanswered commands, in bytes. It is high because all tasks of a loop share the connection.
 _MAX_OF_ALL = 4_194_304
@@ -21,7 +21,7 @@ _REQUEST_WEIGHT = 1024  # added to the backlog per request, because even short r
 _REPLY_WEIGHT = 8192  # added to the backlog for the replies to pipelined commands, which may be long
 
 
-class LoopConnection(Connection):
+class BatchingConnection(Connection):
     """An event loop's connection. Commands are batched until the end of the loop iteration, except for
     cleanup deletes, which are sent immediately.
 
