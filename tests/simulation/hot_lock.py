@@ -22,8 +22,8 @@ from unittest import mock
 
 from redbolt._engine.drivers import LockSpec
 from redbolt._operations import hot_turn
-from redbolt._waiting.doors import Doors
-from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue
+from redbolt._waiting.pipelined_acquire import PipelinedAcquire
+from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of
 from redbolt.asyncio import Lock
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -36,7 +36,7 @@ from .world import MS, Violation
 __all__ = ["play_hot_lock"]
 
 QUEUE = keys_of_queue(NAME)
-DOORS = keys_of_doors(NAME)
+DOORS = wake_up_keys_of(NAME)
 FOREIGN = b"foreign"
 FATES = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
 """What happens to a message, and how often."""
@@ -68,10 +68,16 @@ def set_event() -> asyncio.Event:
 def with_doors(is_on: bool) -> AbstractContextManager[object]:
     """Let tasks make attempts ahead, whatever their leases and timeouts."""
 
-    def doors_for(spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool) -> Doors:
-        return Doors(spec, keys)
+    def pipelined_acquire_for(
+        spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool
+    ) -> PipelinedAcquire:
+        return PipelinedAcquire(spec, keys)
 
-    return mock.patch.object(hot_turn, "doors_for", doors_for) if is_on else nullcontext()
+    return (
+        mock.patch.object(hot_turn, "pipelined_acquire_for", pipelined_acquire_for)
+        if is_on
+        else nullcontext()
+    )
 
 
 class HotLock(Ledger):

@@ -3,7 +3,7 @@
 import redis
 
 from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue
+from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of
 from tests.support.clients import eventually
 
 MAILBOX = "redbolt_mailbox:f0"
@@ -15,7 +15,7 @@ class Front:
     def __init__(self, url, name):
         self.name = name
         self.tickets, self.places = keys_of_queue(name.encode())
-        self.doors = keys_of_doors(name.encode())
+        self.doors = wake_up_keys_of(name.encode())
         self.client = redis.Redis.from_url(url)
         self._mailbox = self.client.pubsub()
         self._mailbox.subscribe(MAILBOX)

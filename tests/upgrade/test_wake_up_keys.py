@@ -18,8 +18,8 @@ LONG_TIMEOUTS = {
     "redbolt._waiting.queue.HOT_NS": 60 * 10**9,
     "redbolt._waiting.server_queue.BEHIND_MS": (60_000, 120_000),
     "redbolt._operations.hot_turn.STALE_NS": 60 * 10**9,
-    "redbolt._waiting.doors._ALLOWANCE_NS": 60 * 10**9,
-    "redbolt._waiting.doors._POP_SECONDS": b"60",
+    "redbolt._waiting.pipelined_acquire._ALLOWANCE_NS": 60 * 10**9,
+    "redbolt._waiting.pipelined_acquire._POP_SECONDS": b"60",
 }
 """Keep the lock on its contended path, and the waiter blocked until its wake-up key is signalled."""
 

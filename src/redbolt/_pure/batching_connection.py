@@ -52,8 +52,8 @@ class BatchingConnection(Connection):
     def put(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command and its pending reply."""
         size = len(data) + _REQUEST_WEIGHT if request.kept else len(data)
-        if request.ahead:
-            self.put_ahead(request)
+        if request.blocking_command:
+            self.queue_blocking_command(request)
         if request.asking:
             self.ask_first(request)
         if request.command.writes and request.command.proofs[variant] & ~self.proven:

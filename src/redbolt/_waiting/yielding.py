@@ -15,7 +15,7 @@ from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
 from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt._waiting.queue import HOT_NS, Method, Queue
-from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue, why_no_queue
+from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of, why_no_queue
 
 __all__ = ["has_yielded", "let_others_go_first"]
 
@@ -65,6 +65,6 @@ def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -
         return False
 
     votes = engine.votes()
-    arguments = new_token(b":::"), *keys_of_queue(key), *keys_of_doors(key)
+    arguments = new_token(b":::"), *keys_of_queue(key), *wake_up_keys_of(key)
     yield Request(votes, QUEUE_LEAVE, key, arguments, len(engine.nodes), timeout_ns, 1 << node)
     return votes.deleted > 0

@@ -1,4 +1,4 @@
-"""The next waiter's attempt waits at the server. See `redbolt._waiting.doors`."""
+"""The next waiter's attempt waits at the server. See `redbolt._waiting.pipelined_acquire`."""
 
 import signal
 import sys
@@ -12,7 +12,7 @@ import redis
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting import doors
+from redbolt._waiting import pipelined_acquire
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.support.actors import Actors
 from tests.support.clients import eventually, raw
@@ -33,8 +33,8 @@ def stays_hot(monkeypatch):
 @pytest.fixture
 def patient(monkeypatch):
     """An attempt waits at its door until the test opens that."""
-    monkeypatch.setattr(doors, "_POP_SECONDS", b"20")
-    monkeypatch.setattr(doors, "_ALLOWANCE_NS", 20_000_000_000)
+    monkeypatch.setattr(pipelined_acquire, "_POP_SECONDS", b"20")
+    monkeypatch.setattr(pipelined_acquire, "_ALLOWANCE_NS", 20_000_000_000)
 
 
 @pytest.fixture
@@ -162,13 +162,13 @@ def test_a_connection_that_ends_at_the_door_is_granted_nothing(node, front, engi
 def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
     node, front, engine_kind, hz, caplog, monkeypatch
 ):
-    monkeypatch.setattr(doors, "_PAUSES_MS", [60_000])
+    monkeypatch.setattr(pipelined_acquire, "_BACKOFFS_MS", [60_000])
     lock = hot_lock(front, node.url, engine_kind)
     with ExitStack() as stack:
         stack.callback(front.client.config_set, "hz", 10)
         front.client.config_set("hz", hz)
         waiter = take_turn(front, lock.acquire)
-        eventually(lambda: lock._wait_queue.ticket_cache.doors.refusals, what="it was refused")
+        eventually(lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused")
     front.release("successor")
     assert waiter.result()
     lock.release()
@@ -259,7 +259,9 @@ def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
         eventually(lambda: not front.client.exists(front.tickets))
 
         waiter = take_turn(front, lock.acquire)
-        eventually(lambda: lock._wait_queue.ticket_cache.doors.refusals, what="it was refused at once")
+        eventually(
+            lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused at once"
+        )
         front.release("successor")
         assert waiter.result()
         lock.release()
@@ -354,9 +356,10 @@ def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
 WAITER = """
 import sys, redbolt
 from redbolt._operations import hot_turn
-from redbolt._waiting import doors, queue, server_queue
+from redbolt._waiting import pipelined_acquire, queue, server_queue
 
-doors._POP_SECONDS, doors._ALLOWANCE_NS, server_queue.BEHIND_MS = b"20", 20 * 10**9, (60_000, 120_000)
+pipelined_acquire._POP_SECONDS, pipelined_acquire._ALLOWANCE_NS = b"20", 20 * 10**9
+server_queue.BEHIND_MS = 60_000, 120_000
 queue.HOT_NS = hot_turn.STALE_NS = 60 * 10**9
 for _ in sys.stdin:
     with redbolt.Lock(sys.argv[1], sys.argv[2], engine=sys.argv[3]):

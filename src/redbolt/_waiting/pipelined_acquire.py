@@ -1,9 +1,8 @@
 """Pipelined acquire: the next waiter's attempt blocks on the server, which saves one round trip per turn.
 
-When a release reserves the lock for one waiter, it assigns a wake-up key (a *door*) to the following waiter.
-That waiter sends a blocking pop on the wake-up key, pipelined with its usual token exchange. The next release
-reserves the lock and writes to the wake-up key, so the server runs the exchange immediately. See also
-``queue.lua``.
+When a release reserves the lock for one waiter, it assigns a wake-up key to the following waiter. That waiter
+sends a blocking pop on the wake-up key, pipelined with its usual token exchange. The next release reserves
+the lock and writes to the wake-up key, so the server runs the exchange immediately. See also ``queue.lua``.
 
 The grant is still the reply to the waiter's own attempt, and its validity is measured from before the attempt
 was sent. If nothing writes to the wake-up key, the pop times out, the exchange is refused, and the waiter
@@ -20,7 +19,7 @@ from redbolt._redis.commands import HAND_OFF
 from redbolt._redis.packing import pack_command
 from redbolt._redis.timeouts import max_timeout_ns
 
-__all__ = ["Doors", "doors_for"]
+__all__ = ["PipelinedAcquire", "pipelined_acquire_for"]
 
 _MS: Final = 1_000_000
 _POP_SECONDS: Final = b"0.05"
@@ -30,43 +29,46 @@ _ALLOWANCE_NS: Final = 250 * _MS
 _MIN_NODE_TIMEOUT_NS: Final = 1000 * _MS
 _MIN_LEASE_MS: Final = 3000
 # The backoff after the first, second, and later consecutive refusals of a pipelined acquire.
-_PAUSES_MS: Final = 250, 1000, 4000, 15_000, 60_000
+_BACKOFFS_MS: Final = 250, 1000, 4000, 15_000, 60_000
 
 
-class Doors:
+class PipelinedAcquire:
     """The per-lock state for pipelined acquires. Waiters back off after a refusal, which means that the lock
     is held for long periods, or that the server or the user's permissions do not allow the blocking pop.
 
     Attributes:
-        pops: maps the number of a wake-up key, as sent in a notification, to the encoded BZPOPMIN command.
+        pop_commands: maps the number of a wake-up key, as sent in a notification, to the encoded BZPOPMIN
+            command.
         exchanging: the settings for the token exchange that follows the pop.
         refusals: the number of consecutive pipelined acquires that were refused.
     """
 
-    __slots__ = ("_longest_ns", "_paused_until_ns", "exchanging", "pops", "refusals")
+    __slots__ = ("_backoff_until_ns", "_timeout_ns", "exchanging", "pop_commands", "refusals")
 
     def __init__(self, spec: LockSpec, keys: tuple[bytes, ...]) -> None:
-        self.pops = {
+        self.pop_commands = {
             b"%d" % number: pack_command((b"BZPOPMIN", key, _POP_SECONDS)) for number, key in enumerate(keys)
         }
-        self._longest_ns = max_timeout_ns(spec.node_timeout_ns) + _ALLOWANCE_NS
-        self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, self._longest_ns, HAND_OFF)
+        self._timeout_ns = max_timeout_ns(spec.node_timeout_ns) + _ALLOWANCE_NS
+        self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, self._timeout_ns, HAND_OFF)
         self.refusals = 0
-        self._paused_until_ns = 0
+        self._backoff_until_ns = 0
 
-    def are_usable(self, now: int, until_ns: int) -> bool:
+    def is_usable(self, now: int, until_ns: int) -> bool:
         """Return whether a waiter with the deadline ``until_ns`` may send a pipelined acquire now."""
-        return self._paused_until_ns <= now < until_ns - self._longest_ns
+        return self._backoff_until_ns <= now < until_ns - self._timeout_ns
 
     def note_refusal(self, now: int) -> None:
         """Record a failed pipelined acquire, and back off."""
-        self._paused_until_ns = now + _PAUSES_MS[min(self.refusals, len(_PAUSES_MS) - 1)] * _MS
+        self._backoff_until_ns = now + _BACKOFFS_MS[min(self.refusals, len(_BACKOFFS_MS) - 1)] * _MS
         self.refusals += 1
 
 
-def doors_for(spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool) -> Doors | None:
-    """Return the `Doors` for these wake-up keys, or None if the connection is shared, or the lease or node
-    timeout is too short for a blocking pop.
+def pipelined_acquire_for(
+    spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool
+) -> PipelinedAcquire | None:
+    """Return the `PipelinedAcquire` for these wake-up keys, or None if the connection is shared, or the lease
+    or node timeout is too short for a blocking pop.
     """
     has_time = spec.lease_ms >= _MIN_LEASE_MS and max_timeout_ns(spec.node_timeout_ns) >= _MIN_NODE_TIMEOUT_NS
-    return Doors(spec, keys) if has_own_connection and has_time else None
+    return PipelinedAcquire(spec, keys) if has_own_connection and has_time else None
