@@ -18,7 +18,7 @@ cdef extern from "reply.h" nogil:
     ctypedef struct redisReader:
         pass
     enum: RB_MAX_TEXT
-    enum: RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER
+    enum: RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_NOTIFICATION
     redisReader* rb_reader(rb_reply*)
     const char* rb_reader_error(redisReader*)
     size_t rb_reader_kept(redisReader*)

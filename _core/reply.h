@@ -27,8 +27,9 @@ typedef struct {
 } rb_reply;
 
 /* Kinds of push messages. */
-enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER /* a queue notification, with text */ };
-#define RB_MAILBOX "redbolt_mailbox:" /* redbolt._engine.MAILBOX */
+enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_NOTIFICATION /* a queue notification, with text */ };
+/* Equals `redbolt._engine.contract.NOTIFICATION_CHANNEL_PREFIX`. */
+#define RB_NOTIFICATION_CHANNEL_PREFIX "redbolt_mailbox:"
 
 static void *const rb_seen = (void *)1; /* any value but NULL tells the reader to continue */
 
@@ -73,8 +74,8 @@ static inline void rb_inside(const redisReadTask *task, const char *text, size_t
                                                              : RB_OTHER;
         else if (task->idx == 1 && reply->kind == RB_MESSAGE) {
             reply->key_id = rb_hash(text, length);
-            if (length >= strlen(RB_MAILBOX) && rb_is(text, strlen(RB_MAILBOX), RB_MAILBOX)) reply->kind = RB_LETTER;
-        } else if (task->idx == 2 && reply->kind == RB_LETTER)
+            if (length >= strlen(RB_NOTIFICATION_CHANNEL_PREFIX) && rb_is(text, strlen(RB_NOTIFICATION_CHANNEL_PREFIX), RB_NOTIFICATION_CHANNEL_PREFIX)) reply->kind = RB_NOTIFICATION;
+        } else if (task->idx == 2 && reply->kind == RB_NOTIFICATION)
             rb_keep(reply, text, length, length);
     } else if (above && !above->parent && above->type == REDIS_REPLY_PUSH && parent->idx == 1) {
         if (reply->kind == RB_INVALIDATE && parent->elements == 1) reply->key_id = rb_hash(text, length);

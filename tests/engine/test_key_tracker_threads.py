@@ -15,7 +15,7 @@ import pytest
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Event, Settings, thread_tracker
-from redbolt._engine.contract import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST
+from redbolt._engine.contract import MESSAGE, NODE_READY, NOTIFICATION_CHANNEL_PREFIX, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._pure.descriptors import NOBODY, identity
 from redbolt._redis.quorum import YES
@@ -125,7 +125,7 @@ def test_closing_a_tracker_ends_its_wait_in_another_thread(watching, valkey: Loc
 
 def test_a_message_takes_no_python_call_but_the_wait(watching, valkey: LocalNode, engine_kind: str) -> None:
     engine, watch = watching(valkey.url)
-    channel = MAILBOX + b"mine"
+    channel = NOTIFICATION_CHANNEL_PREFIX + b"mine"
     armed(watch, channel=channel)
     raw(valkey, "PUBLISH", channel, "hello")
     called: list[str] = []

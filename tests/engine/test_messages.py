@@ -2,11 +2,11 @@
 
 import pytest
 
-from redbolt._engine.contract import MAILBOX, MAX_KEY, MESSAGE
+from redbolt._engine.contract import MAX_KEY, MESSAGE, NOTIFICATION_CHANNEL_PREFIX
 from tests.support.clients import raw
 from tests.support.key_trackers import armed, changed, heard
 
-CHANNEL = MAILBOX + b"1"
+CHANNEL = NOTIFICATION_CHANNEL_PREFIX + b"1"
 
 
 def test_messages_to_a_mailbox_arrive_whole_and_in_order(watching, node):
