@@ -58,7 +58,7 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
 @pytest.mark.slow
 def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
     outcome = play_hot_lock(3)
-    monkeypatch.setattr("redbolt._operations.hot_turn.time", itertools.count().__next__)
+    monkeypatch.setattr("redbolt._operations.contended_fast_path.time", itertools.count().__next__)
     assert play_hot_lock(3) == outcome
 
 

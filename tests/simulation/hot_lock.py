@@ -21,7 +21,7 @@ from typing import Any
 from unittest import mock
 
 from redbolt._engine.drivers import LockSpec
-from redbolt._operations import hot_turn
+from redbolt._operations import contended_fast_path
 from redbolt._waiting.pipelined_acquire import PipelinedAcquire
 from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of
 from redbolt.asyncio import Lock
@@ -74,7 +74,7 @@ def with_doors(is_on: bool) -> AbstractContextManager[object]:
         return PipelinedAcquire(spec, keys)
 
     return (
-        mock.patch.object(hot_turn, "pipelined_acquire_for", pipelined_acquire_for)
+        mock.patch.object(contended_fast_path, "pipelined_acquire_for", pipelined_acquire_for)
         if is_on
         else nullcontext()
     )

@@ -21,7 +21,7 @@ from redbolt._base import clock as _clock
 from redbolt._base import greenlets
 from redbolt._base import process as _process
 from redbolt._engine import event_loop, loop_state, registry
-from redbolt._operations import hot_turn
+from redbolt._operations import contended_fast_path
 from redbolt._pure import (
     batching_connection,
     connection,
@@ -247,7 +247,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(random.setstate, state)
         stack.callback(gc.enable)
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
-        stack.enter_context(mock.patch.object(hot_turn, "time", loop.time))
+        stack.enter_context(mock.patch.object(contended_fast_path, "time", loop.time))
         stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
         stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", mine.wake))

@@ -17,7 +17,7 @@ NAME = "order"
 LONG_TIMEOUTS = {
     "redbolt._waiting.queue.HOT_NS": 60 * 10**9,
     "redbolt._waiting.server_queue.BEHIND_MS": (60_000, 120_000),
-    "redbolt._operations.hot_turn.STALE_NS": 60 * 10**9,
+    "redbolt._operations.contended_fast_path.STALE_NS": 60 * 10**9,
     "redbolt._waiting.pipelined_acquire._ALLOWANCE_NS": 60 * 10**9,
     "redbolt._waiting.pipelined_acquire._POP_SECONDS": b"60",
 }

@@ -56,7 +56,8 @@ def test_it_has_a_full_lease(valkey, rival):
 @pytest.mark.parametrize("engine_kind", ["native"])
 def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
     """A worker wakes with cold caches, so each call counts several times."""
-    monkeypatch.setattr("redbolt._operations.hot_turn.aliases", {})  # of the clusters of earlier tests
+    # Of the clusters of earlier tests.
+    monkeypatch.setattr("redbolt._operations.contended_fast_path.aliases", {})
     counts = []
     url = valkey.url
     for _ in range(4):  # the first one connects

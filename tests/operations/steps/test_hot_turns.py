@@ -12,7 +12,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
 from redbolt._engine.listener import dispatcher_for
-from redbolt._operations import acquire, hot_turn
+from redbolt._operations import acquire, contended_fast_path
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting import server_queue
 from redbolt._waiting.server_queue import Ticket
@@ -76,7 +76,7 @@ class HotLock:
 def scene(valkey, request, monkeypatch):
     # These times do not end on a slow machine.
     monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
-    monkeypatch.setattr(hot_turn, "STALE_NS", 60_000_000_000)
+    monkeypatch.setattr(contended_fast_path, "STALE_NS", 60_000_000_000)
     monkeypatch.setattr(server_queue, "BEHIND_MS", (60_000, 120_000))
     monkeypatch.setattr(server_queue, "_RESERVED_MS", 10_000)
     made = HotLock(valkey, request.node.name, monkeypatch)
@@ -148,7 +148,7 @@ def test_a_token_from_before_the_wait_is_used_within_its_second(scene, monkeypat
         return exchange(ticket, token)
 
     monkeypatch.setattr(Ticket, "exchange", record_exchange)
-    monkeypatch.setattr(hot_turn, "time", lambda: times[-1])
+    monkeypatch.setattr(contended_fast_path, "time", lambda: times[-1])
     scene.on_word(b"reserved", lambda: times.append(reserved_at))
     scene.rival.release_when_waited_for()
     with scene.lock():
@@ -198,7 +198,7 @@ def test_nobody_enters_on_a_reservation_that_was_lost(scene):
 
 
 def test_a_late_grant_is_not_entered(scene, monkeypatch, clock):
-    hold_if_valid = hot_turn.hold_if_valid
+    hold_if_valid = contended_fast_path.hold_if_valid
     late = []
 
     def hold_late(lock, lease, votes):
@@ -206,7 +206,7 @@ def test_a_late_grant_is_not_entered(scene, monkeypatch, clock):
         clock((votes.valid_until_ns - now_ns()) / 1e9)
         hold_if_valid(lock, lease, votes)
 
-    monkeypatch.setattr(hot_turn, "hold_if_valid", hold_late)
+    monkeypatch.setattr(contended_fast_path, "hold_if_valid", hold_late)
     scene.rival.release_when_waited_for()
     lock = scene.lock(timeout=2)
     assert lock.acquire()

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("only_messages", "stays_hot")
 @pytest.fixture
 def stays_hot(monkeypatch):
     monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
-    monkeypatch.setattr("redbolt._operations.hot_turn.STALE_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._operations.contended_fast_path.STALE_NS", 60_000_000_000)
 
 
 @pytest.fixture
@@ -355,12 +355,12 @@ def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
 
 WAITER = """
 import sys, redbolt
-from redbolt._operations import hot_turn
+from redbolt._operations import contended_fast_path
 from redbolt._waiting import pipelined_acquire, queue, server_queue
 
 pipelined_acquire._POP_SECONDS, pipelined_acquire._ALLOWANCE_NS = b"20", 20 * 10**9
 server_queue.BEHIND_MS = 60_000, 120_000
-queue.HOT_NS = hot_turn.STALE_NS = 60 * 10**9
+queue.HOT_NS = contended_fast_path.STALE_NS = 60 * 10**9
 for _ in sys.stdin:
     with redbolt.Lock(sys.argv[1], sys.argv[2], engine=sys.argv[3]):
         pass

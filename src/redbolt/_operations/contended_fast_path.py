@@ -44,7 +44,7 @@ from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import STALE_NS
 from redbolt.lease import Lease
 
-__all__ = ["MIN_QUEUE_WAIT", "GeneralPath", "TicketCache", "take_hot_turn"]
+__all__ = ["MIN_QUEUE_WAIT", "GeneralPath", "TicketCache", "acquire_contended"]
 
 MIN_QUEUE_WAIT: Final = 0.01
 """A caller whose timeout is at most this many seconds makes an attempt instead of joining the queue."""
@@ -84,7 +84,7 @@ class TicketCache:
         self.new_token = partial(lock._lock_steps.new_token, b"")
 
 
-def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operation[bool] | None:
+def acquire_contended(acquisition: Acquisition, general_path: GeneralPath) -> Operation[bool] | None:
     """Return an operation that acquires a contended lock on the fast path, or None if the fast path does not
     apply. The acquire must not have sent anything yet.
     """
@@ -92,7 +92,7 @@ def take_hot_turn(acquisition: Acquisition, general_path: GeneralPath) -> Operat
     lease = acquisition.lease
     queue = lock._lock_steps.queue_of(lease)
     profile = lock._lock_profile
-    if queue is None or queue.waiters or queue.outage is not None or not profile.has_hot_path:
+    if queue is None or queue.waiters or queue.outage is not None or not profile.has_contended_fast_path:
         return None
     now = now_ns()
     if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + HAND_OFF_WAIT_NS:
