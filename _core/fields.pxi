@@ -12,7 +12,7 @@ cdef class LeaseFields:
     # Fields that describe the lease's holder.
     cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
     # Fields used to look up the lease within this process.
-    cdef public object _engine, _table, _queue_key, _holder_key
+    cdef public object _engine, _registry, _queue_key, _holder_key
     # State of an acquire in progress.
     cdef public object _label, _votes, _previous, _previous_holds, _is_busy
     # Fields that determine how long the lease is valid.

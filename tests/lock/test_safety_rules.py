@@ -21,7 +21,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.listener import Listener
 from redbolt._redis.commands import QUEUE_JOIN
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._waiting.table import STREAK_HOLDS
+from redbolt._waiting.lock_registry import STREAK_HOLDS
 from tests.support import steps
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.event_loops import on_loop, soon

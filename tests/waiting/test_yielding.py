@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting.table import MAX_STREAKS, STREAK_HOLDS
+from redbolt._waiting.lock_registry import MAX_STREAKS, STREAK_HOLDS
 from tests.support.clients import raw
 from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters
@@ -90,4 +90,4 @@ def test_a_run_outlasts_many_other_names(engine_kind, valkey, clock):
                 with redbolt.Lock(valkey.url, f"{turn}:{number}", 60, engine=engine_kind):
                     pass
     assert lock._wait_queue.yields_until_ns
-    assert len(lock._lock_profile.table.streaks) <= MAX_STREAKS
+    assert len(lock._lock_profile.registry.streaks) <= MAX_STREAKS

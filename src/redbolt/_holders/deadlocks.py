@@ -19,7 +19,7 @@ from redbolt._base.long_waits import STUCK_NS
 from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.callers import Caller
 from redbolt._holders.requests import all_transaction_leases, current_request
-from redbolt._waiting.table import all_leases
+from redbolt._waiting.lock_registry import all_leases
 from redbolt.errors import quoted
 
 __all__ = ["DeadlockCheck", "lease_sources", "multi_lock_began_ns"]

@@ -200,5 +200,5 @@ def _sweep() -> None:
     _sweep_threshold = max(_FEW, 2 * len(holds_by_lease))
 
 
-for _table in (_holds_by_frame, holds_by_lease):
-    process.on_fork(_table.clear)
+for _registry in (_holds_by_frame, holds_by_lease):
+    process.on_fork(_registry.clear)

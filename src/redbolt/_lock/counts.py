@@ -20,7 +20,7 @@ from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
-from redbolt._waiting.table import STREAK_HOLDS, STREAK_NS
+from redbolt._waiting.lock_registry import STREAK_HOLDS, STREAK_NS
 from redbolt._waiting.turns import LONG_TURN_NS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -134,7 +134,7 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
     if free == count:
         # No permits were available before this call, so other processes may be waiting. The hold time is
         # unknown, so estimate it from the time since the previous release.
-        *_, ended_ns = semaphore._lock_profile.table.streaks.get(semaphore._server_key, (0,))
+        *_, ended_ns = semaphore._lock_profile.registry.streaks.get(semaphore._server_key, (0,))
         now = now_ns()
         # If `STREAK_HOLDS` acquisitions at this rate would keep other processes waiting too long, let them go
         # first now.

@@ -101,7 +101,7 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
             return None
         if lock._lock_profile is not profile and not _is_alike(lock._lock_profile, profile):
             return None
-        if lease._table.queues and lease._queue_key in lease._table.queues and _is_awaited(lock, lease):
+        if lease._registry.queues and lease._queue_key in lease._registry.queues and _is_awaited(lock, lease):
             return None
         keys.append(lease.key)
 

@@ -60,7 +60,7 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
     if lock._lock_layout.is_shared:
         return None
 
-    listed = lock._lock_profile.table.leases_of(lock._server_key)
+    listed = lock._lock_profile.registry.leases_of(lock._server_key)
     for lease in (*listed, *lock._own_leases.copy().values()):
         if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
             return lease

@@ -12,7 +12,7 @@ import redis
 
 import redbolt
 from redbolt._profile import profile
-from redbolt._waiting import table
+from redbolt._waiting import lock_registry
 from redbolt.node import as_node
 from tests.support.clients import eventually, raw
 
@@ -98,8 +98,8 @@ def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
         for number in range(batch * count, (batch + 1) * count):
             with getattr(redbolt, lock_type)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
                 pass
-        for each in list(table._tables.values()):
-            assert len(each.streaks) <= table.MAX_STREAKS
+        for each in list(lock_registry._registries.values()):
+            assert len(each.streaks) <= lock_registry.MAX_STREAKS
             each.streaks.clear()
         gc.collect()
         sizes.append(sys.getallocatedblocks())

@@ -14,8 +14,8 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec
 from redbolt._redis.commands import RELEASE
+from redbolt._waiting.lock_registry import LockRegistry
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.table import Table
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.local import LocalNode
@@ -35,7 +35,7 @@ class Steps:
         node = redbolt.Node.from_url(valkey.url)
         gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._lock_engine.wake_event
         self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
-        self.queue = Queue(self.engine, b"name", Table(frozenset(), RELEASE))
+        self.queue = Queue(self.engine, b"name", LockRegistry(frozenset(), RELEASE))
         self.spec = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
 
     def _undo(self, key: bytes, token: bytes, maybe_written: int, command: object, extra: object) -> None:

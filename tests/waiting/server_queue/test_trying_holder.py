@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 import redbolt
-from redbolt._waiting.table import STREAK_HOLDS
+from redbolt._waiting.lock_registry import STREAK_HOLDS
 from tests.support.actors import WAYS
 from tests.support.proxy import FaultProxy
 from tests.support.rivals import Rivals

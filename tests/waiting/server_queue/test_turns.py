@@ -213,7 +213,7 @@ def test_only_a_plain_reentrant_lock_takes_the_fast_path_and_all_reenter(rivals,
     holder, other = rivals.holder(), rivals.waiter()
     holder.release()
     other.holds()
-    other.lock._lock_profile.table.leases.clear()  # as if that holder were in another process
+    other.lock._lock_profile.registry.leases.clear()  # as if that holder were in another process
     holder.acquire()
     rivals.listed(2)
     assert (holder.lock._wait_queue.ticket_cache is not None) == (lock_type == "ReentrantLock")

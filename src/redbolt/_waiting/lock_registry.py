@@ -1,4 +1,4 @@
-"""The table of locks that this process holds or waits for, by server and key. An entry is removed when its
+"""The registry of locks that this process holds or waits for, by server and key. An entry is removed when its
 lease ends or its last waiter leaves.
 """
 
@@ -15,10 +15,18 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["MAX_STREAKS", "STREAK_HOLDS", "STREAK_NS", "QueueKey", "Table", "all_leases", "table_for"]
+__all__ = [
+    "MAX_STREAKS",
+    "STREAK_HOLDS",
+    "STREAK_NS",
+    "LockRegistry",
+    "QueueKey",
+    "all_leases",
+    "registry_for",
+]
 
 QueueKey: TypeAlias = tuple[bytes, Engine]
-"""The key of a queue in a table: the lock's key and its engine."""
+"""The key of a queue in a registry: the lock's key and its engine."""
 
 # A process lets other processes go first once it has held a lock at least `STREAK_HOLDS` times in a row, for
 # at least `STREAK_NS` in total. Such a series of acquisitions is called a streak.
@@ -30,14 +38,14 @@ _FEW: Final = 64
 _lock = threading.RLock()
 
 
-class Table:
+class LockRegistry:
     """This process's leases and wait queues for one lock type on one set of servers. Clients with different
-    credentials or settings share the same table.
+    credentials or settings share the same registry.
 
     Attributes:
         leases: the latest lease of each exclusive lock, by key.
         queues: the waiter queues, by key and engine, because a hand-off works only within one engine.
-        name: identifies the table by its servers and the index of the lock type's acquire command.
+        name: identifies the registry by its servers and the index of the lock type's acquire command.
         streaks: for each key, the number of acquisitions and the total hold time in nanoseconds since the
             process last let other processes go first, and the time of the last release.
         sweep_threshold: the number of leases above which `sweep` should be called to remove dead entries.
@@ -65,19 +73,19 @@ class Table:
         same cluster.
         """
         servers, command = self.name
-        tables = [self]
+        registries = [self]
         for other in aliases_of(servers) if aliases else ():
-            tables.append(_tables.get((addresses_of(other), command), self))
+            registries.append(_registries.get((addresses_of(other), command), self))
 
         found = []
-        for table in tables:
-            listed = table.leases.get(key)
+        for registry in registries:
+            listed = registry.leases.get(key)
             if listed is not None and (lease := listed()) is not None:
                 found.append(lease)
         return found
 
     def note_streak(self, key: bytes, streak: tuple[int, int, int]) -> None:
-        """Store the counters for this process's consecutive acquisitions of a key. If the table is full, keep
+        """Store the counters for this process's consecutive acquisitions of a key. If `streaks` is full, keep
         only the counters of locks that are currently held, because all the other locks may have been acquired
         inside their ``with`` blocks.
         """
@@ -95,23 +103,25 @@ class Table:
         self.sweep_threshold = max(_FEW, 2 * len(self.leases))
 
 
-_tables: weakref.WeakValueDictionary[tuple[Servers, int], Table] = weakref.WeakValueDictionary()
+_registries: weakref.WeakValueDictionary[tuple[Servers, int], LockRegistry] = weakref.WeakValueDictionary()
 
 
-def table_for(servers: Servers, command: Command) -> Table:
-    """Return the table for the locks that ``command`` acquires on these servers. Clients with custom
-    connection code share the table too, although they do not share reentrant leases. This is safe because
-    finding a lease in the table never grants the lock.
+def registry_for(servers: Servers, command: Command) -> LockRegistry:
+    """Return the registry for the locks that ``command`` acquires on these servers. Clients with custom
+    connection code share the registry too, although they do not share reentrant leases. This is safe because
+    finding a lease in the registry never grants the lock.
     """
     with _lock:
-        table = _tables.setdefault((addresses_of(servers), command.index), Table(servers, command))
-    return table
+        registry = _registries.setdefault(
+            (addresses_of(servers), command.index), LockRegistry(servers, command)
+        )
+    return registry
 
 
 def all_leases() -> list[Lease]:
     """Return the latest lease of each exclusive lock, on all servers."""
-    tables = [table for known in _tables.valuerefs() if (table := known()) is not None]
-    leases = [listed() for table in tables for listed in table.leases.copy().values()]
+    registries = [registry for known in _registries.valuerefs() if (registry := known()) is not None]
+    leases = [listed() for registry in registries for listed in registry.leases.copy().values()]
     return [lease for lease in leases if lease is not None]
 
 
