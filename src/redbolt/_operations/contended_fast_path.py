@@ -297,7 +297,7 @@ def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
     while events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
         if words[1] != NEXT:
             is_reserved = words[1] == b"reserved"  # a reservation can be handled without reading the clock
-            ticket.apply_advice(queue, words[1], words[2], 0 if is_reserved else now_ns())
+            ticket.apply_status(queue, words[1], words[2], 0 if is_reserved else now_ns())
             return b""
         key_number = b"1" if words[2] == b"1" else b"0"
     return key_number

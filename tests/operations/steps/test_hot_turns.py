@@ -57,7 +57,7 @@ class HotLock:
 
     def on_word(self, word, action):
         """Call ``action`` once, when a ticket has heard this word."""
-        hear = Ticket.apply_advice
+        hear = Ticket.apply_status
         actions = [action]
 
         def hear_and_act(ticket, queue, heard, *more):
@@ -66,7 +66,7 @@ class HotLock:
                 actions.pop()()
             return state
 
-        self.monkeypatch.setattr(Ticket, "apply_advice", hear_and_act)
+        self.monkeypatch.setattr(Ticket, "apply_status", hear_and_act)
 
     def ask(self, *command):
         return raw(self.server, *command)
@@ -309,7 +309,7 @@ class PromptRival:
         self.scene = scene
         self.client = redis.Redis.from_url(scene.server.url, single_connection_client=True)
         self.keys = scene.name, *scene.rival.keys
-        hear = Ticket.apply_advice
+        hear = Ticket.apply_status
 
         def hear_and_release(ticket, queue, word, *more):
             state = hear(ticket, queue, word, *more)
@@ -317,7 +317,7 @@ class PromptRival:
                 self.release()
             return state
 
-        scene.monkeypatch.setattr(Ticket, "apply_advice", hear_and_release)
+        scene.monkeypatch.setattr(Ticket, "apply_status", hear_and_release)
 
     def hold(self):
         self.client.delete(*self.keys)

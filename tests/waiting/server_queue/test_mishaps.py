@@ -33,12 +33,12 @@ def test_a_cancelled_waiter_leaves(rivals, only_messages, is_first):
 
 def on_first_reservation(monkeypatch, action):
     """Call ``action`` in place of taking that message."""
-    hear, actions = Ticket.apply_advice, [action]
+    hear, actions = Ticket.apply_status, [action]
 
     def changed(self, queue, word, *more):
         return actions.pop()() if actions and word == b"reserved" else hear(self, queue, word, *more)
 
-    monkeypatch.setattr(Ticket, "apply_advice", changed)
+    monkeypatch.setattr(Ticket, "apply_status", changed)
     return actions
 
 
