@@ -10,7 +10,7 @@ from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
-__all__ = ["Held", "Usage", "is_count", "set_holder", "shown"]
+__all__ = ["Held", "Usage", "decode_key", "is_count", "set_holder"]
 
 
 class Usage(TypedDict):
@@ -91,7 +91,7 @@ class Held:
             return f"error: {self.error}"
         if self.limiter is not None:
             quotas = [
-                f"quota {quoted(name)}: {_usage_text(one)}" for name, one in (self.quotas or {}).items()
+                f"quota {quoted(name)}: {_usage_text(usage)}" for name, usage in (self.quotas or {}).items()
             ]
             advice = "not a lock: `redbolt reset` clears it"
             return "; ".join([f"rate limiter, {_usage_text(self.limiter)}", *quotas, advice])
@@ -104,9 +104,9 @@ class Held:
         if self.kind is None:
             free = f"free, {self.waiting} waiting" if self.waiting else "free"
             return free if self.other is None else f"not a lock: the key holds a {self.other}"
-        who = f"process {self.pid} on {self.host}" if self.host else f"{quoted(self.token or '')}"
+        holder = f"process {self.pid} on {self.host}" if self.host else f"{quoted(self.token or '')}"
         details = ", ".join(filter(None, (self.caller, self.place)))
-        parts = [f"{who} ({details})" if details else who]
+        parts = [f"{holder} ({details})" if details else holder]
         parts += [f"{self.others} more"] if self.others else []
         parts += [f"since {self.since}"] if self.since else []
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
@@ -130,7 +130,7 @@ def is_count(held: Held) -> bool:
     return held.needs_force and (held.token or "").removeprefix("-").isdecimal()
 
 
-def shown(name: bytes) -> str:
+def decode_key(name: bytes) -> str:
     """Decode a key for display."""
     return name.decode(errors="backslashreplace")
 

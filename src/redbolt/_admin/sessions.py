@@ -7,31 +7,31 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from typing import Any, cast
 
-from redbolt._admin.held import Held, set_holder, shown
-from redbolt._admin.job_records import times_of
+from redbolt._admin.held import Held, decode_key, set_holder
+from redbolt._admin.job_records import parse_run_times
 from redbolt._backends import backend_of
 from redbolt._clients.client_types import is_database
 from redbolt._sessions.backend import Entry
 from redbolt._sessions.threads import ThreadLock
 from redbolt.errors import LockError, quoted
 
-__all__ = ["address", "evict", "examine", "find", "location", "matching", "reason", "reset"]
+__all__ = ["address", "evict", "examine", "find", "find_matching", "location", "reason", "reset"]
 
 _REPLY_TIMEOUT = 4.0  # the timeout for replies, in seconds
 
 
-def _lock(target: Any, name: str | bytes) -> ThreadLock:
+def _create_lock(target: Any, name: str | bytes) -> ThreadLock:
     return cast(ThreadLock, backend_of(target).lock_types()["Lock"](target, name, _REPLY_TIMEOUT))
 
 
 def address(target: Any) -> str:
     """Return the server addresses in a URL."""
-    return _lock(target, "any")._hosts
+    return _create_lock(target, "any")._hosts
 
 
 def location(target: Any) -> str:
     """Return the server addresses, and the schema or path under which locks are stored."""
-    lock: Any = _lock(target, "any")
+    lock: Any = _create_lock(target, "any")
     if not is_database(target):
         return f"{lock._hosts}, path {lock._folder.rpartition('/')[0]}"
     schema = lock._address.schema
@@ -49,11 +49,11 @@ def find(target: Any, key: bytes) -> Held:
     The name of the holder's queue entry is reported as the token, because that name is unique even if another
     library created the entry.
     """
-    lock = _lock(target, key)
-    held = Held(shown(lock._server_key), lock._hosts)
+    lock = _create_lock(target, key)
+    held = Held(decode_key(lock._server_key), lock._hosts)
     try:
         entries = lock._session_backend.entries()
-        held.rests_until, held.next_run, held.last_run = times_of(lock._session_backend.read_record())
+        held.rests_until, held.next_run, held.last_run = parse_run_times(lock._session_backend.read_record())
     except LockError as error:
         held.error = str(error)
         return held
@@ -70,13 +70,13 @@ def find(target: Any, key: bytes) -> Held:
 
 
 def _holders(entries: list[Entry]) -> list[Entry]:
-    readers = next((at for at, entry in enumerate(entries) if entry.kind != "read"), len(entries))
+    readers = next((index for index, entry in enumerate(entries) if entry.kind != "read"), len(entries))
     return entries[: readers or 1]
 
 
-def matching(target: Any, pattern: bytes) -> Iterator[Held]:
+def find_matching(target: Any, pattern: bytes) -> Iterator[Held]:
     """Yield the held locks whose names match a pattern."""
-    for name in _lock(target, "any")._session_backend.names():
+    for name in _create_lock(target, "any")._session_backend.names():
         if fnmatchcase(name, pattern):
             held = find(target, name)
             if held.kind or held.error:
@@ -85,7 +85,7 @@ def matching(target: Any, pattern: bytes) -> Iterator[Held]:
 
 def evict(url: str, name: str | bytes, held: Held) -> bool:
     """Release a lock, if it still has this holder."""
-    backend = _lock(url, name)._session_backend
+    backend = _create_lock(url, name)._session_backend
     entries = backend.entries()
     if not entries or entries[0].name != held.token:
         return False
@@ -96,7 +96,7 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
 
 def reset(target: Any, key: bytes) -> bool:
     """Clear the record of a job. Returns whether there was one."""
-    backend = _lock(target, key)._session_backend
+    backend = _create_lock(target, key)._session_backend
     if record := backend.read_record():
         backend.clear_record()
     return bool(record)
@@ -104,7 +104,7 @@ def reset(target: Any, key: bytes) -> bool:
 
 def examine(url: str) -> dict[str, Any]:
     """Check that a lock can be acquired and released."""
-    lock, problems = _lock(url, f"redbolt:doctor:{os.urandom(8).hex()}"), []
+    lock, problems = _create_lock(url, f"redbolt:doctor:{os.urandom(8).hex()}"), []
     try:
         with lock:
             pass
