@@ -12,12 +12,12 @@ import redis
 import redbolt
 from redbolt.local import LocalNodes
 
-__all__ = ["scenes"]
+__all__ = ["run_scenarios"]
 
 _BUYERS, _CHAIRS = 40, 20
 
 
-def scenes() -> Iterator[dict[str, Any]]:
+def run_scenarios() -> Iterator[dict[str, Any]]:
     """Run each scenario and yield its result."""
     with LocalNodes(5) as nodes:
         url = nodes[0].url
@@ -44,21 +44,21 @@ def scenes() -> Iterator[dict[str, Any]]:
                 tx["chairs"] = left - 1
             sold.append(1)
 
-        red = redbolt.RedLock([node.url for node in nodes], "lock:chairs", 10)
+        redlock = redbolt.RedLock([node.url for node in nodes], "lock:chairs", 10)
 
         def sell_on_quorum() -> None:
-            with red:
+            with redlock:
                 if len(sold) == _CHAIRS // 2 and nodes[1].alive:
                     nodes[1].kill()
                 sell()
 
-        plan: dict[str, Callable[[], None]] = {
+        scenarios: dict[str, Callable[[], None]] = {
             "without a lock": sell,
             "with a lock": sell_locked,
             "with transactions": sell_in_transaction,
             "with a RedLock, a server killed half-way": sell_on_quorum,
         }
-        for what, buy in plan.items():
+        for description, buy in scenarios.items():
             shop.set("chairs", _CHAIRS)
             sold.clear()
             began = time.perf_counter()
@@ -68,5 +68,5 @@ def scenes() -> Iterator[dict[str, Any]]:
             for thread in threads:
                 thread.join()
             ms = round((time.perf_counter() - began) * 1000)
-            yield {"scene": what, "buyers": _BUYERS, "chairs": _CHAIRS, "sold": len(sold), "ms": ms}
+            yield {"scene": description, "buyers": _BUYERS, "chairs": _CHAIRS, "sold": len(sold), "ms": ms}
         redbolt.close()

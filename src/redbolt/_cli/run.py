@@ -20,18 +20,22 @@ from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
 
-__all__ = ["LOST", "TAKEN", "UNAVAILABLE", "run"]
+__all__ = ["EXIT_HELD", "EXIT_LOST", "EXIT_UNAVAILABLE", "run"]
 
-TAKEN: Final = 75
+EXIT_HELD: Final = 75
 """The exit code if somebody else has the lock: EX_TEMPFAIL of sysexits.h."""
-UNAVAILABLE: Final = 69
+EXIT_UNAVAILABLE: Final = 69
 """The exit code if the servers do not answer or refuse: EX_UNAVAILABLE."""
-LOST: Final = 70
+EXIT_LOST: Final = 70
 """The exit code if the lock was lost while the command ran: EX_SOFTWARE."""
-_NOT_FOUND, _NOT_EXECUTABLE = 127, 126  # the exit codes that shells use
-_ENDING = [one for one in signal.Signals if one.name in ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")]
-_FORWARDED = _ENDING + [one for one in signal.Signals if one.name in ("SIGUSR1", "SIGUSR2")]
-_KILL_AFTER: Final = 2.0  # seconds between TERM and KILL if the lock has another holder already
+_EXIT_NOT_FOUND, _EXIT_NOT_EXECUTABLE = 127, 126  # the exit codes that shells use
+_TERMINATING_SIGNALS = [
+    number for number in signal.Signals if number.name in ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")
+]
+_FORWARDED_SIGNALS = _TERMINATING_SIGNALS + [
+    number for number in signal.Signals if number.name in ("SIGUSR1", "SIGUSR2")
+]
+_KILL_GRACE_PERIOD: Final = 2.0  # seconds between TERM and KILL if the lock has another holder already
 
 
 def report(text: str) -> None:
@@ -42,7 +46,7 @@ def report(text: str) -> None:
 
 
 @contextmanager
-def _dying_by_sigint() -> Iterator[None]:
+def _exit_by_sigint() -> Iterator[None]:
     """On KeyboardInterrupt, exit by SIGINT. A shell aborts its script only if SIGINT killed its child."""
     try:
         yield
@@ -52,7 +56,7 @@ def _dying_by_sigint() -> Iterator[None]:
         sys.exit(128 + signal.SIGINT)  # PID 1 is not killed by the signal
 
 
-@_dying_by_sigint()
+@_exit_by_sigint()
 def run(
     backend: Backend,
     lock: Any,
@@ -80,14 +84,14 @@ def run(
         The command's exit code, or one of the exit codes defined in this module.
     """
     require_posix("`redbolt run`", "start the command from a function under @redbolt.locked")
-    for number in _caught(signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _interrupted)
+    for number in _unignored_signals(signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, _exit_on_signal)
     code, acquired = 0, False
     try:
         acquired = lock.acquire()
         if not acquired:
             if skipped:
-                report(f"{quoted(lock.name)} is taken: {_holder(lock)}")
+                report(f"{quoted(lock.name)} is taken: {_describe_holder(lock)}")
                 refused()
             return skipped
         code = _run(backend, lock, command, ttl, max_hold)
@@ -95,13 +99,13 @@ def run(
             succeeded()
     except LockError as error:
         report(str(error))
-        return UNAVAILABLE
+        return EXIT_UNAVAILABLE
     finally:
-        for number in _FORWARDED:  # only the release remains, and it must not be interrupted
+        for number in _FORWARDED_SIGNALS:  # only the release remains, and it must not be interrupted
             signal.signal(number, signal.SIG_IGN)
         # Check `held` too: a signal may have arrived between the acquire and the assignment.
-        if (acquired or lock.held) and not _was_held(lock, code == LOST):
-            code = LOST
+        if (acquired or lock.held) and not _release_and_confirm(lock, code == EXIT_LOST):
+            code = EXIT_LOST
     return code
 
 
@@ -111,14 +115,14 @@ def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float, max_ho
             return process.watch(lock, backend.validity(lock, ttl), max_hold)
     except FileNotFoundError:
         report(f"there is no command {quoted(command[0])}, or its interpreter is missing")
-        return _NOT_FOUND
+        return _EXIT_NOT_FOUND
     except OSError as error:
         hint = "; a script has to begin with a line such as #!/bin/sh" if error.errno == ENOEXEC else ""
         report(f"{quoted(command[0])} cannot be executed: {error.strerror}{hint}")
-        return _NOT_EXECUTABLE
+        return _EXIT_NOT_EXECUTABLE
 
 
-def _was_held(lock: Any, is_known_lost: bool) -> bool:
+def _release_and_confirm(lock: Any, is_known_lost: bool) -> bool:
     """Release the lock. Returns whether it was held until then."""
     try:
         lock.release()
@@ -129,7 +133,7 @@ def _was_held(lock: Any, is_known_lost: bool) -> bool:
     return True
 
 
-def _caught(*numbers: signal.Signals) -> list[signal.Signals]:
+def _unignored_signals(*numbers: signal.Signals) -> list[signal.Signals]:
     """Return the signals that are not ignored.
 
     Ignored signals must stay ignored in the command, as nohup requires.
@@ -137,11 +141,11 @@ def _caught(*numbers: signal.Signals) -> list[signal.Signals]:
     return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
 
 
-def _interrupted(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     sys.exit(128 + number)
 
 
-def _holder(lock: Any) -> str:
+def _describe_holder(lock: Any) -> str:
     try:
         return str(lock.holder() or "it was released just now")
     except LockError:
@@ -170,19 +174,19 @@ class _Command:
         self._command, self._environment = command, environment
         # Receives 0 when the command has exited, or the number of a stop signal.
         self._events: SimpleQueue[int] = SimpleQueue()
-        self._early: list[int] = []  # signals that came before the command had started
+        self._pending_signals: list[int] = []  # signals that came before the command had started
         self._has_started = False
         # Set by a terminating signal. The lock is then held until all descendants have exited.
-        self._is_ending = False
-        self._code: int | None = None
+        self._is_terminating = False
+        self._exit_code: int | None = None
         self._terminal = Terminal()
-        self._job = os.getpgrp()
+        self._job_group = os.getpgrp()
 
     def __enter__(self) -> _Command:
-        for number in _caught(*_FORWARDED):
-            signal.signal(number, self._forward)
-        if _caught(signal.SIGTSTP):
-            signal.signal(signal.SIGTSTP, self._note)
+        for number in _unignored_signals(*_FORWARDED_SIGNALS):
+            signal.signal(number, self._forward_signal)
+        if _unignored_signals(signal.SIGTSTP):
+            signal.signal(signal.SIGTSTP, self._queue_stop_signal)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard exit codes
         self._tree = ProcessTree(self._command, self._environment, not self._terminal.is_shared)
         self._has_started = True
@@ -190,57 +194,57 @@ class _Command:
         # because a pager in this process group may try to read from the terminal.
         for number in (signal.SIGTTOU, signal.SIGTTIN):
             signal.signal(number, signal.SIG_IGN)
-        for early in self._early:
-            self._tree.send(early)
-        self._waiter = threading.Thread(target=self._wait, daemon=True)  # noqa: TID251
-        self._waiter.start()
+        for pending in self._pending_signals:
+            self._tree.send(pending)
+        self._wait_thread = threading.Thread(target=self._wait, daemon=True)  # noqa: TID251
+        self._wait_thread.start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self._waiter.is_alive():
+        if self._wait_thread.is_alive():
             self._kill()
         self._tree.close()
         if self._take_terminal():
             # Resume a pager that was stopped when it tried to read from the terminal.
-            os.killpg(self._job, signal.SIGCONT)
+            os.killpg(self._job_group, signal.SIGCONT)
             if self._is_interrupted:
                 # Forward Ctrl-C to the calling script or pipeline, which did not receive it.
-                os.killpg(self._job, signal.SIGINT)
+                os.killpg(self._job_group, signal.SIGINT)
 
     def _give_terminal(self) -> bool:
         """Give the terminal to the command, if this process owns it.
 
         Return whether the command owns the terminal now.
         """
-        if self._terminal.group == self._job:
-            self._terminal.give(self._tree.group)
+        if self._terminal.group == self._job_group:
+            self._terminal.set_foreground(self._tree.group)
         return self._terminal.group == self._tree.group
 
     def _take_terminal(self) -> bool:
         """Take the terminal back. Returns whether the command had it."""
-        had = self._terminal.group == self._tree.group
-        if had:
-            self._terminal.give(self._job)
-        return had
+        had_terminal = self._terminal.group == self._tree.group
+        if had_terminal:
+            self._terminal.set_foreground(self._job_group)
+        return had_terminal
 
     def _wait(self) -> None:
-        for word, number in self._tree.events():
-            if word == "gone":
+        for event_name, number in self._tree.events():
+            if event_name == "gone":
                 break
-            if word == "interrupted":
-                self._is_ending = True
+            if event_name == "interrupted":
+                self._is_terminating = True
             elif os.WIFSTOPPED(number):
-                self._stopped(os.WSTOPSIG(number))
-            elif self._code is None:
-                self._code = os.waitstatus_to_exitcode(number)
-                if self._code >= 0 and not self._is_ending:
+                self._handle_stop(os.WSTOPSIG(number))
+            elif self._exit_code is None:
+                self._exit_code = os.waitstatus_to_exitcode(number)
+                if self._exit_code >= 0 and not self._is_terminating:
                     break
         else:
             self._tree.kill_unguarded()
-            self._code = -signal.SIGKILL
+            self._exit_code = -signal.SIGKILL
         self._events.put(0)
 
-    def _stopped(self, number: int) -> None:
+    def _handle_stop(self, number: int) -> None:
         """Handle a stopped command: either it needs the terminal, or the user pressed Ctrl-Z."""
         needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU)
         if needs_terminal and self._give_terminal():
@@ -249,13 +253,13 @@ class _Command:
             # Sleep to avoid a busy loop. Without a job-control shell, the signal below does not stop this
             # process group, and the resumed command may stop again immediately.
             time.sleep(0.1)
-            os.killpg(self._job, number)  # stop the whole job, as the terminal would
+            os.killpg(self._job_group, number)  # stop the whole job, as the terminal would
             # A background job needs the terminal. This process ignores SIGTTIN and SIGTTOU, so tell `watch`
             # directly to suspend it.
             if needs_terminal:
                 self._events.put(number)
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _queue_stop_signal(self, number: int, frame: FrameType | None) -> None:
         self._events.put(number)
 
     def _suspend(self, lock: Any) -> None:
@@ -264,7 +268,7 @@ class _Command:
         had_terminal = self._take_terminal()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTSTP)  # blocks until the shell resumes this process
-        signal.signal(signal.SIGTSTP, self._note)
+        signal.signal(signal.SIGTSTP, self._queue_stop_signal)
         # Locks on ZooKeeper and SQL renew themselves, and raise TypeError here.
         with suppress(LockError, TypeError):
             lock.reacquire()
@@ -273,17 +277,17 @@ class _Command:
                 self._give_terminal()
             self._tree.send(signal.SIGCONT)
 
-    def _forward(self, number: int, frame: FrameType | None) -> None:
-        self._is_ending |= number in _ENDING
+    def _forward_signal(self, number: int, frame: FrameType | None) -> None:
+        self._is_terminating |= number in _TERMINATING_SIGNALS
         if not self._has_started:
-            self._early.append(number)
+            self._pending_signals.append(number)
         else:
             self._tree.send(number)
 
     def _kill(self) -> None:
-        self._is_ending = True
+        self._is_terminating = True
         self._tree.kill()
-        self._waiter.join()
+        self._wait_thread.join()
         for _ in self._tree.events():  # wait until the guard has killed all processes
             pass
 
@@ -291,7 +295,7 @@ class _Command:
         """Wait for the command to exit, and return its exit code.
 
         If the lock is lost or ``max_hold`` has elapsed, terminate the command while the lease is still valid,
-        and return `LOST`.
+        and return `EXIT_LOST`.
         """
         lost = lock.lost
         deadline = time.monotonic() + max_hold
@@ -300,10 +304,10 @@ class _Command:
                 if self._events.get(timeout=max(0.0, min(1.0, ttl / 30, deadline - time.monotonic()))) == 0:
                     break
                 self._suspend(lock)
-            over = time.monotonic() >= deadline
-            if not over and not lost.is_set() and lock.left() > ttl / 3:
+            is_overdue = time.monotonic() >= deadline
+            if not is_overdue and not lost.is_set() and lock.left() > ttl / 3:
                 continue
-            if over and lock.held and not lost.is_set():
+            if is_overdue and lock.held and not lost.is_set():
                 text = (
                     f"--max-hold has elapsed for the lock {quoted(lock.name)}, and the command is ended: if"
                     " it needs more time, raise --max-hold"
@@ -312,21 +316,21 @@ class _Command:
                 reason = lost.reason or "it was not renewed in time"
                 text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
             # Report from a thread, because the write can block forever if nobody reads standard error.
-            reporting = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
-            reporting.start()
-            grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
-            self._forward(signal.SIGTERM, None)
-            self._waiter.join(max(0.0, grace))
+            report_thread = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
+            report_thread.start()
+            grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_GRACE_PERIOD, ttl / 10)
+            self._forward_signal(signal.SIGTERM, None)
+            self._wait_thread.join(max(0.0, grace))
             self._kill()
-            reporting.join(1)
-            return LOST
+            report_thread.join(1)
+            return EXIT_LOST
         if self._is_interrupted:
             raise KeyboardInterrupt
-        code = self._code
+        code = self._exit_code
         assert code is not None
         return 128 - code if code < 0 else code
 
     @property
     def _is_interrupted(self) -> bool:
         """Whether the command was killed by Ctrl-C."""
-        return self._code == -signal.SIGINT and self._terminal.group > 0
+        return self._exit_code == -signal.SIGINT and self._terminal.group > 0

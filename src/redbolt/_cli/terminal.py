@@ -18,22 +18,22 @@ class Terminal:
 
     def __init__(self) -> None:
         try:
-            self._file = os.open("/dev/tty", os.O_RDWR)
+            self._fd = os.open("/dev/tty", os.O_RDWR)
         except OSError:
-            self._file = -1
+            self._fd = -1
 
     @property
     def group(self) -> int:
         """The foreground process group, or 0 if there is no terminal."""
         try:
-            return os.tcgetpgrp(self._file)
+            return os.tcgetpgrp(self._fd)
         except OSError:
             return 0
 
-    def give(self, group: int) -> None:
+    def set_foreground(self, group: int) -> None:
         """Move a process group to the foreground."""
         with suppress(OSError):  # the terminal may have been closed
-            os.tcsetpgrp(self._file, group)
+            os.tcsetpgrp(self._fd, group)
 
     @property
     def is_shared(self) -> bool:

@@ -10,15 +10,16 @@ from redbolt._admin.held import Held
 
 __all__ = ["Sample", "take_sample"]
 
-_TOLERANCE: Final = 0.05  # rounding and clock drift may appear to move a lease's expiry by this many seconds
+# Rounding and clock drift may appear to move a lease's expiry by this many seconds.
+_EXPIRY_TOLERANCE: Final = 0.05
 
 
 class Sample(NamedTuple):
     """The state of a lock, with the monotonic times of the request and the reply."""
 
     held: Held
-    asked_at: float
-    answered_at: float
+    requested_at: float
+    replied_at: float
 
     @property
     def state(self) -> tuple[object, ...]:
@@ -32,11 +33,11 @@ class Sample(NamedTuple):
         """Return whether the same holder's lease now expires later, allowing for both samples' latency."""
         if self.held.token != earlier.held.token or self.held.left is None or earlier.held.left is None:
             return False
-        return self.asked_at + self.held.left > earlier.answered_at + earlier.held.left + _TOLERANCE
+        return self.requested_at + self.held.left > earlier.replied_at + earlier.held.left + _EXPIRY_TOLERANCE
 
 
 def take_sample(url: str, name: str | bytes) -> Sample:
     """Read a lock's state from one server, and record when the request began and ended."""
-    asked_at = time.monotonic()
+    requested_at = time.monotonic()
     [held] = admin.who(url, name)
-    return Sample(held, asked_at, time.monotonic())
+    return Sample(held, requested_at, time.monotonic())
