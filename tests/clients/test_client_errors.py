@@ -21,7 +21,7 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, RedboltError
-from redbolt._clients.valkey_errors import PLAIN, errors_for_any_client
+from redbolt._clients.valkey_errors import DEFAULT_ERRORS, errors_for_any_client
 from redbolt._transaction.commit import Commit
 from redbolt.local import LocalNode, LocalNodes
 from tests.compat.redis_py_async.helpers import in_loop
@@ -174,9 +174,11 @@ def test_copies_are_valkey_pys_as_well(copies: Callable[[Any], Any]) -> None:
 
 def test_every_error_has_a_class_of_valkey_py() -> None:
     public = [getattr(redbolt.errors, name) for name in (*redbolt.errors.__all__, "_ServerFull")]
-    assert set(PLAIN) == {one for one in public if isinstance(one, type) and issubclass(one, LockError)}
+    assert set(DEFAULT_ERRORS) == {
+        one for one in public if isinstance(one, type) and issubclass(one, LockError)
+    }
     for name, combined in errors_for_any_client()._asdict().items():
-        assert issubclass(combined, getattr(PLAIN, name))
+        assert issubclass(combined, getattr(DEFAULT_ERRORS, name))
         assert issubclass(combined, THEIRS.LockError)
 
 
@@ -187,7 +189,9 @@ def test_no_code_of_a_lock_on_redis_bypasses_its_error_classes() -> None:
         path.relative_to(sources).as_posix()
         for path in sources.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in PLAIN._fields
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Name)
+        and node.func.id in DEFAULT_ERRORS._fields
     }
     # A lease whose lock object is gone, and a fixture.
     assert {path for path in direct if not path.startswith(("_sessions", "_sql", "_zookeeper"))} == {

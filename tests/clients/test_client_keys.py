@@ -12,7 +12,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from redbolt._clients.key_names import PLAIN, KeyForm, key_form
+from redbolt._clients.key_names import PLAIN_KEY_FORM, KeyForm, key_form
 from redbolt.node import Node, as_node, check_key, with_own_names
 
 
@@ -115,7 +115,7 @@ def test_wrapped_methods_of_the_library_go_on_working(
 
     usual = client_class.execute_command
     monkeypatch.setattr(client_class, "execute_command", watched)
-    assert key_form(client_class()) is PLAIN
+    assert key_form(client_class()) is PLAIN_KEY_FORM
     assert told == []
 
 
@@ -126,7 +126,7 @@ def test_a_derived_class_that_only_watches_goes_on_working(client_class: Any) ->
             return super().execute_command(*args, **options)
 
     told: list[str] = []
-    assert key_form(Watched()) is PLAIN
+    assert key_form(Watched()) is PLAIN_KEY_FORM
     assert told == ["SET"]
 
 
@@ -143,7 +143,7 @@ def test_a_class_that_needs_what_is_not_there_goes_on_working(client_class: Any)
         def execute_command(self, *args: Any, **options: Any) -> Any:
             raise RuntimeError("not in a request")
 
-    assert key_form(Other()) is PLAIN
+    assert key_form(Other()) is PLAIN_KEY_FORM
 
 
 # ---- which locks are refused ----
@@ -174,7 +174,7 @@ def test_a_name_has_to_have_the_same_bytes(client_class: Any, encoding: str) -> 
 @pytest.mark.parametrize("encoding", ["utf-8", "UTF8", "utf_8", None, "no such encoding"])
 def test_usual_encodings_cost_nothing(client_class: Any, encoding: Any) -> None:
     node = as_node(client_class(encoding=encoding))
-    assert node.key_form is PLAIN
+    assert node.key_form is PLAIN_KEY_FORM
     assert with_own_names([node, Node()]) == ()
 
 

@@ -5,7 +5,7 @@ import redis
 from redis.cluster import ClusterNode
 
 import redbolt
-from redbolt._clients import sameness
+from redbolt._clients import server_identity
 from redbolt.local import LocalCluster
 
 
@@ -34,10 +34,14 @@ def test_older_and_newer_locks_of_a_client_are_on_one_cluster(engine_kind, clust
 
 
 def test_spellings_that_clients_link_have_one_rank(monkeypatch):
-    monkeypatch.setattr(sameness, "aliases", {})
-    first, second, third, unrelated = (sameness.servers_of([redbolt.Node(host)]) for host in "abcd")
+    monkeypatch.setattr(server_identity, "aliases", {})
+    first, second, third, unrelated = (server_identity.servers_of([redbolt.Node(host)]) for host in "abcd")
 
-    sameness.note_same(second, [first])
-    sameness.note_same(third, [second])
+    server_identity.record_aliases(second, [first])
+    server_identity.record_aliases(third, [second])
 
-    assert sameness.rank_of(first) == sameness.rank_of(third) != sameness.rank_of(unrelated)
+    assert (
+        server_identity.sort_key_of(first)
+        == server_identity.sort_key_of(third)
+        != server_identity.sort_key_of(unrelated)
+    )

@@ -16,8 +16,8 @@ import redis.sentinel
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockLost, NodesUnavailable, SetupError
+from redbolt._clients.failover_watcher import stop_watchers, watch
 from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._clients.switches import end_watches, watch
 from redbolt._engine import primaries
 from redbolt.local import LocalNode, LocalNodes, LocalSentinels
 from redbolt.node import Node
@@ -135,11 +135,11 @@ def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyP
         epoch, host = said[sentinel[1]]
         if switches and sentinel[1] == 3:  # the switch is reported while the answer is on its way
             said[3] = switches.pop()
-            discovery.switched(sentinel)
+            discovery.record_failover(sentinel)
         return epoch, sentinel, (host, 6379)
 
-    monkeypatch.setattr(SentinelPrimary, "_ask_one", ask_one)
-    monkeypatch.setattr("redbolt._clients.sentinel._GRACE", 60)
+    monkeypatch.setattr(SentinelPrimary, "_query_one", ask_one)
+    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 60)
     assert discovery.find()[0] == "old"
     switches.append((2, "new"))
     assert [discovery.find()[0] for _ in range(2)] == ["new", "new"]
@@ -265,7 +265,7 @@ def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
 def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
     """Although several connections may find the primary at once."""
     primary, together = Node.from_url(group.url).discovery, threading.Barrier(8)
-    end_watches()
+    stop_watchers()
 
     def begin() -> None:
         together.wait(10)
@@ -274,7 +274,7 @@ def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
     for begun in [InBackground(begin) for _ in range(8)]:
         begun.result()
     assert [thread.name for thread in threading.enumerate()].count("redbolt-sentinel") == 1
-    end_watches()
+    stop_watchers()
 
 
 def test_switches_are_reported_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:

@@ -16,8 +16,8 @@ from redbolt import admin
 from redbolt._admin.servers import servers
 from redbolt._cli.doctor import examine_nodes
 from redbolt._clients.discovery import PLAIN_HANDSHAKE
+from redbolt._clients.failover_watcher import watch
 from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._clients.switches import watch
 from redbolt.local import LocalNode, LocalSentinels
 from tests.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw

@@ -6,20 +6,20 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from redbolt._clients.tls_port import watched
+from redbolt._clients.tls_port import with_plaintext_detection
 from redbolt._clients.tls_settings import TlsSettings
 
 __all__ = ["Dialer"]
 
-_OPENS = frozenset(("connect", "_connect", "on_connect"))
-_REDIRECTS = ("connection_pool", "redis_connect_func", "valkey_connect_func")
-_LOGIN = frozenset((
+_CONNECT_METHODS = frozenset(("connect", "_connect", "on_connect"))
+_ROUTING_OPTIONS = ("connection_pool", "redis_connect_func", "valkey_connect_func")
+_NON_ROUTING_OPTIONS = frozenset((
     "username", "password", "credential_provider", "client_name", "protocol", "socket_timeout",
     "socket_connect_timeout",
 ))  # fmt: skip
 
 
-class _Same:
+class _IdentityKey:
     """Wraps a value that cannot be hashed, and keeps it alive. Equal only to a wrapper of the same object."""
 
     __slots__ = ("value",)
@@ -28,17 +28,17 @@ class _Same:
         self.value = value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and other.value is self.value
+        return isinstance(other, _IdentityKey) and other.value is self.value
 
     def __hash__(self) -> int:
         return id(self.value)
 
 
-def _comparable(value: object) -> object:
+def _hashable(value: object) -> object:
     try:
         hash(value)
     except TypeError:
-        return _Same(value)
+        return _IdentityKey(value)
     return type(value), value
 
 
@@ -59,17 +59,17 @@ class Dialer:
     what: str
     tls: TlsSettings | None = None
 
-    def _parts(self) -> tuple[object, ...]:
-        items = frozenset((name, _comparable(value)) for name, value in self.arguments)
+    def _comparison_key(self) -> tuple[object, ...]:
+        items = frozenset((name, _hashable(value)) for name, value in self.arguments)
         return self.connection_class, items, self.what
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Dialer):
             return NotImplemented
-        return self is other or self._parts() == other._parts()
+        return self is other or self._comparison_key() == other._comparison_key()
 
     def __hash__(self) -> int:
-        return hash(self._parts())
+        return hash(self._comparison_key())
 
     def __repr__(self) -> str:
         return f"<Dialer {self.name}>"
@@ -103,17 +103,17 @@ class Dialer:
         """A key that identifies custom routing, or None if the address and database identify the server.
 
         User code may send the connections elsewhere. In that case, keys are equal only for the same
-        connection class and arguments, ignoring those in ``_LOGIN``.
+        connection class and arguments, ignoring those in ``_NON_ROUTING_OPTIONS``.
         """
-        opens_itself = any(
+        overrides_connect = any(
             base.__module__.partition(".")[0] not in ("redis", "valkey", "redbolt")
-            and _OPENS & vars(base).keys()
+            and _CONNECT_METHODS & vars(base).keys()
             for base in self.connection_class.__mro__
         )
-        given = {name: value for name, value in self.arguments if name not in _LOGIN}
-        if not opens_itself and all(given.get(name) is None for name in _REDIRECTS):
+        options = {name: value for name, value in self.arguments if name not in _NON_ROUTING_OPTIONS}
+        if not overrides_connect and all(options.get(name) is None for name in _ROUTING_OPTIONS):
             return None
-        return self.connection_class, frozenset((name, _comparable(value)) for name, value in given.items())
+        return self.connection_class, frozenset((name, _hashable(value)) for name, value in options.items())
 
     def make(self, address: tuple[str, int] | None = None) -> Any:
         """Return a new, unconnected connection object. ``address`` overrides the configured host and port."""
@@ -121,7 +121,7 @@ class Dialer:
         if address is not None:
             arguments["host"], arguments["port"] = address
         connection = self.connection_class(**arguments)
-        return watched(connection) if self.what == "TLS" else connection
+        return with_plaintext_detection(connection) if self.what == "TLS" else connection
 
     def scrubbed(self, text: str) -> str:
         """Mask the values of string arguments with ``***`` in an error from the connection's constructor."""

@@ -11,24 +11,24 @@ from typing import Any
 
 from redis.exceptions import ConnectionError
 
-__all__ = ["watched"]
+__all__ = ["with_plaintext_detection"]
 
 # The timeout of the first TLS handshake, in seconds. If it expires, the port is probed for a plaintext
 # server.
 _FIRST_HANDSHAKE_TIMEOUT = 0.15
-_speaks_tls: set[tuple[str, int]] = set()
+_known_tls_addresses: set[tuple[str, int]] = set()
 
 
-def watched(connection: Any) -> Any:
+def with_plaintext_detection(connection: Any) -> Any:
     """Make a TLS connection object detect a port without TLS when it connects, and return the object."""
     address: Any = getattr(connection, "host", None), getattr(connection, "port", None)
-    if None not in address and address not in _speaks_tls:
+    if None not in address and address not in _known_tls_addresses:
         connection.connect = partial(_connect, connection, address)
     return connection
 
 
 def _connect(connection: Any, address: tuple[str, int]) -> None:
-    del connection.connect  # remove the instance override that `watched` installed
+    del connection.connect  # remove the instance override that `with_plaintext_detection` installed
     # Shorten both timeouts: the redis-py version determines which one applies to the handshake.
     timeouts = connection.socket_timeout, connection.socket_connect_timeout
     connection.socket_timeout, connection.socket_connect_timeout = (
@@ -39,21 +39,21 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
     except Exception as error:
         if "imeout" not in type(error).__name__ and "WRONG_VERSION_NUMBER" not in str(error):
             raise
-        plain = _answers_plainly(address)
+        is_plaintext = _is_plaintext_port(address)
     else:
-        _speaks_tls.add(address)
+        _known_tls_addresses.add(address)
         return
     finally:
         connection.socket_timeout, connection.socket_connect_timeout = timeouts
-    if plain:  # use OpenSSL's error code, so that this is classified as a configuration error
+    if is_plaintext:  # use OpenSSL's error code, so that this is classified as a configuration error
         raise ConnectionError(
             "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: use a redis:// URL instead of rediss://"
         )
     connection.connect()
-    _speaks_tls.add(address)
+    _known_tls_addresses.add(address)
 
 
-def _answers_plainly(address: tuple[str, int]) -> bool:
+def _is_plaintext_port(address: tuple[str, int]) -> bool:
     try:
         with socket.create_connection(address, _FIRST_HANDSHAKE_TIMEOUT) as sock:
             sock.sendall(b"PING\r\n")

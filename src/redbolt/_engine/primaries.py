@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from redbolt._clients.failover_watcher import stop_watchers, watch
 from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_find
-from redbolt._clients.switches import end_watches, watch
 from redbolt._engine.registry import engines, is_in_use, on_close, on_freed
 from redbolt.node import Node
 
@@ -35,9 +35,9 @@ def _look_up(primary: SentinelPrimary) -> None:
 
 def _forget_unused() -> None:
     used = {node.discovery for engine in engines() for node in engine.nodes}
-    end_watches(used)
+    stop_watchers(used)
     forget_primaries(used)
 
 
-on_close(end_watches)
+on_close(stop_watchers)
 on_freed(_forget_unused)

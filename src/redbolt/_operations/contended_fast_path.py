@@ -17,7 +17,7 @@ from time import time
 from typing import Final, TypeAlias
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._clients.sameness import aliases
+from redbolt._clients.server_identity import aliases
 from redbolt._engine import Votes
 from redbolt._engine.contract import MESSAGE
 from redbolt._engine.drivers import Attempt, Operation, Wait

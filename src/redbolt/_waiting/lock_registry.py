@@ -9,7 +9,7 @@ import weakref
 from typing import Final, TypeAlias
 
 from redbolt._base import process
-from redbolt._clients.sameness import Servers, addresses_of, aliases, aliases_of
+from redbolt._clients.server_identity import Servers, addresses_of, aliases, aliases_of
 from redbolt._engine import Engine
 from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue

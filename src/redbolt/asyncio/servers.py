@@ -10,7 +10,7 @@ from redbolt._backends import Sessions, backend_of
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
-from redbolt._clients.urls import several_servers
+from redbolt._clients.urls import as_server_list
 from redbolt._connect_options import checked_defaults
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
@@ -77,6 +77,6 @@ def connect(
         return connect(nodes if nodes[1:] else nodes[0], **{**servers._options, **options})
     if isinstance(backend := backend_of(servers), Sessions):
         return cast(Servers, backend.module(for_tasks=True).connect(servers, **options))
-    several = several_servers(servers)
+    several = as_server_list(servers)
     nodes = (servers,) if several is None else several
     return Servers(nodes, checked_defaults(nodes, options))

@@ -12,10 +12,10 @@ from typing import Any
 
 import redis
 
-__all__ = ["ignoring_tickets"]
+__all__ = ["ignore_tls_tickets"]
 
 
-class _IgnoresTickets:
+class _IgnoreTlsTicketsMixin:
     """A connection mixin that reports no readable data until a command has been sent."""
 
     _has_sent = False
@@ -34,10 +34,14 @@ class _IgnoresTickets:
 
 @lru_cache(32)
 def _with_mixin(base: type) -> type:
-    return base if issubclass(base, _IgnoresTickets) else type(base.__name__, (_IgnoresTickets, base), {})
+    return (
+        base
+        if issubclass(base, _IgnoreTlsTicketsMixin)
+        else type(base.__name__, (_IgnoreTlsTicketsMixin, base), {})
+    )
 
 
-def ignoring_tickets(client: redis.Redis) -> redis.Redis:
+def ignore_tls_tickets(client: redis.Redis) -> redis.Redis:
     """Make a client's connections ignore unread TLS session tickets, and return the client. Call this before
     the client connects.
     """

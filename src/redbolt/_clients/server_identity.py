@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 
-__all__ = ["Servers", "addresses_of", "aliases", "aliases_of", "note_same", "rank_of", "servers_of"]
+__all__ = ["Servers", "addresses_of", "aliases", "aliases_of", "record_aliases", "servers_of", "sort_key_of"]
 
 Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
 """Identifies a set of servers by their addresses (or cluster, or Sentinel service) and databases. Order,
@@ -43,7 +43,7 @@ def addresses_of(servers: Servers) -> Servers:
     return frozenset([server[:2] for server in servers])
 
 
-def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
+def record_aliases(servers: Servers, earlier: Iterable[Servers]) -> None:
     """Record these seed lists as aliases, because one cluster client has used them all.
 
     Overlapping seed lists are not enough evidence: an address may have moved to another cluster.
@@ -59,7 +59,7 @@ def aliases_of(servers: Servers) -> frozenset[Servers]:
     return aliases.get(servers, frozenset())
 
 
-def rank_of(servers: Servers) -> str:
+def sort_key_of(servers: Servers) -> str:
     """Return a sort key that is the same in every process, and for all aliases of one cluster."""
     same = {servers}
     while more := {other for known in same for other in aliases_of(known)} - same:

@@ -16,14 +16,14 @@ from redbolt._clients.key_names import sends_keys_unchanged
 
 __all__ = ["Origin", "origin_of", "replaced_method"]
 
-_OF_CLIENTS: Final = frozenset({
+_CLIENT_METHODS: Final = frozenset({
     "_execute_command", "_send_command_parse_response", "evalsha", "execute_command", "get", "get_encoder",
     "parse_response", "set",
 })  # fmt: skip
-_OF_POOLS: Final = frozenset({"get_connection", "get_encoder"})
-_ON_CLIENT_OBJECTS: Final = _OF_CLIENTS - {"get_encoder"}
-_ON_POOL_OBJECTS: Final = _OF_POOLS - {"get_encoder"}
-_OF_CONNECTIONS: Final = frozenset(
+_POOL_METHODS: Final = frozenset({"get_connection", "get_encoder"})
+_CLIENT_INSTANCE_METHODS: Final = _CLIENT_METHODS - {"get_encoder"}
+_POOL_INSTANCE_METHODS: Final = _POOL_METHODS - {"get_encoder"}
+_CONNECTION_METHODS: Final = frozenset(
     {"_connect", "connect", "read_response", "send_command", "send_packed_command"}
 )
 _LIBRARIES: Final = frozenset({"redis", "valkey"})
@@ -31,7 +31,7 @@ _TRACERS: Final = frozenset({
     "ddtrace", "elasticapm", "instana", "newrelic", "opentelemetry", "redbolt", "scout_apm", "sentry_sdk",
     "skywalking",
 })  # fmt: skip
-_MOST: Final = 256  # the maximum number of cache entries
+_MAX_CACHE_SIZE: Final = 256  # the maximum number of cache entries
 
 
 class Origin(IntEnum):
@@ -42,20 +42,21 @@ class Origin(IntEnum):
     FOREIGN = 2
 
 
-class _Verdict(NamedTuple):
+class _Inspection(NamedTuple):
     """The cached result of inspecting the classes of a client, its pool and its connections.
 
     Attributes:
-        read: returns the current methods of these classes. The result is valid while they equal ``methods``.
+        read_methods: returns the current methods of these classes. The result is valid while they equal
+            ``methods``.
         replaced: the name of a replaced method, or an empty string.
     """
 
-    read: Callable[[], tuple[Any, ...]]
+    read_methods: Callable[[], tuple[Any, ...]]
     methods: tuple[Any, ...]
     replaced: str
 
 
-_verdicts: dict[tuple[type, type, Any], _Verdict] = {}
+_inspections: dict[tuple[type, type, Any], _Inspection] = {}
 
 
 def origin_of(method: Any) -> Origin:
@@ -91,47 +92,57 @@ def replaced_method(client: Any, pool: Any) -> str:
         pool: its pool; None for a cluster client.
     """
     key = type(client), type(pool), getattr(pool, "connection_class", None)
-    verdict = _verdicts.get(key)
-    if verdict is None or verdict.read() != verdict.methods:
-        if len(_verdicts) >= _MOST:
-            _verdicts.clear()
-        verdict = _verdicts[key] = _examine(client, key[1], _library_class(key[2]))
-    if verdict.replaced:
-        return verdict.replaced
+    inspection = _inspections.get(key)
+    if inspection is None or inspection.read_methods() != inspection.methods:
+        if len(_inspections) >= _MAX_CACHE_SIZE:
+            _inspections.clear()
+        inspection = _inspections[key] = _inspect_classes(client, key[1], _library_class(key[2]))
+    if inspection.replaced:
+        return inspection.replaced
 
-    if not _ON_CLIENT_OBJECTS.isdisjoint(vars(client)) and (name := _replaced_on(client, _ON_CLIENT_OBJECTS)):
+    if not _CLIENT_INSTANCE_METHODS.isdisjoint(vars(client)) and (
+        name := _replaced_on_instance(client, _CLIENT_INSTANCE_METHODS)
+    ):
         return name
-    return _replaced_on(pool, _ON_POOL_OBJECTS) if pool is not None and "get_connection" in vars(pool) else ""
+    return (
+        _replaced_on_instance(pool, _POOL_INSTANCE_METHODS)
+        if pool is not None and "get_connection" in vars(pool)
+        else ""
+    )
 
 
-def _replaced_on(thing: object, names: frozenset[str]) -> str:
+def _replaced_on_instance(obj: object, names: frozenset[str]) -> str:
     """Return the name of a method that was replaced on the instance, or an empty string."""
-    attributes = vars(thing)
+    attributes = vars(obj)
     found = (name for name in sorted(names & attributes.keys()) if origin_of(attributes[name]))
     return next(found, "")
 
 
-def _library_class(kind: Any) -> type:
+def _library_class(cls: Any) -> type:
     """Return the library class from which a connection class derives.
 
     Overrides in the subclass need no check, because the engine connects through that subclass too.
     """
-    bases = getattr(kind, "__mro__", ())
+    bases = getattr(cls, "__mro__", ())
     return next((base for base in bases if base.__module__.partition(".")[0] in _LIBRARIES), object)
 
 
-def _examine(client: Any, pool: type, connection: type) -> _Verdict:
-    kind = type(client)
-    watched = (kind, _OF_CLIENTS), (pool, _OF_POOLS), (connection, _OF_CONNECTIONS)
+def _inspect_classes(client: Any, pool: type, connection: type) -> _Inspection:
+    cls = type(client)
+    watched = (cls, _CLIENT_METHODS), (pool, _POOL_METHODS), (connection, _CONNECTION_METHODS)
     names = [[name for name in sorted(names) if hasattr(owner, name)] for owner, names in watched]
-    of_client, of_pool, of_connection = (attrgetter("__name__", *each) for each in names)
+    client_getter, pool_getter, connection_getter = (
+        attrgetter("__name__", *method_names) for method_names in names
+    )
 
-    def read() -> tuple[Any, ...]:
-        return of_client(kind), of_pool(pool), of_connection(connection)
+    def read_methods() -> tuple[Any, ...]:
+        return client_getter(cls), pool_getter(pool), connection_getter(connection)
 
-    pairs = zip((kind, pool, connection), names, strict=True)
-    origin, name = max((origin_of(getattr(owner, name)), name) for owner, each in pairs for name in each)
+    pairs = zip((cls, pool, connection), names, strict=True)
+    origin, name = max(
+        (origin_of(getattr(owner, name)), name) for owner, method_names in pairs for name in method_names
+    )
     is_harmless = origin is Origin.LIBRARY or (
         origin is Origin.WRAPPED and not is_cluster(client) and sends_keys_unchanged(client)
     )
-    return _Verdict(read, read(), "" if is_harmless else name)
+    return _Inspection(read_methods, read_methods(), "" if is_harmless else name)
