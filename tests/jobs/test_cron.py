@@ -27,8 +27,8 @@ def ms(moment):
 @pytest.fixture
 def travel(valkey, monkeypatch):
     """Sets the date: the calendar and the record are shifted against the server's clock."""
-    real, ahead = Cron._after, 0
-    monkeypatch.setattr(Cron, "_after", lambda self, time_ms: real(self, time_ms + ahead) - ahead)
+    real, ahead = Cron._next_time_ms, 0
+    monkeypatch.setattr(Cron, "_next_time_ms", lambda self, time_ms: real(self, time_ms + ahead) - ahead)
 
     def to(time_ms):
         nonlocal ahead

@@ -19,7 +19,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable
 from redbolt._idempotent import runs
-from redbolt._idempotent.records import MAX_NAME, MAX_RESULT
+from redbolt._idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run
@@ -79,7 +79,7 @@ def test_a_codec(make_job, codec):
 def test_an_unusable_result_does_not_let_the_function_run_again(make_job):
     for value, codec, message in [
         (object(), None, "cannot be encoded .*object"),
-        ("x" * (MAX_RESULT - 1), None, "190,001 bytes"),
+        ("x" * (MAX_RESULT_BYTES - 1), None, "190,001 bytes"),
         (1, (int, int), "returned int"),
         ("x", (str, int), "cannot be decoded"),
     ]:
@@ -92,7 +92,7 @@ def test_an_unusable_result_does_not_let_the_function_run_again(make_job):
 
 
 def test_the_largest_result_fits_with_the_longest_name(make_job):
-    name, value = "n" * (MAX_NAME - 4), "x" * (MAX_RESULT - 2)
+    name, value = "n" * (MAX_NAME_BYTES - 4), "x" * (MAX_RESULT_BYTES - 2)
     pay = make_job({name: value}.pop, fingerprint=True)
     assert pay(name, more=SECRET) == pay(name, more=SECRET) == value
     with pytest.raises(ValueError, match="at most 4,000 bytes"):
@@ -120,7 +120,7 @@ def test_a_holder_that_lost_its_lease_stores_nothing(make_job, valkey):
 
 def test_a_busy_lock_is_an_error_only_without_a_result(make_job, valkey, monkeypatch):
     raw(valkey, "SET", "pay:17", "other")
-    pay, record_in = make_job(blocking=False), runs._record_in
+    pay, record_in = make_job(blocking=False), runs._record_from_votes
     with pytest.raises(LockTimeout):
         pay()
 
@@ -128,7 +128,7 @@ def test_a_busy_lock_is_an_error_only_without_a_result(make_job, valkey, monkeyp
         raw(valkey, "SET", RECORD, "text::5")
         return record_in(votes)
 
-    monkeypatch.setattr(runs, "_record_in", stored_after_the_read)
+    monkeypatch.setattr(runs, "_record_from_votes", stored_after_the_read)
     assert pay() == 5
 
 

@@ -14,7 +14,7 @@ __all__ = [
     "LEADER_DEFAULTS", "ONCE_DEFAULTS", "leader_options", "locked_options", "once_options", "wait_ns_of",
 ]  # fmt: skip
 
-_SHORT_HOLD: Final = 30.0  # seconds; a job with a shorter at_most does not renew its lock by default
+_MIN_RENEWED_HOLD: Final = 30.0  # seconds; a job with a shorter at_most does not renew its lock by default
 # Maps each option that jobs ignore to the values that are accepted without a warning.
 _UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {
     "waiting": (None, "polling"),
@@ -50,8 +50,8 @@ def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bo
     """Return the lock options for one run of a job. The lock is non-blocking, because the job itself
     polls.
     """
-    for name, harmless in _UNUSED_BY_JOBS.items():
-        if options.get(name, harmless[0]) not in harmless:
+    for name, accepted in _UNUSED_BY_JOBS.items():
+        if options.get(name, accepted[0]) not in accepted:
             warn_once(f"once() ignores {name}, since a job polls and confirms each run: leave it out")
     settings = {**options, "blocking": False}
     settings.pop("blocking_timeout", None)
@@ -61,7 +61,7 @@ def once_options(options: Mapping[str, Any], at_most: float | None, is_redis: bo
     max_hold = settings.pop("max_hold", None)
     if max_hold is not None and seconds(max_hold, "max_hold") < at_most:
         warn_once("once() ignores max_hold with at_most, which sets the same limit: pass only at_most")
-    if not is_redis or at_most >= _SHORT_HOLD:
+    if not is_redis or at_most >= _MIN_RENEWED_HOLD:
         return {**settings, "max_hold": at_most}
 
     timeout = settings.get("timeout")

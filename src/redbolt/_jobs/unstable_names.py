@@ -16,51 +16,54 @@ from typing import Final
 __all__ = ["check_part"]
 
 _log = logging.getLogger("redbolt")
-_HEX: Final = re.compile(r"0x[0-9a-fA-F]{6,16}(?![0-9a-fA-F])")
-_SEARCHED: Final = 2000  # the maximum number of objects to inspect
+_HEX_ADDRESS: Final = re.compile(r"0x[0-9a-fA-F]{6,16}(?![0-9a-fA-F])")
+_MAX_INSPECTED_OBJECTS: Final = 2000  # the maximum number of objects to inspect
 
 
 def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: bool) -> None:
     """Raise ValueError if ``value`` makes ``text`` useless as a lock name, and warn if equal values can
     produce different names. ``is_shown`` means that ``text`` is known to be formatted from ``value``.
     """
-    if "0x" in text and _has_address(text, value):
+    if "0x" in text and _has_memory_address(text, value):
         raise ValueError(
             f"{origin} puts a memory address into the lock name ({text:.200}), so the lock would exclude"
             f" nobody: use {advice} that is the same in every process, or give the class a __str__"
         )
     if "*" * 10 in text and any(
-        hasattr(type(one), "get_secret_value") for one in islice(_reachable(value), _SEARCHED)
+        hasattr(type(obj), "get_secret_value")
+        for obj in islice(_reachable_objects(value), _MAX_INSPECTED_OBJECTS)
     ):
         raise ValueError(
             f"{origin} puts the mask of a secret into the lock name, so all secrets would share one name: use"
             " an ID, or a name function that hashes get_secret_value()"
         )
     # Use `type`, because `isinstance` would force a lazy proxy object to evaluate itself.
-    kind = type(value)
-    if issubclass(kind, (bytes, bytearray)):
+    cls = type(value)
+    if issubclass(cls, (bytes, bytearray)):
         if ("b'" in text or 'b"' in text) and repr(value) in text:
             _warn(origin, "bytes", "The same ID as text gives a different name", "decode them")
-    elif issubclass(kind, Enum):
-        if f"{kind.__name__}." in text and str(value) in text:
+    elif issubclass(cls, Enum):
+        if f"{cls.__name__}." in text and str(value) in text:
             _warn(origin, "an enum", "Its plain value gives a different name", "use its .value")
     elif ("{" in text or "([" in text) and (
-        _is_unordered(value) if is_shown else issubclass(kind, (dict, Set)) and str(value) in text
+        _is_unordered(value) if is_shown else issubclass(cls, (dict, Set)) and str(value) in text
     ):
         advice = "use an ID, or a name function that sorts the items"
         _warn(origin, "a dict or set", "Its items can print in different orders", advice)
 
 
-def _has_address(text: str, source: object) -> bool:
+def _has_memory_address(text: str, source: object) -> bool:
     """Return whether ``text`` contains the memory address of ``source``, or of an object that it refers to.
 
     Data that merely looks like an address does not count.
     """
-    numbers = {int(number, 16) for number in _HEX.findall(text)}
-    return bool(numbers) and not numbers.isdisjoint(map(id, islice(_reachable(source), _SEARCHED)))
+    numbers = {int(number, 16) for number in _HEX_ADDRESS.findall(text)}
+    return bool(numbers) and not numbers.isdisjoint(
+        map(id, islice(_reachable_objects(source), _MAX_INSPECTED_OBJECTS))
+    )
 
 
-def _reachable(source: object) -> Iterator[object]:
+def _reachable_objects(source: object) -> Iterator[object]:
     """Yield an object and the data that it refers to, breadth first."""
     queue, seen = [source], set()
     for item in queue:
