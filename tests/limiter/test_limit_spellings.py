@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from redbolt._limiter.limits import check_name, checked_limits
+from redbolt._limiter.limits import check_name, parse_limits
 
 COUNTS = {
     10: [
@@ -33,27 +33,27 @@ UNCLEAR = [
 @pytest.mark.parametrize("count", COUNTS)
 def test_a_count_is_read_rightly(count):
     for text in COUNTS[count]:
-        assert checked_limits((f"{text}/day", f"{text} per 2 min")) == ((count, 86_400_000), (count, 120_000))
+        assert parse_limits((f"{text}/day", f"{text} per 2 min")) == ((count, 86_400_000), (count, 120_000))
 
 
 def test_an_unclear_count_is_refused_with_the_spellings_that_work():
     for text in UNCLEAR:
         with pytest.raises(ValueError, match=r"is not clear.*'1,500'.*'1\.5k'.*'2M'"):
-            pytest.fail(f"{text!r} is read as {checked_limits((f'{text}/day',))}")
+            pytest.fail(f"{text!r} is read as {parse_limits((f'{text}/day',))}")
 
 
 def test_a_month_is_refused_with_a_spelling_that_works():
     with pytest.raises(ValueError, match=r"'1\.5M per 30 days'"):
-        checked_limits(("1.5M per month",))
+        parse_limits(("1.5M per month",))
 
-    assert checked_limits(("1.5M per 30 days",)) == ((1_500_000, 30 * 86_400_000),)
+    assert parse_limits(("1.5M per 30 days",)) == ((1_500_000, 30 * 86_400_000),)
 
 
 def test_an_invalid_tuple_is_not_taken_for_an_equal_valid_one():
-    assert checked_limits(((1, 1), (2, timedelta(minutes=1)))) == ((1, 1000), (2, 60_000))
+    assert parse_limits(((1, 1), (2, timedelta(minutes=1)))) == ((1, 1000), (2, 60_000))
 
     with pytest.raises(TypeError, match="count of a limit"):
-        checked_limits(((1.0, 1), (2, timedelta(minutes=1))))
+        parse_limits(((1.0, 1), (2, timedelta(minutes=1))))
 
 
 def test_a_name_that_is_a_limit_is_refused():

@@ -75,7 +75,7 @@ def test_a_user_with_rights_for_one_key_waits_and_does_not_starve(valkey):
     try:
         limiter = RateLimiter(valkey.url.replace("://", "://narrow:secret@"), "sms", "2/h", node_timeout=5)
         asks = (2, 0), (1, 0), (1, 2), (2, 0), (2, 2)  # weights, and the seconds for which they have waited
-        words = [book_ahead(limiter, {"": weight}, waited=waited).word for weight, waited in asks]
+        words = [book_ahead(limiter, {"": weight}, waited=waited).status for weight, waited in asks]
         assert words == ["DONE", "LATER", "LATER", "LATER", "BOOKED"]
     finally:
         raw(valkey, "ACL", "DELUSER", "narrow")

@@ -9,8 +9,8 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
+from redbolt._limiter.cancellation_shield import Shield
 from redbolt._limiter.queue import queues
-from redbolt._limiter.shield import Shield
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
 from tests.support.server_clock import ServerClock
@@ -101,7 +101,7 @@ def test_a_booking_is_passed_on_and_in_the_end_withdrawn(valkey, far_bookings):
 
 
 def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(far_bookings, valkey, monkeypatch):
-    monkeypatch.setattr("redbolt._limiter.shield._GRACE", 20)
+    monkeypatch.setattr("redbolt._limiter.cancellation_shield._CANCEL_GRACE_PERIOD", 20)
     send = Shield._send
 
     async def main():

@@ -9,7 +9,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._limiter.queue import Booking, WaitingCall, join
-from redbolt._limiter.requests import Answer
+from redbolt._limiter.requests import Reply
 from redbolt._limiter.rules import new_rules
 from redbolt.local import LocalNodes
 from tests.support.clients import eventually, raw
@@ -50,7 +50,7 @@ def test_a_booking_that_is_due_goes_to_the_waiter_that_wastes_least_of_it(valkey
     ]
     [line] = {join("line", waiter) for waiter in waiters}
 
-    booking = waiters[0].booking = Booking(waiters[0].demand, Answer("DONE"), 0, 0)
+    booking = waiters[0].booking = Booking(waiters[0].demand, Reply("DONE"), 0, 0)
     assert line.give_up(waiters[0]) is None
     assert line.first is waiters[3]
     assert waiters[3].booking is booking

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from redbolt._limiter.names import namer
+from redbolt._limiter.names import name_builder
 
 
 def login(user, place="web"):
@@ -22,7 +22,7 @@ def login(user, place="web"):
     ],
 )
 def test_parameters_are_filled_in_and_other_braces_stay(name, expected):
-    make = namer(name, login)
+    make = name_builder(name, login)
 
     assert make(("ann",), {}) == expected
     assert make((), {"user": "ann"}) == expected
@@ -30,19 +30,19 @@ def test_parameters_are_filled_in_and_other_braces_stay(name, expected):
 
 def test_a_name_without_parameters_needs_no_namer():
     for name in ("login", "{shop}:login", "{{user}}", "{users}", "{", b"login:{user}"):
-        assert namer(name, login) is None
-    assert namer("{shop}", dict) is None
+        assert name_builder(name, login) is None
+    assert name_builder("{shop}", dict) is None
 
 
 def test_a_keyword_for_kwargs_is_filled_in_where_it_is_passed():
-    make = namer("{shop}:{user}", lambda **kwargs: None)
+    make = name_builder("{shop}:{user}", lambda **kwargs: None)
 
     assert make((), {"user": "ann"}) == "{shop}:ann"
     assert make((), {}) == "{shop}:{user}"
 
 
 def test_an_object_whose_text_is_its_address_is_refused():
-    assert namer("login:{user.id}", login)((SimpleNamespace(id=7),), {}) == "login:7"
+    assert name_builder("login:{user.id}", login)((SimpleNamespace(id=7),), {}) == "login:7"
 
     with pytest.raises((TypeError, ValueError), match=r"user\.id"):
-        namer("login:{user}", login)((object(),), {})
+        name_builder("login:{user}", login)((object(),), {})

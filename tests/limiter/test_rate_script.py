@@ -74,15 +74,15 @@ def test_a_booking_whose_time_has_come_stays(new_limiter, server_clock):
 
 def test_no_booking_lies_far_ahead_and_the_longest_waiter_gets_the_next(new_limiter, server_clock, node):
     limiter = new_limiter("1/min")
-    assert [book_ahead(limiter, ONE).word for _ in range(3)] == ["DONE", "LATER", "LATER"]
-    assert book_ahead(limiter, ONE, process=b"late", waited=1).word == "LATER"
-    assert book_ahead(limiter, ONE, process=b"early", waited=5).word == "LATER"
+    assert [book_ahead(limiter, ONE).status for _ in range(3)] == ["DONE", "LATER", "LATER"]
+    assert book_ahead(limiter, ONE, process=b"late", waited=1).status == "LATER"
+    assert book_ahead(limiter, ONE, process=b"early", waited=5).status == "LATER"
     assert raw(node, "PEXPIRE", "redbolt_claim:{sms}", 60_000)
 
     server_clock.ms += 59_000
 
-    assert book_ahead(limiter, ONE, process=b"late", waited=61).word == "LATER"
-    assert book_ahead(limiter, ONE, process=b"early", waited=65).word == "BOOKED"
+    assert book_ahead(limiter, ONE, process=b"late", waited=61).status == "LATER"
+    assert book_ahead(limiter, ONE, process=b"early", waited=65).status == "BOOKED"
     assert not raw(node, "EXISTS", "redbolt_claim:{sms}")
 
 
@@ -90,7 +90,7 @@ def test_a_large_waiter_keeps_its_place_for_a_second_after_its_last_request(new_
     limiter = new_limiter("5/min", blocking=False)
     assert limiter.acquire()
     for _ in range(3):
-        assert book_ahead(limiter, {"": 5}).word == "LATER"
+        assert book_ahead(limiter, {"": 5}).status == "LATER"
         server_clock.ms += 400
         assert not limiter.acquire()
     assert raw(node, "ZCARD", "sms") == 2

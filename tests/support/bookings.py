@@ -8,7 +8,7 @@ from redbolt._limiter.requests import Requests
 def _send(limiter, demand, *words):
     engine = limiter._lock._lock_engine
     requests = Requests(engine, limiter._lock, limiter._limiter_rules)
-    return run(requests.ask(requests.arguments(demand, *words)), engine)
+    return run(requests.execute(requests.arguments(demand, *words)), engine)
 
 
 def book_ahead(limiter, demand, patience=None, *, process=b"one", waited=0):

@@ -16,14 +16,14 @@ from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import WakeEvent
-from redbolt._limiter.requests import Answer
-from redbolt._limiter.rules import OWN, Demand, Rules
+from redbolt._limiter.requests import Reply
+from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
 
 __all__ = ["Booking", "CallQueue", "WaitingCall", "join", "queue_of", "queues"]
 
-_STALLED_NS: Final = 500_000_000  # the first waiter counts as stalled when it is this far overdue
+_STALL_THRESHOLD_NS: Final = 500_000_000  # the first waiter counts as stalled when it is this far overdue
 _MAX_TYPICAL_DELAY_NS: Final = 1_000_000_000
-_MAX_IN_GROUP: Final = 64
+_MAX_GROUP_SIZE: Final = 64
 
 queues: Final[dict[Hashable, CallQueue]] = {}
 """The non-empty queues, keyed by the limiter's servers and Redis key."""
@@ -38,7 +38,7 @@ class Booking(NamedTuple):
     """
 
     demand: Demand
-    answer: Answer
+    reply: Reply
     earliest_ns: int
     latest_ns: int
 
@@ -73,7 +73,7 @@ class WaitingCall:
         """
         return booking.demand == self.demand and rules.limits == self.rules.limits
 
-    def share_of(self, booking: Booking, rules: Rules) -> float:
+    def utilization_of(self, booking: Booking, rules: Rules) -> float:
         """Return the fraction of a booking's capacity that this call would use, summed over the weight and
         the quotas. Return 0 if the call cannot use the booking, for example because the booking is too small.
         """
@@ -94,7 +94,7 @@ class CallQueue:
         due_ns: the deadline for the first waiter's next step, used to detect a stalled waiter.
         ready_ns: the earliest time at which a waiter can be admitted, as far as is known.
         remaining: the limiter's remaining capacity after the last grant.
-        outage_ns: when the current server outage began, or None.
+        outage_began_ns: when the current server outage began, or None.
     """
 
     def __init__(self, name: Hashable) -> None:
@@ -102,7 +102,7 @@ class CallQueue:
         self.since_ns = self.due_ns = now_ns()
         self.ready_ns = 0
         self.remaining = 0
-        self.outage_ns: int | None = None
+        self.outage_began_ns: int | None = None
 
         self._name = name
         self._delays_ns: deque[int] = deque(maxlen=2)
@@ -141,7 +141,7 @@ class CallQueue:
         with _lock:
             return next(iter(self._by_scheduler.get(waiter.scheduler, ())), waiter) is waiter
 
-    def demand_with(self, demand: Demand, rules: Rules) -> Demand:
+    def total_demand_with(self, demand: Demand, rules: Rules) -> Demand:
         """Return the total capacity that a new call and all waiters without a booking need.
 
         The total covers the weight, and the quotas that ``rules`` defines.
@@ -166,21 +166,21 @@ class CallQueue:
                 self._unbooked.add(waiter)
                 self._unbooked_demand.update(waiter.demand)
 
-    def group_of(self, first: WaitingCall) -> tuple[list[WaitingCall], Demand]:
+    def select_group(self, first: WaitingCall) -> tuple[list[WaitingCall], Demand]:
         """Select the waiters to book in one request, and return them with the total capacity they need.
 
         The group is the first waiter, plus the following waiters that probably fit the remaining capacity.
         """
         group = [first]
         total = Counter(first.demand)
-        most = first.rules.most | {OWN: min(self.remaining, first.rules.most[OWN])}
+        capacity = first.rules.most | {MAIN_LIMIT: min(self.remaining, first.rules.most[MAIN_LIMIT])}
         with _lock:
-            others = list(islice(self._waiters, 1, min(self.remaining + 1, _MAX_IN_GROUP)))
+            others = list(islice(self._waiters, 1, min(self.remaining + 1, _MAX_GROUP_SIZE)))
 
         for waiter in others:
             if waiter.booking is not None or waiter.rules.limits != first.rules.limits:
                 break
-            if any(total[name] + amount > most[name] for name, amount in waiter.demand.items()):
+            if any(total[name] + amount > capacity[name] for name, amount in waiter.demand.items()):
                 break
             group.append(waiter)
             total.update(waiter.demand)
@@ -223,21 +223,25 @@ class CallQueue:
                     self.set_booked(successor, True)
                     booking = None
             self.leave(waiter)
-            if booking is not None and booking.is_due and self._give_to_closest(booking, waiter.rules):
+            if booking is not None and booking.is_due and self._reassign_to_best_fit(booking, waiter.rules):
                 return None
             return booking
 
-    def _give_to_closest(self, booking: Booking, rules: Rules) -> bool:
+    def _reassign_to_best_fit(self, booking: Booking, rules: Rules) -> bool:
         """Reassign a booking that can no longer be cancelled. Return whether a waiter took it.
 
         Among the waiters near the front, choose the waiter that wastes the least of the booked capacity, and
         move it to the front. This delays no other waiter.
         """
-        fitting = [one for one in islice(self._waiters, _MAX_IN_GROUP) if one.share_of(booking, rules)]
-        if not fitting:
+        candidates = [
+            waiter
+            for waiter in islice(self._waiters, _MAX_GROUP_SIZE)
+            if waiter.utilization_of(booking, rules)
+        ]
+        if not candidates:
             return False
 
-        successor = max(fitting, key=lambda one: one.share_of(booking, rules))
+        successor = max(candidates, key=lambda waiter: waiter.utilization_of(booking, rules))
         successor.booking = booking
         self.set_booked(successor, True)
         self._waiters.move_to_end(successor, last=False)
@@ -252,7 +256,7 @@ class CallQueue:
         """
         with _lock:
             first = self.first
-            if first is None or first.scheduler == scheduler or now_ns() < self.due_ns + _STALLED_NS:
+            if first is None or first.scheduler == scheduler or now_ns() < self.due_ns + _STALL_THRESHOLD_NS:
                 return
             stalled = list(self._by_scheduler.get(first.scheduler, (first,)))
             for waiter in stalled:

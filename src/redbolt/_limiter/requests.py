@@ -8,19 +8,19 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Request, Sender
 from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import quota_key
-from redbolt._limiter.rules import OWN, Demand, Rules
+from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
 from redbolt._lock.base import LockBase
 from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.commands import RATE_BOOK
 from redbolt._redis.packing import pack_arguments
 
-__all__ = ["Answer", "Requests", "answer_in"]
+__all__ = ["Reply", "Requests", "parse_reply"]
 
 
-class Answer(NamedTuple):
+class Reply(NamedTuple):
     """A reply from the script. ``detail`` is a booking's timestamp, or the delay before the next request."""
 
-    word: str
+    status: str
     limit: int = 0
     remaining: int = 0
     reset_us: int = 0
@@ -29,16 +29,16 @@ class Answer(NamedTuple):
 
     @property
     def is_booked(self) -> bool:
-        return self.word in ("DONE", "BOOKED")
+        return self.status in ("DONE", "BOOKED")
 
     def admission(self, wait_us: int) -> Admission:
         """Convert this reply to an `Admission`, which grants the call only if ``wait_us`` is 0."""
         return Admission(wait_us / 1e6, self.limit, self.remaining, self.reset_us / 1e6)
 
 
-def answer_in(text: str) -> Answer:
-    word, *numbers = text.split()
-    return Answer(word, *map(int, numbers))
+def parse_reply(text: str) -> Reply:
+    status, *numbers = text.split()
+    return Reply(status, *map(int, numbers))
 
 
 class Requests:
@@ -51,23 +51,30 @@ class Requests:
         self.spec = lock._lock_profile.spec
         self.queue_name = lock._lock_profile.nodes, self.key
 
-    def arguments(self, demand: Demand, *words: bytes) -> tuple[bytes, ...]:
-        keys = [quota_key(self.key, name) for name in demand if name != OWN]
-        return b"", b"%d" % (1 + len(keys)), pack_arguments((*keys, self.rules.plan(demand), *words))
+    def arguments(self, demand: Demand, *extra_arguments: bytes) -> tuple[bytes, ...]:
+        keys = [quota_key(self.key, name) for name in demand if name != MAIN_LIMIT]
+        return (
+            b"",
+            b"%d" % (1 + len(keys)),
+            pack_arguments((*keys, self.rules.encode_demand(demand), *extra_arguments)),
+        )
 
     def request(self, votes: Votes, arguments: tuple[bytes, ...]) -> Request:
         return Request(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
 
-    def ask(self, arguments: tuple[bytes, ...], first: Votes | None = None) -> Operation[Answer]:
-        """Send a request, unless ``first`` already holds its reply. Fail fast if the server is unavailable.
+    def execute(self, arguments: tuple[bytes, ...], first_votes: Votes | None = None) -> Operation[Reply]:
+        """Send a request, unless ``first_votes`` already holds its reply. Fail fast if the server is
+        unavailable.
 
         If the reply is lost, the request is retried, so the call may count against the limit twice.
         """
         call = ScriptCall(RATE_BOOK, self.key, arguments)
-        return answer_in((yield from ask(self.engine, self.spec, self.key, call, first, fails_fast=True)))
+        return parse_reply(
+            (yield from ask(self.engine, self.spec, self.key, call, first_votes, fails_fast=True))
+        )
 
-    def peek(self, demand: Demand) -> Operation[Answer]:
-        return self.ask(self.arguments(demand, b"peek"))
+    def peek(self, demand: Demand) -> Operation[Reply]:
+        return self.execute(self.arguments(demand, b"peek"))
 
-    def reset(self) -> Operation[Answer]:
-        return self.ask(self.arguments(dict.fromkeys(self.rules.limits, 1), b"reset"))
+    def reset(self) -> Operation[Reply]:
+        return self.execute(self.arguments(dict.fromkeys(self.rules.limits, 1), b"reset"))

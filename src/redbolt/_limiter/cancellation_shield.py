@@ -10,7 +10,7 @@ from redbolt._engine import Votes
 
 __all__ = ["Shield"]
 
-_GRACE: Final = 0.1  # seconds by which a cancellation may be delayed
+_CANCEL_GRACE_PERIOD: Final = 0.1  # seconds by which a cancellation may be delayed
 
 
 class Shield:
@@ -32,7 +32,7 @@ class Shield:
             await asyncio.shield(request)
         except asyncio.CancelledError:
             try:
-                await asyncio.wait([request], timeout=_GRACE)
+                await asyncio.wait([request], timeout=_CANCEL_GRACE_PERIOD)
             finally:
                 request.cancel()
             raise
