@@ -25,8 +25,8 @@ from redbolt._base.log import warn_once
 from redbolt._engine.cluster import Cluster
 from redbolt._engine.drivers import Sleep
 from redbolt._engine.slot_engine import SlotEngine
-from redbolt._local.clients import ask
-from redbolt._local.cluster import info
+from redbolt._local.clients import send_command
+from redbolt._local.cluster import cluster_info
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import PATIENT, SLACK, eventually, raw
@@ -56,7 +56,7 @@ class Move:
 
     def there(self) -> LocalNode:
         """The primary that has the slot."""
-        for first, last, (_, port, *_), *_ in ask(self.cluster[0], "CLUSTER", "SLOTS"):
+        for first, last, (_, port, *_), *_ in send_command(self.cluster[0], "CLUSTER", "SLOTS"):
             if first <= self.slot <= last:
                 return next(node for node in self.cluster if node.port == int(port))
         raise AssertionError("nobody has the slot")
@@ -152,7 +152,7 @@ def test_each_type_of_lock(engine_kind: str, what: str, cluster: LocalCluster) -
 def test_a_user_without_cluster_slots(engine_kind: str, cluster: LocalCluster) -> None:
     """Waiting does not help, so it is an error at once."""
     for node in cluster:
-        ask(node, "ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all", "-cluster|slots")
+        send_command(node, "ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all", "-cluster|slots")
     lock = Lock(cluster.url.replace("://", "://ann:secret@"), "name", engine=engine_kind)
     with pytest.raises(SetupError, match=r"NOPERM User ann .*'cluster\|slots' command"):
         lock.acquire(blocking_timeout=5)
@@ -234,8 +234,8 @@ def test_a_slot_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
             with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind) as lock:
                 assert lock.owned()
                 assert lock.extend(10)
-                assert ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 1
-        assert ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0
+                assert send_command(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 1
+        assert send_command(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0
     finally:
         move.end()
     with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind) as lock:
@@ -273,7 +273,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
     move, granted = Move(cluster, name), []
 
     def interrupt(*args: Any) -> None:
-        granted.append(ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot))
+        granted.append(send_command(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot))
         raise KeyboardInterrupt
 
     async def acquire() -> None:
@@ -291,7 +291,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
             else:
                 Lock(cluster.url, name, 30, engine=engine_kind).acquire()
         assert granted[0] == 1
-        eventually(lambda: ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0)
+        eventually(lambda: send_command(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0)
     finally:
         move.end()
 
@@ -322,7 +322,7 @@ def test_a_server_that_names_no_hosts(engine_kind: str, cluster: LocalCluster) -
     with lock:
         pass
     for node in cluster:
-        ask(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname")
+        send_command(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname")
     try:
         move.begin()
         move.end()
@@ -332,7 +332,7 @@ def test_a_server_that_names_no_hosts(engine_kind: str, cluster: LocalCluster) -
         lock.release()
     finally:
         for node in cluster:
-            ask(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "ip")
+            send_command(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "ip")
 
 
 def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -525,7 +525,7 @@ def test_a_semaphore_whose_keys_are_apart(engine_kind, cluster, redirected) -> N
 
     with make():
         move.begin()
-        ask(move.source, "MIGRATE", move.target.host, move.target.port, name, 0, 5000)
+        send_command(move.source, "MIGRATE", move.target.host, move.target.port, name, 0, 5000)
         redirected.clear()
         caller = InBackground(use)
         assert redirected.wait(10)
@@ -567,17 +567,17 @@ def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped, clock)
             assert raw(gone, "EXISTS", "b")
         name = small.id_of(gone)
         for node in (heir, other):
-            ask(node, "CLUSTER", "FORGET", name)
-        ask(gone, "CLUSTER", "RESET")
-        ask(heir, "CLUSTER", "ADDSLOTSRANGE", 0, 5460)
-        eventually(lambda: all(info(node)["cluster_state"] == "ok" for node in (heir, other)), 20)
+            send_command(node, "CLUSTER", "FORGET", name)
+        send_command(gone, "CLUSTER", "RESET")
+        send_command(heir, "CLUSTER", "ADDSLOTSRANGE", 0, 5460)
+        eventually(lambda: all(cluster_info(node)["cluster_state"] == "ok" for node in (heir, other)), 20)
         if is_stopped:
             gone.kill()
         clock(1)  # slots that were read within a tenth of a second are not asked for again
         assert lock.acquire(blocking=False)
         assert raw(heir, "EXISTS", "b")
         lock.release()
-        ask(heir, "CONFIG", "SET", "requirepass", "example")
+        send_command(heir, "CONFIG", "SET", "requirepass", "example")
         with pytest.raises(SetupError):
             Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=engine_kind).acquire(blocking_timeout=5)
 

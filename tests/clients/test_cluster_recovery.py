@@ -13,8 +13,8 @@ import redbolt.asyncio
 from redbolt import LockLost, Node, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._clients.cluster import ClusterSeeds, Group
 from redbolt._engine.cluster import Cluster, cluster_of
-from redbolt._local.clients import ask
-from redbolt._local.cluster import info
+from redbolt._local.clients import send_command
+from redbolt._local.cluster import cluster_info
 from redbolt.local import LocalCluster
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
@@ -58,7 +58,7 @@ class Failover:
 
     def follow(self, primary):
         """Make the heir a replica of this primary."""
-        ask(self.heir, "CLUSTER", "REPLICATE", self.cluster.id_of(primary))
+        send_command(self.heir, "CLUSTER", "REPLICATE", self.cluster.id_of(primary))
         eventually(lambda: raw(self.heir, "ROLE")[2:4] == [primary.port, b"connected"], LIMIT)
 
     def taken(self):
@@ -69,14 +69,14 @@ class Failover:
 
     def take_over(self):
         """Promote the heir, and wait until the other servers agree."""
-        ask(self.heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+        send_command(self.heir, "CLUSTER", "FAILOVER", "TAKEOVER")
         for server in self.cluster:
             if server is not self.primary:
                 eventually(lambda: first_primary(server) == self.heir.port, LIMIT)  # noqa: B023
 
 
 def first_primary(server):
-    return next(int(row[2][1]) for row in ask(server, "CLUSTER", "SLOTS") if row[0] == 0)
+    return next(int(row[2][1]) for row in send_command(server, "CLUSTER", "SLOTS") if row[0] == 0)
 
 
 @pytest.fixture
@@ -225,7 +225,9 @@ def server_of(lock, cluster):
     """Use the lock, and return the server of this cluster that had its key meanwhile, if any."""
     slot = key_slot(lock.name.encode())
     with suppress(LockLost), lock:  # it is lost if the process changes to another cluster meanwhile
-        return next((each for each in cluster if ask(each, "CLUSTER", "COUNTKEYSINSLOT", slot)), None)
+        return next(
+            (each for each in cluster if send_command(each, "CLUSTER", "COUNTKEYSINSLOT", slot)), None
+        )
 
 
 @pytest.mark.slow
@@ -272,9 +274,9 @@ def test_a_name_that_leads_to_a_primary_which_is_cut_off(engine_kind, names):
         lock = redbolt.Lock("cluster://locks.test", "b", engine=engine_kind)
         assert server_of(lock, [primary]) is primary
 
-        ask(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
-        eventually(lambda: info(primary)["cluster_state"] == "fail", LIMIT)
-        ask(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+        send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
+        eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", LIMIT)
+        send_command(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
 
         assert lock.acquire(blocking_timeout=LIMIT)
         assert raw(heir, "EXISTS", "b")
@@ -288,9 +290,9 @@ def test_a_lease_is_renewed_on_the_heir_of_a_primary_that_is_cut_off(engine_kind
         primary, heir = cluster[0], cluster[3]
         with redbolt.Lock(cluster.url, "b", 15, renew=True, engine=engine_kind) as lock:
             eventually(lambda: raw(heir, "KEYS", "b"), LIMIT)
-            ask(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
-            eventually(lambda: info(primary)["cluster_state"] == "fail", LIMIT)
-            ask(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+            send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
+            eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", LIMIT)
+            send_command(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
             eventually(lambda: first_primary(cluster[1]) == heir.port, LIMIT)
 
             renewed = lock.lease.renewal.renewed

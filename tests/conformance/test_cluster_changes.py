@@ -10,8 +10,8 @@ from redis.crc import key_slot
 from redis.exceptions import BusyLoadingError, ResponseError
 
 import redbolt
-from redbolt._local.clients import ask
-from redbolt._local.cluster import info
+from redbolt._local.clients import send_command
+from redbolt._local.cluster import cluster_info
 from redbolt.local import LocalCluster
 from tests.conformance import test_conformance as rules
 from tests.conformance.lock_types import TYPES
@@ -39,7 +39,7 @@ def owner(cluster, slot):
     """The primary of a slot, once all servers agree on it."""
 
     def agreed():
-        rows = [row for node in cluster for row in ask(node, "CLUSTER", "SLOTS")]
+        rows = [row for node in cluster for row in send_command(node, "CLUSTER", "SLOTS")]
         ports = {int(row[2][1]) for row in rows if row[0] <= slot <= row[1]}
         return next((node for node in cluster if ports == {node.port}), None)
 
@@ -49,9 +49,9 @@ def owner(cluster, slot):
 def move(cluster, slot, source, target):
     """As ``redis-cli --cluster reshard`` does it, a few keys at a time, so that those of a lock are apart."""
     cluster.begin_move(slot, source, target)
-    while keys := ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 5):
+    while keys := send_command(source, "CLUSTER", "GETKEYSINSLOT", slot, 5):
         with MIGRATING:
-            ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
+            send_command(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
     cluster.end_move(slot, source, target)
 
 
@@ -74,7 +74,7 @@ def reshard(cluster, slot):
 def failover(cluster, slot):
     primary = owner(cluster, slot)
     replica = replica_of(cluster, primary)
-    ask(replica, "CLUSTER", "FAILOVER")
+    send_command(replica, "CLUSTER", "FAILOVER")
     eventually(lambda: follows(primary, replica), LIMIT)
 
 
@@ -86,21 +86,23 @@ def removal(cluster, slot):
 
     def remove_and_add():
         for other in others:
-            ask(other, "CLUSTER", "FORGET", cluster.id_of(node))
-        ask(node, "CLUSTER", "RESET", "HARD")
+            send_command(other, "CLUSTER", "FORGET", cluster.id_of(node))
+        send_command(node, "CLUSTER", "RESET", "HARD")
         for other in others:
-            bus = ask(other, "CONFIG GET", "cluster-port")["cluster-port"]
-            ask(node, "CLUSTER", "MEET", other.host, other.port, bus)
+            bus = send_command(other, "CONFIG GET", "cluster-port")["cluster-port"]
+            send_command(node, "CLUSTER", "MEET", other.host, other.port, bus)
         name = cluster.id_of(node)
-        eventually(lambda: all(name in str(ask(other, "CLUSTER", "NODES")) for other in others), LIMIT)
-        eventually(lambda: info(node)["cluster_state"] == "ok", LIMIT)
+        eventually(
+            lambda: all(name in str(send_command(other, "CLUSTER", "NODES")) for other in others), LIMIT
+        )
+        eventually(lambda: cluster_info(node)["cluster_state"] == "ok", LIMIT)
 
     remove_and_add()
     move(cluster, slot, heir, node)
     move(cluster, slot, owner(cluster, slot), heir)
     assert owner(cluster, slot) is heir
     remove_and_add()
-    ask(node, "CLUSTER", "REPLICATE", cluster.id_of(heir))
+    send_command(node, "CLUSTER", "REPLICATE", cluster.id_of(heir))
 
 
 class MovingKeys(RedisServers):

@@ -14,7 +14,7 @@ from redis.crc import key_slot
 import redbolt
 import redbolt.asyncio
 from redbolt import NodesUnavailable, OutcomeUnknown
-from redbolt._local.clients import ask
+from redbolt._local.clients import send_command
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.local import LocalCluster
 from tests.conformance.cases import CALLERS, rule
@@ -283,7 +283,7 @@ def new_slot(cluster):
     slot = key_slot(name.encode())
 
     def owners():
-        rows = [row for node in cluster for row in ask(node, "CLUSTER", "SLOTS")]
+        rows = [row for node in cluster for row in send_command(node, "CLUSTER", "SLOTS")]
         ports = {int(row[2][1]) for row in rows if row[0] <= slot <= row[1]}
         return [node for node in cluster if ports == {node.port}]
 
@@ -305,7 +305,7 @@ def test_a_redirected_attempt_needs_a_confirmation_and_is_undone_without_one(clu
         with pytest.raises(NodesUnavailable, match="replica"):
             result(lock.acquire(blocking=False))
 
-        eventually(lambda: ask(target, "CLUSTER", "COUNTKEYSINSLOT", slot) == 0, LIMIT)
+        eventually(lambda: send_command(target, "CLUSTER", "COUNTKEYSINSLOT", slot) == 0, LIMIT)
     if redirection == "ASK":
         cluster.end_move(slot, source, target)
 

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 from functools import cached_property
 
-from redbolt._local.clients import ask
+from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster, LocalNodes
 
 from .clients import eventually
@@ -47,7 +47,7 @@ class DistantServers(ExitStack):
             "sentinel down-after-milliseconds main 900000\n"
         )
         [sentinel] = self.enter_context(sentinels)
-        ask(sentinel, "ACL", "SETUSER", "default", ">secret")
+        send_command(sentinel, "ACL", "SETUSER", "default", ">secret")
         proxy = self._proxy(sentinel, round_trip, tls)
         return self._url("sentinel", proxy, tls, "/main/1", "sentinel_password=secret")
 
@@ -56,12 +56,12 @@ class DistantServers(ExitStack):
         cluster = self.enter_context(LocalCluster(replicas=0, node_timeout=5))
         proxies = [self._proxy(node, round_trip, tls) for node in cluster]
         for node, proxy in zip(cluster, proxies, strict=True):
-            ask(node, "CONFIG", "SET", "cluster-announce-port", proxy.port)
+            send_command(node, "CONFIG", "SET", "cluster-announce-port", proxy.port)
 
         def named_ports():
-            return {int(row[2][1]) for node in cluster for row in ask(node, "CLUSTER", "SLOTS")}
+            return {int(row[2][1]) for node in cluster for row in send_command(node, "CLUSTER", "SLOTS")}
 
         eventually(lambda: named_ports() == {proxy.port for proxy in proxies}, 30)
         for node in cluster:
-            ask(node, "CONFIG", "SET", "requirepass", "secret")
+            send_command(node, "CONFIG", "SET", "requirepass", "secret")
         return self._url("cluster", proxies[0], tls)

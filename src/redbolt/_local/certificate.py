@@ -7,7 +7,7 @@ import subprocess
 
 __all__ = ["make_certificate"]
 
-_NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1"
+_SUBJECT_ALT_NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1"
 
 
 def make_certificate(folder: str) -> tuple[str, str]:
@@ -21,7 +21,18 @@ def make_certificate(folder: str) -> tuple[str, str]:
     if openssl is None:
         raise FileNotFoundError("certificates are created by the openssl command, which is not installed")
     certificate, key = f"{folder}/tls.crt", f"{folder}/tls.key"
-    argv = [openssl, "req", "-x509", "-nodes", "-days", "30", "-subj", "/CN=localhost", "-addext", _NAMES]
+    argv = [
+        openssl,
+        "req",
+        "-x509",
+        "-nodes",
+        "-days",
+        "30",
+        "-subj",
+        "/CN=localhost",
+        "-addext",
+        _SUBJECT_ALT_NAMES,
+    ]
     argv += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-keyout", key, "-out", certificate]
     subprocess.run(argv, check=True, capture_output=True)
     return certificate, key

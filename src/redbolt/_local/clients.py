@@ -10,25 +10,26 @@ import redis
 
 from redbolt._local.node import LocalNode
 
-__all__ = ["ask", "wait_until"]
+__all__ = ["send_command", "wait_until"]
 
-_POLL = 0.02  # seconds between readiness checks
+_POLL_INTERVAL = 0.02  # seconds between readiness checks
 
 
-def ask(node: LocalNode, *words: object) -> Any:
+def send_command(node: LocalNode, *arguments: object) -> Any:
     """Send one command to a server, and return its reply."""
     with redis.Redis.from_url(node.unix_url, decode_responses=True) as client:
-        return client.execute_command(*words)
+        return client.execute_command(*arguments)
 
 
-def wait_until(ready: Callable[[], object], what: str, timeout: float) -> None:
+def wait_until(ready: Callable[[], object], description: str, timeout: float) -> None:
     """Wait until ``ready()`` is true.
 
     Raises:
-        TimeoutError: ``timeout`` seconds have passed. The message includes ``what``, the expected condition.
+        TimeoutError: ``timeout`` seconds have passed. The message includes ``description``, the expected
+            condition.
     """
-    until = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while not ready():
-        if time.monotonic() > until:
-            raise TimeoutError(f"timed out after {timeout:g} s waiting until {what}")
-        time.sleep(_POLL)
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out after {timeout:g} s waiting until {description}")
+        time.sleep(_POLL_INTERVAL)

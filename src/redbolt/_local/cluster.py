@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from redbolt._local.clients import ask, wait_until
+from redbolt._local.clients import send_command, wait_until
 from redbolt._local.node import LocalNode
 from redbolt._local.nodes import LocalNodes
 
@@ -55,65 +55,73 @@ class LocalCluster(LocalNodes):
     def __enter__(self) -> LocalCluster:
         super().__enter__()
         try:
-            self._join()
+            self._form_cluster()
         except BaseException:
             self.close()
             raise
         return self
 
-    def _join(self) -> None:
+    def _form_cluster(self) -> None:
         nodes, count = list(self), self.primaries
         for index, node in enumerate(nodes):
-            ask(node, "CLUSTER", "SET-CONFIG-EPOCH", index + 1)
+            send_command(node, "CLUSTER", "SET-CONFIG-EPOCH", index + 1)
             if index < count:
                 first, last = _SLOTS * index // count, _SLOTS * (index + 1) // count - 1
-                ask(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))  # Redis 6 has no ADDSLOTSRANGE
+                # Redis 6 has no ADDSLOTSRANGE.
+                send_command(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))
             if index:
-                ask(node, "CLUSTER", "MEET", nodes[0].host, nodes[0].port, _bus_port(nodes[0]))
+                send_command(node, "CLUSTER", "MEET", nodes[0].host, nodes[0].port, _bus_port(nodes[0]))
         timeout = self._start_timeout
         wait_until(
-            lambda: all(info(node)["cluster_known_nodes"] == str(len(nodes)) for node in nodes),
+            lambda: all(cluster_info(node)["cluster_known_nodes"] == str(len(nodes)) for node in nodes),
             "the servers know one another",
             timeout,
         )
         for index, node in enumerate(nodes[count:]):
-            ask(node, "CLUSTER", "REPLICATE", self.id_of(nodes[index % count]))
+            send_command(node, "CLUSTER", "REPLICATE", self.id_of(nodes[index % count]))
         wait_until(lambda: all(map(self._is_ready, nodes)), "the cluster serves all slots", timeout)
 
     def _is_ready(self, node: LocalNode) -> bool:
-        following = ask(node, "INFO", "replication").get("master_link_status", "up") == "up"
-        return following and info(node)["cluster_state"] == "ok" and len(self._slots(node)) == self.primaries
+        is_link_up = send_command(node, "INFO", "replication").get("master_link_status", "up") == "up"
+        return (
+            is_link_up
+            and cluster_info(node)["cluster_state"] == "ok"
+            and len(self._slots(node)) == self.primaries
+        )
 
     @staticmethod
     def _slots(node: LocalNode) -> Any:
-        return ask(node, "CLUSTER", "SLOTS")
+        return send_command(node, "CLUSTER", "SLOTS")
 
     def id_of(self, node: LocalNode) -> str:
         """Return the cluster node ID of a server."""
-        return str(ask(node, "CLUSTER", "MYID"))
+        return str(send_command(node, "CLUSTER", "MYID"))
 
     def begin_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Begin to move a slot from one primary to another. From now on, its keys may be on either."""
-        ask(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
-        ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(target))
+        send_command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
+        send_command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self.id_of(target))
 
     def move_keys(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Move the keys of a slot, after `begin_move`."""
-        while keys := ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 100):
-            ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
+        while keys := send_command(source, "CLUSTER", "GETKEYSINSLOT", slot, 100):
+            send_command(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
 
     def end_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Finish moving a slot, after `move_keys`."""
-        primaries = [node for node in self if ask(node, "INFO", "replication")["role"] == "master"]
+        primaries = [node for node in self if send_command(node, "INFO", "replication")["role"] == "master"]
         # The target claims the slot with the highest epoch that it knows. If the source had a higher epoch,
         # its last message on the cluster bus would take the slot back.
         wait_until(
-            lambda: int(info(target)["cluster_current_epoch"]) >= int(info(source)["cluster_my_epoch"]),
+            lambda: (
+                int(cluster_info(target)["cluster_current_epoch"])
+                >= int(cluster_info(source)["cluster_my_epoch"])
+            ),
             "the target knows the epoch of the source",
             self._start_timeout,
         )
         for node in (target, source, *primaries):
-            ask(node, "CLUSTER", "SETSLOT", slot, "NODE", self.id_of(target))
+            send_command(node, "CLUSTER", "SETSLOT", slot, "NODE", self.id_of(target))
 
     def move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Move a slot with its keys from one primary to another."""
@@ -124,11 +132,11 @@ class LocalCluster(LocalNodes):
 
 def _bus_port(node: LocalNode) -> int:
     """Return the cluster bus port of a server. Redis 6 has no ``cluster-port`` setting."""
-    chosen = ask(node, "CONFIG GET", "cluster-port").get("cluster-port", 0)
-    return int(chosen) or node.port + 10_000
+    configured = send_command(node, "CONFIG GET", "cluster-port").get("cluster-port", 0)
+    return int(configured) or node.port + 10_000
 
 
-def info(node: LocalNode) -> dict[str, str]:
+def cluster_info(node: LocalNode) -> dict[str, str]:
     """Return the parsed ``CLUSTER INFO`` reply of one server."""
-    found = ask(node, "CLUSTER", "INFO")
-    return found if isinstance(found, dict) else dict(line.split(":", 1) for line in found.split())
+    reply = send_command(node, "CLUSTER", "INFO")
+    return reply if isinstance(reply, dict) else dict(line.split(":", 1) for line in reply.split())

@@ -79,22 +79,22 @@ class LocalNodes:
         self._supervisor = supervisor = Supervisor()
         try:
             certificate = make_certificate(supervisor.folder) if self._tls else None
-            taken: set[int] = set()
+            used_ports: set[int] = set()
             nodes = []
             for index in range(self._count):
                 node = LocalNode(
                     supervisor,
                     index,
                     program,
-                    port=claim_port(taken),
+                    port=claim_port(used_ports),
                     aof=self._aof,
                     password=self._password,
                     config=self._config,
                     start_timeout=self._start_timeout,
                     settings=self._settings,
                     certificate=certificate,
-                    tls_port=claim_port(taken) if self._tls else 0,
-                    bus_port=claim_port(taken) if self._has_bus else 0,
+                    tls_port=claim_port(used_ports) if self._tls else 0,
+                    bus_port=claim_port(used_ports) if self._has_bus else 0,
                 )
                 nodes.append(node)
             self._nodes = tuple(nodes)
@@ -102,7 +102,7 @@ class LocalNodes:
                 node._spawn()
             deadline = time.monotonic() + self._start_timeout
             for node in nodes:
-                node._await_ready(deadline, taken)
+                node._await_ready(deadline, used_ports)
         except BaseException:
             self.close()
             raise
@@ -127,12 +127,12 @@ class LocalNodes:
         return self._count
 
     def __iter__(self) -> Iterator[LocalNode]:
-        return iter(self._started())
+        return iter(self._running_nodes())
 
     def __getitem__(self, index: int) -> LocalNode:
-        return self._started()[index]
+        return self._running_nodes()[index]
 
-    def _started(self) -> tuple[LocalNode, ...]:
+    def _running_nodes(self) -> tuple[LocalNode, ...]:
         if not self._nodes:
             raise RuntimeError("the servers are not running: use `with LocalNodes(...) as nodes:`")
         return self._nodes

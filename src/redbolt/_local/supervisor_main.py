@@ -17,7 +17,7 @@ from typing import Any
 
 # Seconds between checks that the parent is alive. Waiting for the stream to close is not enough, because a
 # child that C code forked may keep it open.
-PARENT_CHECK = 1.0
+PARENT_CHECK_INTERVAL = 1.0
 
 
 class Server:
@@ -41,7 +41,7 @@ class Server:
         self.alive = True
         self.paused = False
 
-    def observe(self, options: int) -> bool:
+    def read_state_change(self, options: int) -> bool:
         """Read one process state change with waitpid. Return False if there was none, or if the server has
         exited.
         """
@@ -60,14 +60,14 @@ class Server:
 
     def refresh(self) -> None:
         """Update `alive` and `paused` from all pending process state changes."""
-        while self.observe(os.WNOHANG | os.WUNTRACED | os.WCONTINUED):
+        while self.read_state_change(os.WNOHANG | os.WUNTRACED | os.WCONTINUED):
             pass
 
     def pause(self) -> None:
         self.refresh()
         if self.alive and not self.paused:
             os.kill(self.pid, signal.SIGSTOP)
-            self.observe(os.WUNTRACED)
+            self.read_state_change(os.WUNTRACED)
 
     def resume(self) -> None:
         self.refresh()
@@ -80,7 +80,7 @@ class Server:
             # Kill the group: a server that rewrites its AOF has a child that writes to the folder.
             os.killpg(self.pid, signal.SIGKILL)
         while self.alive:
-            self.observe(0)
+            self.read_state_change(0)
 
 
 class Supervisor:
@@ -96,7 +96,7 @@ class Supervisor:
         """Reply to requests until the stream ends or the parent has ended."""
         pending = b""
         while True:
-            readable, _, _ = select.select([self.stream], [], [], PARENT_CHECK)
+            readable, _, _ = select.select([self.stream], [], [], PARENT_CHECK_INTERVAL)
             if os.getppid() != self.parent:
                 return
             if not readable:
@@ -110,12 +110,12 @@ class Supervisor:
 
     def reply(self, request: dict[str, Any]) -> None:
         try:
-            answer = self.carry_out(request)
+            result = self.execute(request)
         except OSError as error:
-            answer = {"error": str(error)}
-        os.write(self.stream, json.dumps({"id": request["id"], **answer}).encode() + b"\n")
+            result = {"error": str(error)}
+        os.write(self.stream, json.dumps({"id": request["id"], **result}).encode() + b"\n")
 
-    def carry_out(self, request: dict[str, Any]) -> dict[str, Any]:
+    def execute(self, request: dict[str, Any]) -> dict[str, Any]:
         action, index = request["do"], request["node"]
         if action == "open":
             os.mkdir(request["folder"], 0o700)
@@ -139,10 +139,10 @@ class Supervisor:
         for server in self.servers.values():
             server.kill()
         if self.folder:
-            remove(self.folder)
+            remove_folder(self.folder)
 
 
-def remove(folder: str) -> None:
+def remove_folder(folder: str) -> None:
     """Remove the folder. Retry if a child of a server is still writing to it."""
     from shutil import rmtree  # imported lazily, because it is slow to load
 
@@ -153,20 +153,20 @@ def remove(folder: str) -> None:
         time.sleep(0.01 * attempt)
 
 
-def leave(signum: int, frame: object) -> None:
+def exit_on_signal(signum: int, frame: object) -> None:
     raise SystemExit(0)
 
 
 def main(stream: int, parent: int) -> None:
     """Serve requests, and clean up at the end, also after an error or a signal."""
     os.set_inheritable(stream, False)
-    ending = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-    for signum in ending:
-        signal.signal(signum, leave)
+    exit_signals = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+    for signum in exit_signals:
+        signal.signal(signum, exit_on_signal)
     supervisor = Supervisor(stream, parent)
     try:
         supervisor.serve()
     finally:
-        for signum in ending:
+        for signum in exit_signals:
             signal.signal(signum, signal.SIG_IGN)
         supervisor.clean_up()

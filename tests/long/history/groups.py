@@ -16,7 +16,7 @@ from typing import Any
 
 from redis.crc import key_slot
 
-from redbolt._local.clients import ask
+from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 from tests.long.history.claims import overlaps
 from tests.long.history.found import Found
@@ -32,7 +32,7 @@ WAYS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("th
 def move_slots(cluster: LocalCluster, seen: Counter[str], rng: random.Random) -> None:
     """Move the slot of one of the locks, with a pause in each state that it goes through."""
     slot = key_slot(rng.choice(NAMES).encode())
-    slots = ask(cluster[0], "CLUSTER", "SLOTS")
+    slots = send_command(cluster[0], "CLUSTER", "SLOTS")
     port = next(int(primary[1]) for first, last, primary, *_ in slots if first <= slot <= last)
     source = next(node for node in cluster if node.port == port)
     target = rng.choice([node for node in cluster if node is not source])
@@ -46,7 +46,7 @@ def is_settled(group: LocalSentinels) -> bool:
     """Whether all sentinels name the same healthy primary, and none is in the middle of a failover."""
     views = set()
     for sentinel in group.sentinels:
-        words = ask(sentinel, "SENTINEL", "MASTER", group.name)
+        words = send_command(sentinel, "SENTINEL", "MASTER", group.name)
         view = words if isinstance(words, dict) else dict(zip(words[::2], words[1::2], strict=True))
         views.add((int(view["port"]), view["flags"]))
     return views == {(group.primary.port, "master")}
