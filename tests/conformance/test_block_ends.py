@@ -231,7 +231,7 @@ def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_
             seen.append(pool.submit(Context().run, next_request).result(LIMIT))
         return release_block(*arguments)
 
-    for module in ("_lock.base", "_sessions.holding"):
+    for module in ("_lock.base", "_sessions.lock_algorithms"):
         monkeypatch.setattr(f"redbolt.{module}.release_block", release_after_next_request)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(Context().run, stack.enter_context, lock).result(LIMIT)

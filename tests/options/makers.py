@@ -130,7 +130,7 @@ class Made:
 
     def __init__(self, call, for_tasks):
         self.locks = []
-        hold_nothing = SessionBase._hold_nothing
+        hold_nothing = SessionBase._init_holder_state
 
         def set_up(lock):
             self.locks.append(lock)
@@ -139,7 +139,7 @@ class Made:
         redirects.append(self.locks.append)
         with ExitStack() as stack:
             stack.callback(redirects.remove, self.locks.append)
-            stack.enter_context(mock.patch.object(SessionBase, "_hold_nothing", set_up))
+            stack.enter_context(mock.patch.object(SessionBase, "_init_holder_state", set_up))
             stack.enter_context(mock.patch.object(Foreground, "start", _do_nothing))
             stack.enter_context(mock.patch("redbolt.election.atexit", _NO_EXIT_HANDLERS))
             for api in (redbolt, redbolt.asyncio):

@@ -18,7 +18,7 @@ OF_OTHER_CLASSES = {
     ("_limiter/base.py", "other._lock"),
     ("_pure/maintenance.py", "conn_set.owner"),
     ("_pure/pool.py", "conn_set.owner"),
-    ("_sessions/holding.py", "mine.count"),
+    ("_sessions/lock_algorithms.py", "own_claim.count"),
     ("_sql/row.py", "lease.fence"),
     ("_transaction/commit.py", "error.key"),
     ("_zookeeper/recipe.py", "me.fence"),

@@ -8,7 +8,7 @@ from typing import ClassVar, Final
 from redbolt._base.clock import now_ns
 from redbolt._operations.once import Period, Schedule
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
-from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt._sessions.workers import BlockingSteps
 from redbolt.errors import NodesUnavailable
 from redbolt.retry import jitter
@@ -16,7 +16,7 @@ from redbolt.retry import jitter
 __all__ = ["OnceLock"]
 
 # Extra wait after an outage, since unanswered attempts may still block the lock.
-_CLEANUP_NS: Final = 2_000_000_000
+_OUTAGE_GRACE_NS: Final = 2_000_000_000
 _MAX_POLL_INTERVAL: Final = 0.5  # the maximum polling interval of a waiting call, in seconds
 
 
@@ -33,12 +33,14 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> BlockingSteps:
+    def _acquire_on_backend(
+        self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
+    ) -> BlockingSteps:
         """Take the lock, and keep it only if the job may run now."""
         called_ns = now_ns()
         until_ns = called_ns + self._wait_ns
         waited_ns = 0
-        yield from self._take_despite_outage(label, deadline_ns, pending)
+        yield from self._acquire_with_retries(label, deadline_ns, pending)
 
         # Poll instead of queueing, since on ZooKeeper a run's timestamp is the time at which its caller
         # joined the queue.
@@ -46,7 +48,7 @@ class OnceLock(SessionLock):
             pending.wake.clear()  # the previous attempt may have left the event set
             yield min((0.2 + jitter(0.8)) * _MAX_POLL_INTERVAL, left_ns / 1e9)
             waited_ns = now_ns() - called_ns
-            yield from self._take_despite_outage(label, now_ns(), pending)
+            yield from self._acquire_with_retries(label, now_ns(), pending)
 
         grant = pending.granted
         if grant is None:
@@ -56,29 +58,29 @@ class OnceLock(SessionLock):
         self._schedule.warn_if_far(self.name, self._began_ms - waited_ns // 1_000_000)
         self._period = self._schedule.period_at(self._began_ms)
 
-        found = re.match(rb"(\d+) (\d+) ?(\d+)?", record)
-        free_ms, self._due_ms, self._last_ms = map(int, found.groups(b"0")) if found else (0, 0, 0)
+        match = re.match(rb"(\d+) (\d+) ?(\d+)?", record)
+        earliest_ms, self._due_ms, self._last_ms = map(int, match.groups(b"0")) if match else (0, 0, 0)
 
-        rest_ms = free_ms - self._began_ms
-        if rest_ms > max(self._period.every, self._period.least):  # the clock was set back
+        remaining_ms = earliest_ms - self._began_ms
+        if remaining_ms > max(self._period.every, self._period.least):  # the clock was set back
             self._due_ms = 0
-        elif rest_ms > 0:
+        elif remaining_ms > 0:
             pending.granted = None
             grant.withdraw()
 
-    def _take_despite_outage(
+    def _acquire_with_retries(
         self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
     ) -> BlockingSteps:
         """Retry the acquire until the servers answer, for at most ``timeout``."""
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
             try:
-                yield from super()._take_lock(label, deadline_ns, pending)
+                yield from super()._acquire_on_backend(label, deadline_ns, pending)
                 return
             except NodesUnavailable:
                 if now_ns() >= until_ns:
                     raise
-                deadline_ns = now_ns() + _CLEANUP_NS
+                deadline_ns = now_ns() + _OUTAGE_GRACE_NS
 
     def _note_success(self) -> None:
         self._succeeded = True
@@ -89,18 +91,18 @@ class OnceLock(SessionLock):
         began_ms = self._began_ms
         due_ms = self._due_ms
 
-        free_ms = began_ms + period.least
+        earliest_ms = began_ms + period.least
         if self._succeeded and period.due:
             due_ms = period.due
-            free_ms = max(free_ms, due_ms - period.early)
+            earliest_ms = max(earliest_ms, due_ms - period.early)
         elif self._succeeded:
             is_on_time = began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early
             if not is_on_time:
                 due_ms = began_ms
             due_ms += period.every
-            free_ms = max(free_ms, due_ms - period.early, began_ms + period.every // 3)
+            earliest_ms = max(earliest_ms, due_ms - period.early, began_ms + period.every // 3)
 
         if self._succeeded:
             grant.record_until_ns = grant.valid_until_ns()
         last_ms = began_ms if self._succeeded else self._last_ms
-        yield from grant.release(b"%d %d %d" % (free_ms, due_ms, last_ms))
+        yield from grant.release(b"%d %d %d" % (earliest_ms, due_ms, last_ms))

@@ -13,7 +13,7 @@ from redbolt._holders.multi import Operations, acquire_all, refused_among, relea
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._sessions.claims import Claim
-from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt.errors import LockError
 
 __all__ = ["MultiBase"]

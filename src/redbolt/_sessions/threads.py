@@ -15,8 +15,8 @@ from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
 from redbolt._holders.statements import exit_of_statement, watched
 from redbolt._sessions.backend import SessionGrant
-from redbolt._sessions.base import unknown_in_acquire
-from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.base import unknown_keyword_error
+from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
 
@@ -40,7 +40,7 @@ class Lost(Loss):
         """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
         for interval in self._poll_intervals(timeout):
             assert self._grant is not None
-            self._grant.over.wait(interval)
+            self._grant.end_event.wait(interval)
         return self.is_set()
 
     def _expiry_ns(self) -> int | None:
@@ -53,7 +53,7 @@ class Lost(Loss):
             yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))
 
 
-class _WithBlocks:
+class _ContextManagerMixin:
     __slots__ = ()
 
     _enter_calls: Callable[..., Calls]
@@ -80,7 +80,7 @@ class _WithBlocks:
         make_calls(self._exit_calls(anchor_of_block(), error))
 
 
-class ThreadLock(SessionLock, _WithBlocks):
+class ThreadLock(SessionLock, _ContextManagerMixin):
     """A lock that belongs to the thread that has acquired it."""
 
     _current_caller = staticmethod(calling_thread)
@@ -114,7 +114,7 @@ class ThreadLock(SessionLock, _WithBlocks):
             SetupError: the servers rejected the request.
         """
         if unknown:
-            raise unknown_in_acquire(unknown)
+            raise unknown_keyword_error(unknown)
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
@@ -133,7 +133,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         Raises:
             NodesUnavailable: the servers did not answer.
         """
-        return not self._session_backend.free()
+        return not self._session_backend.available_permits()
 
     def owned(self) -> bool:
         """Ask the servers whether the caller still holds the lock.
@@ -152,7 +152,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         return self._find_holder()
 
 
-class ThreadMultiLock(MultiBase[L], _WithBlocks):
+class ThreadMultiLock(MultiBase[L], _ContextManagerMixin):
     """Several locks that a thread acquires together."""
 
     __slots__ = ()
@@ -165,7 +165,7 @@ class ThreadMultiLock(MultiBase[L], _WithBlocks):
     ) -> bool:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
         if unknown:
-            raise unknown_in_acquire(unknown)
+            raise unknown_keyword_error(unknown)
         return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:

@@ -16,8 +16,8 @@ from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt._profile.keywords import SessionKeywords
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
-from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.jobs import OnceLock
+from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt._sessions.workers import BlockingSteps
 from redbolt._sql.address import occupies_pooled_connection, read_address
 from redbolt._sql.database import database_at
@@ -85,7 +85,9 @@ class SqlBase(SessionLock):
         address = self._address
         return (address.follow() if address.follow else address).table, self._server_key
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> BlockingSteps:
+    def _acquire_on_backend(
+        self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
+    ) -> BlockingSteps:
         row = self._session_backend
         row.may_block_pool = occupies_pooled_connection(self._address)
         return row.acquire(label, deadline_ns, pending)
@@ -95,7 +97,7 @@ class SqlBase(SessionLock):
             warn_if_in_transaction()
         yield from grant.release()
 
-    def _way_back_in(
+    def _reacquire_callback(
         self, caller: Caller, deadline_ns: int | None
     ) -> Callable[[bytes, PendingAcquire], None] | None:
         pins = pins_by_owner.get(caller.owner)

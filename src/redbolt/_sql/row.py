@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import ReleaseEvidence
-from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, Removal, SessionGrant, Unavailable
+from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, ReleaseSteps, SessionGrant, Unavailable
 from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
@@ -139,7 +139,7 @@ class Row:
     def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> BlockingSteps:
         return _Acquire(self, label, waiter).run(deadline_ns)
 
-    def free(self) -> int:
+    def available_permits(self) -> int:
         return int(not self.entries())
 
     def entries(self) -> list[Entry]:
@@ -185,9 +185,9 @@ class RowGrant(SessionGrant):
     is_abandoned: bool = False
     pin: Pin | None = None
 
-    ends_when_freed = True
-    _silence = "it could not be renewed before its lease ended"
-    _gone = "its row is gone from the database, or has another holder"
+    ends_when_collected = True
+    _expired_reason = "it could not be renewed before its lease ended"
+    _gone_reason = "its row is gone from the database, or has another holder"
 
     @property
     def name(self) -> bytes:
@@ -249,7 +249,7 @@ class RowGrant(SessionGrant):
             if not self.held:
                 self.due_ns = sent_ns + row.length_ns
             elif not self._change(row.statements.renew, sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND):
-                self.note_gone()
+                self.mark_gone()
             else:
                 self.note_renewal(sent_ns)
         except (Unavailable, SetupError) as error:
@@ -267,9 +267,9 @@ class RowGrant(SessionGrant):
         abandoned_ns = self.until_ns - self.row.length_ns
         return min(max((now_ns() - abandoned_ns) // 4, 2 * _MS), _BACKOFF_NS)
 
-    def is_there(self) -> bool:
+    def exists_on_servers(self) -> bool:
         if self.row.ask(self.row.state).token != self.token:
-            self.note_gone()
+            self.mark_gone()
         return self.held
 
     def last_run(self) -> tuple[bytes, int]:
@@ -287,7 +287,7 @@ class RowGrant(SessionGrant):
         with suppress(LockLost, ReleaseUnconfirmed):
             run_blocking_steps(self.release())
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> Removal:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> ReleaseSteps:
         row = self.row
         began_ns = now_ns()
         is_in_doubt = False

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Unpack
 from redbolt._base.signatures import lists_options
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ZooKeeperConnectKeywords
-from redbolt._sessions.holding import hold_count
+from redbolt._sessions.lock_algorithms import hold_count
 from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock
 from redbolt._zookeeper.address import ServersLike
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
@@ -40,7 +40,7 @@ class Semaphore(PermitsBase, Lock):
 
     async def available(self) -> int:
         """Ask the servers how many permits are free."""
-        return await self._call_blocking(self._session_backend.free)
+        return await self._call_blocking(self._session_backend.available_permits)
 
 
 class ReadWriteLock(ReadWriteBase[Lock]):

@@ -57,7 +57,7 @@ class SessionLock(SessionBase):
         """Run the release of a grant to completion."""
         run_blocking_steps(self._release_grant(grant))
 
-    def _wait_through(self, steps: BlockingSteps, pending: PendingAcquire) -> Any:
+    def _run_acquire(self, steps: BlockingSteps, pending: PendingAcquire) -> Any:
         """Run a backend acquire to completion."""
         try:
             for seconds in steps:
@@ -73,7 +73,7 @@ class SessionLock(SessionBase):
         """Whether a block ends because its task is being destroyed, so that nothing can be awaited."""
         return False
 
-    def _way_back_in(
+    def _reacquire_callback(
         self, caller: Caller, deadline_ns: int | None
     ) -> Callable[[bytes, PendingAcquire], None] | None:
         """Return a function that tries to reacquire the lock, or None if a normal acquire is needed.
@@ -82,7 +82,9 @@ class SessionLock(SessionBase):
         """
         return None
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> BlockingSteps:
+    def _acquire_on_backend(
+        self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
+    ) -> BlockingSteps:
         return self._session_backend.acquire(label, deadline_ns, pending)
 
     def _release_grant(self, grant: SessionGrant) -> BlockingSteps:
@@ -94,33 +96,33 @@ class SessionLock(SessionBase):
         began_ns = now_ns()
         deadline_ns = self._deadline_ns(blocking, blocking_timeout)
         caller = self._current_caller()
-        mine = self._valid_claim_of(caller)
+        own_claim = self._valid_claim_of(caller)
 
         pending = PendingAcquire()
         claim = None
         try:
-            if mine is not None and (self._is_reentrant or self._entry_kind == "read"):
-                caller.note_reentry(mine)
-                mine.count += 1
-                claim = mine
-            elif self._entry_kind == "read" and (outer := self._held_as(caller, "write", "read")):
+            if own_claim is not None and (self._is_reentrant or self._entry_kind == "read"):
+                caller.note_reentry(own_claim)
+                own_claim.count += 1
+                claim = own_claim
+            elif self._entry_kind == "read" and (outer := self._find_claim(caller, "write", "read")):
                 caller.note_reentry(outer)
-                claim = self._keep_grant(outer.grant, caller)
-            elif self._may_try(mine, caller, deadline_ns):
+                claim = self._register_claim(outer.grant, caller)
+            elif self._can_attempt(own_claim, caller, deadline_ns):
                 label = self._token_label or call_site_label(caller.name, 1, not self._can_verify)
-                if resume := self._way_back_in(caller, deadline_ns):
+                if resume := self._reacquire_callback(caller, deadline_ns):
                     yield partial(self._call_blocking, partial(resume, label, pending))
                     self._discard_lost_grant(pending)
                 check_ns = began_ns + FIRST_CHECK_NS if deadline_ns is None else NEVER
                 while pending.granted is None:
-                    steps = self._take_lock(label, deadline_ns, pending)
-                    yield partial(self._wait_through, _observed(self, caller, steps, check_ns), pending)
+                    steps = self._acquire_on_backend(label, deadline_ns, pending)
+                    yield partial(self._run_acquire, _monitor_wait(self, caller, steps, check_ns), pending)
                     if not self._discard_lost_grant(pending):
                         break
                 if pending.granted is not None:
-                    self._limit_hold(pending.granted)
+                    self._start_max_hold(pending.granted)
                     self._expect_release(pending.granted, label)
-                    claim = self._keep_grant(pending.granted, caller)
+                    claim = self._register_claim(pending.granted, caller)
 
             if events.observers:
                 events.report("refused" if claim is None else "acquired", self, began_ns)
@@ -128,7 +130,7 @@ class SessionLock(SessionBase):
         except BaseException as error:
             pending.cancel()
             if claim is not None:
-                _drop(self, claim)
+                _decrement_claim(self, claim)
             if events.observers:
                 report_failure(self, error, began_ns)
             raise
@@ -143,44 +145,44 @@ class SessionLock(SessionBase):
         if claim is None or claim.grant.is_inherited:
             return None
         if claim.held:
-            return claim if self._is_callers(claim, caller) else None
+            return claim if self._belongs_to_caller(claim, caller) else None
 
-        if self._is_reentrant and self._is_callers(claim, caller):
+        if self._is_reentrant and self._belongs_to_caller(claim, caller):
             raise self._lost_error(claim, claim.lost_reason)
         claim.grant.abandon()
         return None
 
     def _expect_release(self, grant: SessionGrant, label: bytes) -> None:
         """Arrange for a warning if the grant is garbage collected, and so expires, without a release."""
-        if grant.ends_when_freed:
+        if grant.ends_when_collected:
             dropped.expect_release(grant, self._server_key, b"" if self._token_label else label)
 
-    def _limit_hold(self, grant: SessionGrant) -> None:
+    def _start_max_hold(self, grant: SessionGrant) -> None:
         """Start the ``max_hold`` timer for a new grant."""
         if self._max_hold is not None:
             grant.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
 
-    def _is_callers(self, claim: Claim, caller: Caller) -> bool:
+    def _belongs_to_caller(self, claim: Claim, caller: Caller) -> bool:
         return claim.owner == caller.owner and caller.is_inside(claim)
 
-    def _held_as(self, caller: Caller, *kinds: str) -> Claim | None:
+    def _find_claim(self, caller: Caller, *kinds: str) -> Claim | None:
         """Return the caller's claim on this lock, through any lock object, if its kind is in ``kinds``."""
         for kind in kinds:
             claim = _claims.get((self._lock_identity, caller.owner, kind))
-            if claim is not None and claim.held and self._is_callers(claim, caller):
+            if claim is not None and claim.held and self._belongs_to_caller(claim, caller):
                 return claim
         return None
 
-    def _may_try(self, mine: Claim | None, caller: Caller, deadline_ns: int | None) -> bool:
+    def _can_attempt(self, own_claim: Claim | None, caller: Caller, deadline_ns: int | None) -> bool:
         """Return False if a non-blocking acquire must fail because the caller already holds the lock.
 
         Raises `LockError` if a blocking acquire would wait for the caller's own lock.
         """
-        if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
+        if own_claim is not None and deadline_ns is not None and deadline_ns <= now_ns():
             return False
-        if mine is None and deadline_ns is None and self._entry_kind != "permit":
-            mine = self._held_as(caller, "lock", "write", "read")
-        if mine is not None and self._thread_local and caller.is_calling(mine.key):
+        if own_claim is None and deadline_ns is None and self._entry_kind != "permit":
+            own_claim = self._find_claim(caller, "lock", "write", "read")
+        if own_claim is not None and self._thread_local and caller.is_calling(own_claim.key):
             if self._entry_kind == "permit":
                 raise LockError(
                     f"this caller already holds a permit of {quoted(self.name)} through this object: create a"
@@ -193,12 +195,12 @@ class SessionLock(SessionBase):
             )
         return True
 
-    def _keep_grant(self, grant: SessionGrant, caller: Caller) -> Claim:
+    def _register_claim(self, grant: SessionGrant, caller: Caller) -> Claim:
         claim = Claim(self._server_key, grant, caller.owner)
         store_lease(self, caller, claim)
         caller.note_request(claim)
 
-        if self._thread_local and self._held_as(caller, self._entry_kind) is None:
+        if self._thread_local and self._find_claim(caller, self._entry_kind) is None:
             _claims[self._lock_identity, caller.owner, self._entry_kind] = claim
         else:  # register the claim only so that `_holders_of` finds it
             _claims[self._lock_identity, id(claim), ""] = claim
@@ -216,7 +218,7 @@ class SessionLock(SessionBase):
 
         grant = claim.grant
         try:
-            _drop(self, claim)
+            _decrement_claim(self, claim)
             if not grant.claims and not grant.ended:
                 yield partial(self._run_release, grant)
             elif grant.reason:
@@ -230,7 +232,7 @@ class SessionLock(SessionBase):
             self._report_release(claim, self._lost_error(claim, grant.lost) if grant.lost else None)
             raise
         finally:
-            if not grant.claims and not grant.ended and not grant.is_with_worker:
+            if not grant.claims and not grant.ended and not grant.is_releasing_in_worker:
                 grant.abandon()
         self._report_release(claim, None)
 
@@ -247,7 +249,7 @@ class SessionLock(SessionBase):
             events.report(outcome_of_release(error), self, claim.acquired_ns, 0, error, is_release=True)
 
     def _lost_error(self, claim: Claim, reason: str) -> LockLost:
-        return claim.grant.lost_in_block(self.name, reason)
+        return claim.grant.report_loss_in_block(self.name, reason)
 
     # ---- blocks ----
 
@@ -283,7 +285,7 @@ class SessionLock(SessionBase):
         if claim is None or claim.ended or claim.grant.is_inherited:
             return
         while not claim.ended:
-            _drop(self, claim)
+            _decrement_claim(self, claim)
         if not claim.grant.ended:
             claim.grant.abandon()
 
@@ -315,17 +317,17 @@ class SessionLock(SessionBase):
         """Release the lock if an interrupt cut ``__exit__`` short; see `redbolt._holders.statements`."""
         forget_block(self, block)
         if block.lease is not None:
-            self._give_up(block.lease, count if block.caller.is_thread else 1)
+            self._abandon_claim(block.lease, count if block.caller.is_thread else 1)
 
-    def _give_up(self, claim: Claim, count: int) -> None:
+    def _abandon_claim(self, claim: Claim, count: int) -> None:
         """Release the claim until its reentrancy count is below ``count``. Does not wait for the servers."""
         grant = claim.grant
         if grant.is_inherited:
             return
         while claim.count >= count:
-            _drop(self, claim)
+            _decrement_claim(self, claim)
             self._report_release(claim, self._lost_error(claim, grant.reason) if grant.reason else None)
-        if not grant.claims and not grant.ended and not grant.is_with_worker:
+        if not grant.claims and not grant.ended and not grant.is_releasing_in_worker:
             grant.abandon()
 
     def _undo_for_enter(self) -> Callable[[], None]:
@@ -345,7 +347,7 @@ class SessionLock(SessionBase):
                     forget_block(self, block)
             claim = lease_of(self, caller)
             if claim is not None and claim.owner == caller.owner:
-                self._give_up(claim, count + 1 if claim is before else 1)
+                self._abandon_claim(claim, count + 1 if claim is before else 1)
 
         return undo
 
@@ -370,7 +372,7 @@ def _all_claims() -> list[Claim]:
 lease_sources.append(_all_claims)
 
 
-def _observed(lock: SessionLock, caller: Caller, steps: BlockingSteps, check_ns: int) -> BlockingSteps:
+def _monitor_wait(lock: SessionLock, caller: Caller, steps: BlockingSteps, check_ns: int) -> BlockingSteps:
     """Wrap an acquire, so that metrics count its caller as waiting once it first has to sleep.
 
     After ``check_ns``, warn if the caller is stuck behind a holder in this process, or is stuck while it
@@ -395,14 +397,14 @@ def _observed(lock: SessionLock, caller: Caller, steps: BlockingSteps, check_ns:
 
 def _hold_count(lock: SessionLock) -> int:
     """Return how many times the caller holds the lock, by the local clock; 0 if it does not."""
-    mine = lock._own_claim()
-    return mine.count if mine is not None and mine.held else 0
+    own_claim = lock._own_claim()
+    return own_claim.count if own_claim is not None and own_claim.held else 0
 
 
 hold_count = property(_hold_count)
 
 
-def _drop(lock: SessionLock, claim: Claim) -> None:
+def _decrement_claim(lock: SessionLock, claim: Claim) -> None:
     """Decrement a claim's reentrancy count. At zero, remove the claim from the lock object."""
     claim.drop_hold()
     if claim.ended:
