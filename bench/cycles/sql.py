@@ -30,7 +30,11 @@ class Bare:
     """Runs the acquire and release statements directly on a driver cursor, without library overhead."""
 
     def __init__(self, connection: Any, statements: Any) -> None:
-        self._cursor, self._take, self._release = connection.cursor(), statements.take[0], statements.release
+        self._cursor, self._take, self._release = (
+            connection.cursor(),
+            statements.acquire[0],
+            statements.release,
+        )
         row = {
             "id": hashlib.sha256(b"bare").digest(),
             "name": b"bare",

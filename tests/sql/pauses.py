@@ -12,6 +12,6 @@ def rest(lock, clock, seconds):
 
     def has_decided():
         database._wake.set()
-        return database._thread is None or database._looked_ns >= end_ns
+        return database._thread is None or database._idle_checked_ns >= end_ns
 
     eventually(has_decided, 20, "the thread has looked at the connections")

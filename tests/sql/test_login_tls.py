@@ -67,7 +67,7 @@ def test_libpq_checks_what_the_context_of_asyncpg_checks(server, driver):
     """The engine's own login comes first, and hides whether ours is checked."""
 
     def mode_for(url, **arguments):
-        opened = Lock(engine_for(url, driver, connect_args=arguments), "a")._address.borrow()
+        opened = Lock(engine_for(url, driver, connect_args=arguments), "a")._address.connector()
         with opened:
             return opened.info.get_parameters()["sslmode"]
 
@@ -140,7 +140,7 @@ def test_mysql_gets_the_certificate_of_the_client_and_the_version(server, driver
     url += f"?ssl_mode=REQUIRED&ssl_cert={server.client.path}&ssl_key={server.client.key}"
     use(f"{url}&tls_version=TLSv1.2")
     connection = Lock(f"{url}&tls_version=TLSv1.2", "a")._address.connect()
-    assert connection._opened._sock.version() == "TLSv1.2"
+    assert connection._driver_connection._sock.version() == "TLSv1.2"
     connection.close()
 
 

@@ -14,7 +14,7 @@ import redbolt
 import redbolt.asyncio.sql
 from redbolt import LockError, LockLost, LockTimeout
 from redbolt._holders.callers import calling_thread
-from redbolt._sql.pins import pins_by_owner
+from redbolt._sql.pinned_rows import pins_by_owner
 from redbolt.jobs import job_lock
 from redbolt.sql import Lock, MultiLock, ReentrantLock
 from tests.support.clients import eventually

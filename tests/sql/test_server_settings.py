@@ -14,7 +14,7 @@ from redbolt._base.clock import now_ns
 from redbolt._sql import row
 from redbolt._sql.dialect import Conflict
 from redbolt._sql.mysql import STATEMENTS
-from redbolt._sql.mysql.errors import meaning
+from redbolt._sql.mysql.errors import translate_error
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.databases import MariaDB, PostgreSQL
@@ -102,7 +102,7 @@ def test_a_primary_that_became_read_only_grants_and_renews_nothing(database):
 
 def test_a_lost_race_under_snapshot_isolation_is_repeated():
     error = pymysql.OperationalError(1020, "Record has changed since last read")
-    assert isinstance(meaning(error), Conflict)
+    assert isinstance(translate_error(error), Conflict)
 
 
 @pytest.mark.slow

@@ -169,7 +169,7 @@ def test_a_renewal_that_is_due_does_not_race_the_release(database):
         lease = lock._last_grant()
     lease.due_ns = 0  # as the thread sees it, if it has listed the lease before the release
     database.admin("UPDATE redbolt_locks SET token = %s", lease.token)
-    lease.tend()
+    lease.renew_or_remove()
     assert database.admin("SELECT token FROM redbolt_locks") == [(lease.token,)]
 
 
@@ -228,7 +228,9 @@ def test_waiting_threads_share_two_connections_and_enter_in_order(database):
         for number in range(30):
             pool.submit(wait, number)
             eventually(
-                lambda number=number: sum(map(len, lock._session_backend.database.lines.values())) > number
+                lambda number=number: (
+                    sum(map(len, lock._session_backend.database.wait_queues.values())) > number
+                )
             )
         eventually(lambda: len(database.sessions()) <= 2)
     assert entered == list(range(30))

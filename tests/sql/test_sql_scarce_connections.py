@@ -163,7 +163,7 @@ def test_an_idle_connection_leaves_the_pool_after_three_seconds(pooler, clock):
     with Lock(pooler.url, "job") as lock:
         pass
     rest(lock, clock, 3.3)
-    eventually(lambda: not lock._session_backend.database._for_callers.is_connected, 20)
+    eventually(lambda: not lock._session_backend.database._caller_link.is_connected, 20)
 
 
 @on_postgresql

@@ -21,13 +21,13 @@ from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt._sessions.workers import BlockingSteps
 from redbolt._sql.address import occupies_pooled_connection, read_address
 from redbolt._sql.database import database_at
-from redbolt._sql.pins import pins_by_owner
+from redbolt._sql.pinned_rows import pins_by_owner
 from redbolt._sql.row import Row, RowGrant
 from redbolt._sql.schemas import check_schema
 
 __all__ = ["SqlBase"]
 
-_LEASE: Final = 30.0  # the default lease duration, in seconds
+_DEFAULT_LEASE: Final = 30.0  # the default lease duration, in seconds
 
 
 class SqlBase(SessionLock):
@@ -59,15 +59,17 @@ class SqlBase(SessionLock):
         self._address = read_address(one_server(database), schema_for(database, schema))
         if self._address.schema is not None:
             check_schema(self._address.schema, self._address.kind)
-        self._hosts = self._address.shown
+        self._hosts = self._address.display_name
         self._product_name = self._address.dialect.PRODUCT
 
         options["prefix"] = prefix_for(database, options.get("prefix", ""))
-        super().__init__(name, _LEASE if timeout is None else lease_ms(timeout, 0.01) / 1000, **options)
+        super().__init__(
+            name, _DEFAULT_LEASE if timeout is None else lease_ms(timeout, 0.01) / 1000, **options
+        )
 
     def __repr__(self) -> str:
-        if self._address.follow:
-            self._hosts = self._address.follow().shown
+        if self._address.resolve:
+            self._hosts = self._address.resolve().display_name
         return super().__repr__()
 
     @property
@@ -77,13 +79,13 @@ class SqlBase(SessionLock):
     @property
     def _session_backend(self) -> Row:
         address = self._address
-        database = database_at(address.follow() if address.follow else address)
+        database = database_at(address.resolve() if address.resolve else address)
         return Row(database, self._server_key, self.timeout)
 
     @property
     def _lock_identity(self) -> tuple[str, bytes]:
         address = self._address
-        return (address.follow() if address.follow else address).table, self._server_key
+        return (address.resolve() if address.resolve else address).table, self._server_key
 
     def _acquire_on_backend(
         self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
@@ -107,4 +109,4 @@ class SqlBase(SessionLock):
 
         row = self._session_backend
         waits = deadline_ns is None or deadline_ns > now_ns()
-        return partial(pin.resume, row) if pin.admits(caller, row, waits) else None
+        return partial(pin.resume, row) if pin.can_resume(caller, row, waits) else None

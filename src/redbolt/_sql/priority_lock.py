@@ -40,37 +40,39 @@ class PriorityLock:
         self.lock = threading.RLock()
         self.first: threading.Event | None = None
         self._mutex = threading.RLock()
-        self._lines: dict[Purpose, deque[threading.Event]] = {purpose: deque() for purpose in Purpose}
+        self._queues: dict[Purpose, deque[threading.Event]] = {purpose: deque() for purpose in Purpose}
         self._order = [Purpose.CALL, Purpose.POLL, Purpose.BACKGROUND]
 
     def wait(self, purpose: Purpose, deadline_ns: Callable[[], int]) -> bool:
         """Queue for ``lock`` and acquire it. Return False if the deadline, which may move, passes first."""
-        mine = threading.Event()
+        event = threading.Event()
         try:
             with self._mutex:
-                self._lines[purpose].append(mine)
+                self._queues[purpose].append(event)
                 if self.first is None:
-                    self._call_next()
+                    self._wake_next()
 
             while (left := (deadline_ns() - now_ns()) / 1e9) > 0:
-                if not mine.is_set():
-                    mine.wait(left)
+                if not event.is_set():
+                    event.wait(left)
                 elif self.lock.acquire(timeout=left):
                     return True
             return False
         finally:
             with self._mutex:
-                if self.first is mine:
-                    self._call_next()
-                elif mine in self._lines[purpose]:
-                    self._lines[purpose].remove(mine)
+                if self.first is event:
+                    self._wake_next()
+                elif event in self._queues[purpose]:
+                    self._queues[purpose].remove(event)
 
-    def _call_next(self) -> None:
-        purpose = next((one for one in (Purpose.RELEASE, *self._order) if self._lines[one]), None)
+    def _wake_next(self) -> None:
+        purpose = next(
+            (candidate for candidate in (Purpose.RELEASE, *self._order) if self._queues[candidate]), None
+        )
         if purpose is None:
             self.first = None
             return
 
-        self.first = self._lines[purpose].popleft()
+        self.first = self._queues[purpose].popleft()
         self.first.set()
-        self._order.sort(key=lambda one: one is purpose)
+        self._order.sort(key=lambda candidate: candidate is purpose)

@@ -24,13 +24,13 @@ from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, ReleaseSt
 from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows, Values
-from redbolt._sql.pinned_wait import check_wait
+from redbolt._sql.pinned_row_timeout import check_pinned_row_timeout
 from redbolt._sql.priority_lock import Purpose
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
 from redbolt.retry import jitter
 
 if TYPE_CHECKING:
-    from redbolt._sql.pins import Pin
+    from redbolt._sql.pinned_rows import Pin
 
 __all__ = ["Row", "RowGrant"]
 
@@ -40,8 +40,9 @@ _BACKOFF_NS: Final = 50 * _MS  # the backoff after a failure
 _REGISTER_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
 # How long a registration as the next waiter keeps other waiters out. A live waiter refreshes it.
 _NEXT_WAITER_TTL_US: Final = 1_000_000
-_BUSY_NS: Final = 250 * _MS  # if a row stays locked for longer, assume that a user's transaction locks it
-_POOL_IS_FULL: Final = (
+# If a row stays locked for longer, assume that a user's transaction locks it.
+_MAX_ROW_LOCK_WAIT_NS: Final = 250 * _MS
+_POOL_FULL_HINT: Final = (
     ". The caller is in a transaction behind a pooler such as PgBouncer, whose pool may be full of such"
     " callers: give the locks a pool of their own, as in docs/sql.md"
 )
@@ -50,7 +51,7 @@ _POOL_IS_FULL: Final = (
 _SWEEP_EVERY: Final = 101
 
 
-class State(NamedTuple):
+class RowState(NamedTuple):
     """A row's contents, with times relative to the server's ``now_us``. The defaults mean a missing row."""
 
     token: bytes = b""
@@ -68,7 +69,7 @@ class Row:
 
     Attributes:
         id: a hash of the name, so that neither a collation nor an index length limit makes two names equal.
-        length_ns: the length of a lease.
+        lease_ns: the length of a lease.
         reply_timeout_ns: the timeout for a reply from the database.
     """
 
@@ -77,10 +78,10 @@ class Row:
         self.statements = database.statements
         self.key = key
         self.id = hashlib.sha256(key).digest()
-        self.length_ns = int(timeout * 1e9)
+        self.lease_ns = int(timeout * 1e9)
         # Whether the caller's transaction occupies a connection in the PgBouncer pool that the lock needs.
         self.may_block_pool = False
-        self.reply_timeout_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
+        self.reply_timeout_ns = min(max(self.lease_ns // 10, 1000 * _MS), 3000 * _MS)
 
     @property
     def fault(self) -> str:
@@ -98,42 +99,46 @@ class Row:
             statement, {"id": self.id, **values}, until_ns, self.reply_timeout_ns, purpose
         )
 
-    def state(self, until_ns: int, purpose: Purpose = Purpose.CALL) -> State:
+    def state(self, until_ns: int, purpose: Purpose = Purpose.CALL) -> RowState:
         """Read the row."""
         rows = self.run(self.statements.state, until_ns, purpose)
-        return State(*rows[0]) if rows else State()
+        return RowState(*rows[0]) if rows else RowState()
 
-    def deadline_after_line(self, until_ns: int) -> int:
+    def deadline_excluding_queueing(self, until_ns: int) -> int:
         """Extend a deadline to exclude the time spent queued while other statements were executed."""
-        return max(until_ns, self.database.served_ns + self.reply_timeout_ns)
+        return max(until_ns, self.database.last_call_ns + self.reply_timeout_ns)
 
-    def retry_until_reply(self, question: Callable[[int], T], at_least_until_ns: int = 0) -> T:
-        """Retry ``question(until_ns)`` until it gets a reply or times out."""
-        until_ns = max(timeout_start_ns(self.database.served_ns) + self.reply_timeout_ns, at_least_until_ns)
+    def retry_until_reply(self, request: Callable[[int], T], at_least_until_ns: int = 0) -> T:
+        """Retry ``request(until_ns)`` until it gets a reply or times out."""
+        until_ns = max(
+            timeout_start_ns(self.database.last_call_ns) + self.reply_timeout_ns, at_least_until_ns
+        )
         has_failed = False
         while True:
             try:
-                return question(until_ns)
+                return request(until_ns)
             except Unavailable as error:
                 if not has_failed:
-                    until_ns = self.deadline_after_line(until_ns)
+                    until_ns = self.deadline_excluding_queueing(until_ns)
                     has_failed = True
                 if now_ns() + _BACKOFF_NS >= until_ns:
                     raise
                 time.sleep(0.002 if isinstance(error, Conflict) else _BACKOFF_NS / 1e9)
 
-    def ask(self, question: Callable[[int], T]) -> T:
+    def query(self, request: Callable[[int], T]) -> T:
         """Retry a query as `retry_until_reply` does, but raise the public `NodesUnavailable` on failure."""
         try:
-            return self.retry_until_reply(question)
+            return self.retry_until_reply(request)
         except Unavailable as error:
-            raise self.unavailable(str(error)) from error
+            raise self.unavailable_error(str(error)) from error
 
-    def unavailable(self, cause: str) -> NodesUnavailable:
+    def unavailable_error(self, cause: str) -> NodesUnavailable:
         """Return the error for a database that does not answer."""
-        text = f"the database {self.database.shown} is unavailable for lock {quoted(self.key)}: {cause}"
+        text = (
+            f"the database {self.database.display_name} is unavailable for lock {quoted(self.key)}: {cause}"
+        )
         if self.may_block_pool:
-            text += _POOL_IS_FULL
+            text += _POOL_FULL_HINT
         return NodesUnavailable(text, self.key)
 
     def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> BlockingSteps:
@@ -143,24 +148,24 @@ class Row:
         return int(not self.entries())
 
     def entries(self) -> list[Entry]:
-        token, fence, left_us, *_ = self.ask(self.state)
+        token, fence, left_us, *_ = self.query(self.state)
         return [Entry("lock", token.decode(), token, fence // 1000, left_us / 1e6)] if left_us > 0 else []
 
     def evict(self, entry: Entry) -> None:
-        self.ask(RowGrant(self, entry.token).remove)
+        self.query(RowGrant(self, entry.token).remove)
 
     def names(self) -> list[bytes]:
-        return [name for (name,) in self.ask(partial(self.run, self.statements.names))]
+        return [name for (name,) in self.query(partial(self.run, self.statements.names))]
 
     def read_record(self) -> bytes:
-        return self.ask(self.state).record
+        return self.query(self.state).record
 
     def clear_record(self) -> None:
         def clear(until_ns: int) -> None:
             if not self.run(self.statements.clear_record, until_ns) and self.state(until_ns).record:
                 raise Conflict("a transaction has locked its row")
 
-        self.ask(clear)
+        self.query(clear)
 
 
 @dataclass(eq=False)
@@ -199,13 +204,13 @@ class RowGrant(SessionGrant):
 
     def confirm(self, sent_ns: int) -> None:
         """Record that a statement sent at ``sent_ns`` has granted a full lease. Allow for 1% clock drift."""
-        length_ns = self.row.length_ns
-        self.until_ns = sent_ns + length_ns - length_ns // 100
-        self.due_ns = sent_ns + length_ns // 3
+        lease_ns = self.row.lease_ns
+        self.until_ns = sent_ns + lease_ns - lease_ns // 100
+        self.due_ns = sent_ns + lease_ns // 3
 
     def is_renewable(self, now: int) -> bool:
         # Include leases that are nearly due, so that their renewals are batched.
-        return self.due_ns <= now + self.row.length_ns // 30 and self.held
+        return self.due_ns <= now + self.row.lease_ns // 30 and self.held
 
     def note_renewal(self, sent_ns: int) -> None:
         if self.held:
@@ -214,10 +219,10 @@ class RowGrant(SessionGrant):
     def confirmed_until_ns(self) -> int:
         return self.until_ns
 
-    def _change(self, statement: str, until_ns: int, purpose: Purpose) -> bool:
+    def _update_if_owner(self, statement: str, until_ns: int, purpose: Purpose) -> bool:
         """Update the row if it contains this token. Return whether it did."""
         row = self.row
-        values: Values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
+        values: Values = {"token": self.token, "length": row.lease_ns // 1000, "record": self.record}
         if row.run(statement, until_ns, purpose, **values):
             return True
         # MySQL skips a locked row, so the row may be unchanged although it still has our token.
@@ -229,13 +234,13 @@ class RowGrant(SessionGrant):
         """Release the row if it contains this token. Return whether it did."""
         release = self.row.statements.release
         if self.pin is None:
-            found = self._change(release, until_ns, purpose)
+            found = self._update_if_owner(release, until_ns, purpose)
         else:
-            found = self.pin.release(self, partial(self._change, release, until_ns, purpose))
+            found = self.pin.release(self, partial(self._update_if_owner, release, until_ns, purpose))
         self.row.database.wake_first(self.row.id)
         return found
 
-    def tend(self) -> bool:
+    def renew_or_remove(self) -> bool:
         """Renew the lease, or remove it if it is abandoned. Return whether to keep tracking it."""
         row = self.row
         sent_ns = now_ns()
@@ -247,8 +252,10 @@ class RowGrant(SessionGrant):
                 self.remove(sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND)
                 return False
             if not self.held:
-                self.due_ns = sent_ns + row.length_ns
-            elif not self._change(row.statements.renew, sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND):
+                self.due_ns = sent_ns + row.lease_ns
+            elif not self._update_if_owner(
+                row.statements.renew, sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND
+            ):
                 self.mark_gone()
             else:
                 self.note_renewal(sent_ns)
@@ -264,24 +271,24 @@ class RowGrant(SessionGrant):
         """
         if not self.is_abandoned or not isinstance(error, Conflict):
             return _BACKOFF_NS
-        abandoned_ns = self.until_ns - self.row.length_ns
+        abandoned_ns = self.until_ns - self.row.lease_ns
         return min(max((now_ns() - abandoned_ns) // 4, 2 * _MS), _BACKOFF_NS)
 
     def exists_on_servers(self) -> bool:
-        if self.row.ask(self.row.state).token != self.token:
+        if self.row.query(self.row.state).token != self.token:
             self.mark_gone()
         return self.held
 
     def last_run(self) -> tuple[bytes, int]:
-        state = self.row.ask(self.row.state)
+        state = self.row.query(self.row.state)
         return state.record, state.now_us // 1000
 
     def abandon(self) -> None:
         self.end()
-        self.until_ns = now_ns() + self.row.length_ns
+        self.until_ns = now_ns() + self.row.lease_ns
         self.due_ns = 0
         self.is_abandoned = True
-        self.row.database.keep(self, is_abandoned=True)
+        self.row.database.track(self, is_abandoned=True)
 
     def withdraw(self) -> None:
         with suppress(LockLost, ReleaseUnconfirmed):
@@ -295,15 +302,15 @@ class RowGrant(SessionGrant):
         def remove(until_ns: int) -> ReleaseEvidence:
             nonlocal is_in_doubt
             try:
-                was_there = self.remove(until_ns)
-                if was_there or not is_in_doubt:
-                    return ReleaseEvidence(was_there)
+                was_present = self.remove(until_ns)
+                if was_present or not is_in_doubt:
+                    return ReleaseEvidence(was_present)
                 # A release leaves the fencing token in the row, and each later holder increases it.
                 is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
                 return ReleaseEvidence(False, is_retry=True, is_undisputed=is_undisputed)
             except Conflict:
                 is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
-                if not is_pinned and now_ns() < began_ns + _BUSY_NS:
+                if not is_pinned and now_ns() < began_ns + _MAX_ROW_LOCK_WAIT_NS:
                     raise
                 # Finish the release in the background. The next holder has to wait for the transaction that
                 # locks the row anyway.
@@ -318,7 +325,7 @@ class RowGrant(SessionGrant):
         self.end()
         while now_ns() + row.reply_timeout_ns < self.record_until_ns:
             try:
-                return remove(timeout_start_ns(row.database.served_ns) + row.reply_timeout_ns)
+                return remove(timeout_start_ns(row.database.last_call_ns) + row.reply_timeout_ns)
             except Unavailable as error:
                 if not isinstance(error, Conflict):
                     began_ns = now_ns()
@@ -342,82 +349,83 @@ class _Acquire:
         self._began_ns = self._backoff_reset_ns = 0
         self._has_tried = False
         self._has_registered = False
-        self._unanswered: RowGrant | None = None
+        self._in_doubt_grant: RowGrant | None = None
 
     def run(self, deadline_ns: int | None) -> BlockingSteps:
         """Wait until the lock is granted, the deadline passes or the waiter is cancelled, then clean up."""
         row = self._row
         database = row.database
         waiter = self._waiter
-        self._began_ns = self._backoff_reset_ns = timeout_start_ns(database.served_ns)
+        self._began_ns = self._backoff_reset_ns = timeout_start_ns(database.last_call_ns)
         try:
-            line = database.join_line(row.id, waiter)
-            yield from self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
+            queue = database.enqueue_waiter(row.id, waiter)
+            yield from self._wait(queue, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
             if self._has_registered and waiter.granted is None:
-                until_ns = timeout_start_ns(database.served_ns) + row.reply_timeout_ns
+                until_ns = timeout_start_ns(database.last_call_ns) + row.reply_timeout_ns
                 with suppress(Unavailable):
                     row.run(row.statements.unregister_waiter, until_ns, heir=self._id)
         finally:
-            database.leave_line(row.id, waiter)
-            if self._unanswered is not None:
-                self._unanswered.abandon()
+            database.dequeue_waiter(row.id, waiter)
+            if self._in_doubt_grant is not None:
+                self._in_doubt_grant.abandon()
 
-    def _wait(self, line: list[PendingAcquire], end_ns: int) -> BlockingSteps:
+    def _wait(self, queue: list[PendingAcquire], end_ns: int) -> BlockingSteps:
         row = self._row
         database = row.database
         waiter = self._waiter
-        limit_ns = end_ns + row.reply_timeout_ns
-        is_overtime = False
-        asked_ns = self._began_ns
+        reply_deadline_ns = end_ns + row.reply_timeout_ns
+        is_deadline_extended = False
+        requested_ns = self._began_ns
         while not waiter.cancelled:
             now = now_ns()
             silence_ns = now - max(self._began_ns, database.replied_ns)
-            if end_ns == NEVER and database.fault and silence_ns > max(row.length_ns, row.reply_timeout_ns):
-                raise row.unavailable(row.fault)
+            if end_ns == NEVER and database.fault and silence_ns > max(row.lease_ns, row.reply_timeout_ns):
+                raise row.unavailable_error(row.fault)
             if row.may_block_pool and database.fault and silence_ns >= row.reply_timeout_ns:
-                raise row.unavailable(row.fault)
+                raise row.unavailable_error(row.fault)
 
             # Only the first waiter in this process polls. The others sleep until they are woken.
-            backoff_ns = max(1000, len(line)) * _MS
-            if line[0] is waiter or now >= end_ns:
+            backoff_ns = max(1000, len(queue)) * _MS
+            if queue[0] is waiter or now >= end_ns:
                 try:
                     if (
-                        self._try(min(asked_ns + row.reply_timeout_ns, limit_ns), now >= end_ns)
+                        self._poll(min(requested_ns + row.reply_timeout_ns, reply_deadline_ns), now >= end_ns)
                         or now >= end_ns
                     ):
                         return
                     backoff_ns = min(max((now - self._backoff_reset_ns) // 8, 2 * _MS), 100 * _MS)
                 except Unavailable as error:
-                    if not is_overtime and now_ns() >= end_ns:
-                        limit_ns = row.deadline_after_line(limit_ns)
-                        is_overtime = True
-                    if now_ns() >= limit_ns:
-                        raise row.unavailable(str(error)) from error
+                    if not is_deadline_extended and now_ns() >= end_ns:
+                        reply_deadline_ns = row.deadline_excluding_queueing(reply_deadline_ns)
+                        is_deadline_extended = True
+                    if now_ns() >= reply_deadline_ns:
+                        raise row.unavailable_error(str(error)) from error
                     backoff_ns = 2 * _MS if isinstance(error, Conflict) else _BACKOFF_NS
 
             backoff_ns = int((0.8 + jitter(0.2)) * backoff_ns)
             yield (backoff_ns if now >= end_ns else min(backoff_ns, end_ns - now_ns())) / 1e9
             waiter.wake.clear()
-            asked_ns = timeout_start_ns(database.served_ns)
+            requested_ns = timeout_start_ns(database.last_call_ns)
 
-    def _try(self, until_ns: int, is_last: bool) -> bool:
+    def _poll(self, until_ns: int, is_last: bool) -> bool:
         """Acquire the lock if it may be free, or else register as the next waiter.
 
         Return whether the lock was granted.
         """
-        if self._unanswered is not None:  # an unanswered attempt may have succeeded, and would block this one
-            self._unanswered.remove(until_ns)
-            self._unanswered = None
+        # An unanswered attempt may have succeeded, and would block this one.
+        if self._in_doubt_grant is not None:
+            self._in_doubt_grant.remove(until_ns)
+            self._in_doubt_grant = None
             self._has_tried = False
         if is_last or not self._has_tried:
-            return self._take(until_ns)
+            return self._try_acquire(until_ns)
 
         waited_ns = now_ns() - self._began_ns
         state = self._row.state(until_ns, Purpose.POLL)
         next_waiter = state.next_waiter if state.next_waiter_left_us > 0 else None
-        if state.left_us <= 0 and next_waiter in (None, self._id) and self._take(until_ns):
+        if state.left_us <= 0 and next_waiter in (None, self._id) and self._try_acquire(until_ns):
             return True
-        check_wait(self._row, state, self._began_ns, self._id)
+        check_pinned_row_timeout(self._row, state, self._began_ns, self._id)
 
         if next_waiter == self._id:
             is_due = state.next_waiter_left_us < _NEXT_WAITER_TTL_US // 2
@@ -448,35 +456,35 @@ class _Acquire:
         if changed and not is_next_waiter:
             self._backoff_reset_ns = now_ns()
 
-    def _take(self, until_ns: int) -> bool:
+    def _try_acquire(self, until_ns: int) -> bool:
         """Try to write a new token into the row. Returns whether the lock was granted."""
         row = self._row
-        lease = self._unanswered = RowGrant(row, new_token(self._label))
+        lease = self._in_doubt_grant = RowGrant(row, new_token(self._label))
         values: Values = {
             "id": row.id,
             "name": row.key,
             "token": lease.token,
             "heir": self._id,
-            "length": row.length_ns // 1000,
+            "length": row.lease_ns // 1000,
         }
-        for statement in row.statements.take:
+        for statement in row.statements.acquire:
             try:
-                taken = row.database.run(
+                rows = row.database.run(
                     statement, values, until_ns, row.reply_timeout_ns, on_send=lease.confirm
                 )
             except NoEffect:
-                self._unanswered = None
+                self._in_doubt_grant = None
                 raise
 
-            if taken:
-                lease.fence = taken[0][0]
+            if rows:
+                lease.fence = rows[0][0]
                 if not lease.held:
                     raise Unavailable("the lease expired before the reply arrived")
                 row.database.needs_sweep |= lease.fence % _SWEEP_EVERY == 0
-                row.database.keep(lease)
+                row.database.track(lease)
                 self._waiter.grant(lease)
                 break
 
-        self._unanswered = None
+        self._in_doubt_grant = None
         self._has_tried = True
-        return bool(taken)
+        return bool(rows)

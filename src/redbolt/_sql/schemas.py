@@ -6,7 +6,7 @@ from typing import Final
 
 __all__ = ["check_schema"]
 
-_POSTGRESQL_BYTES: Final = 63  # PostgreSQL silently truncates longer names
+_MAX_POSTGRESQL_NAME_BYTES: Final = 63  # PostgreSQL silently truncates longer names
 
 
 def check_schema(schema: object, kind: str) -> None:
@@ -15,7 +15,7 @@ def check_schema(schema: object, kind: str) -> None:
         raise TypeError(f"schema must be a str or None, not {type(schema).__name__}")
     if not schema:
         raise ValueError("schema must not be empty")
-    if any(one == "\0" or "\ud800" <= one <= "\udfff" for one in schema):
+    if any(char == "\0" or "\ud800" <= char <= "\udfff" for char in schema):
         raise ValueError("schema must be valid Unicode without NUL")
-    if kind == "postgresql" and len(schema.encode()) > _POSTGRESQL_BYTES:
-        raise ValueError(f"schema must be at most {_POSTGRESQL_BYTES} bytes long on PostgreSQL")
+    if kind == "postgresql" and len(schema.encode()) > _MAX_POSTGRESQL_NAME_BYTES:
+        raise ValueError(f"schema must be at most {_MAX_POSTGRESQL_NAME_BYTES} bytes long on PostgreSQL")

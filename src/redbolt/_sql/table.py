@@ -22,8 +22,8 @@ __all__ = ["Table"]
 
 _log = logging.getLogger("redbolt")
 _SNAPSHOT_ISOLATION: Final = "innodb_snapshot_isolation"
-_SHOWN_SCHEMAS: Final = 5
-_NOT_DURABLE: Final = {
+_MAX_LISTED_SCHEMAS: Final = 5
+_NON_DURABLE_SETTINGS: Final = {
     ("innodb_flush_log_at_trx_commit", 0): (logging.WARNING, "database"),
     ("innodb_flush_log_at_trx_commit", 2): (logging.INFO, "machine"),
     ("fsync", 0): (logging.INFO, "machine"),
@@ -34,8 +34,8 @@ Each maps to a log level, and to the component whose crash can lose commits.
 """
 
 
-class _Survey(NamedTuple):
-    """The result of `Statements.survey`.
+class _CatalogInfo(NamedTuple):
+    """The result of `Statements.read_catalog`.
 
     Attributes:
         tables: the lock table's id in each schema that has the table.
@@ -49,7 +49,7 @@ class _Survey(NamedTuple):
 
 
 @dataclass
-class _History:
+class _TableHistory:
     """What this process has observed at one address. It is kept across reconnects.
 
     Attributes:
@@ -62,15 +62,15 @@ class _History:
 
 
 @lru_cache(256)
-def _history_of(table: str, login: int) -> _History:
-    return _History()
+def _history_of(table: str, settings_hash: int) -> _TableHistory:
+    return _TableHistory()
 
 
 class Table:
     """What a process knows about ``redbolt_locks`` at one address."""
 
     def __init__(self, address: Address) -> None:
-        self._shown = address.shown
+        self._display_name = address.display_name
         self._schema = address.schema
         self._history = _history_of(address.table, hash(address.key))
         self._has_snapshot_isolation = False
@@ -79,7 +79,7 @@ class Table:
         if address.schema is not None:
             self.statements = self.statements.in_schema(address.schema)
 
-    def verification(self, row_id: bytes, fence: int) -> str:
+    def verify_statement(self, row_id: bytes, fence: int) -> str:
         """Return the statement with which ``verify()`` checks and locks a row in the user's transaction."""
         statement = self.statements.verify.format(id=row_id.hex(), fence=fence)
         # Snapshot isolation would reject a row that was renewed, or whose next waiter has changed.
@@ -93,11 +93,11 @@ class Table:
         Returns:
             The id of the session that answered; None if this user is not permitted to read the catalog.
         """
-        survey = self._survey(connection, until_ns)
-        self._has_snapshot_isolation |= _SNAPSHOT_ISOLATION in survey.settings
-        self._check_durability(survey)
-        self._check_tables(survey)
-        return survey.settings.get("session")
+        catalog = self._read_catalog(connection, until_ns)
+        self._has_snapshot_isolation |= _SNAPSHOT_ISOLATION in catalog.settings
+        self._check_durability(catalog)
+        self._check_tables(catalog)
+        return catalog.settings.get("session")
 
     def create(self, connection: Connection, until_ns: int) -> None:
         """Create the table, which a statement has found missing."""
@@ -113,71 +113,77 @@ class Table:
 
         self._history.tables.clear()
         if was_in_use:
-            self._report_loss()
+            self._report_recreated_table()
 
-        survey = self._survey(connection, until_ns)
-        self._check_tables(survey)
-        if self._schema is not None and survey.default not in (None, self._schema):
-            self._report_others(self._schema, [str(survey.default)])
+        catalog = self._read_catalog(connection, until_ns)
+        self._check_tables(catalog)
+        if self._schema is not None and catalog.default not in (None, self._schema):
+            self._report_other_schemas(self._schema, [str(catalog.default)])
 
-    def _survey(self, connection: Connection, until_ns: int) -> _Survey:
+    def _read_catalog(self, connection: Connection, until_ns: int) -> _CatalogInfo:
         """Read the catalog. A permission error is ignored, since locks work without the catalog."""
         try:
-            rows = connection.run(self.statements.survey, {"schema": (self._schema or "").encode()}, until_ns)
+            rows = connection.run(
+                self.statements.read_catalog, {"schema": (self._schema or "").encode()}, until_ns
+            )
         except SetupError as error:
-            _log.debug("the catalog of %s cannot be read: %s", self._shown, error)
+            _log.debug("the catalog of %s cannot be read: %s", self._display_name, error)
             rows = []
 
         found: dict[bytes, dict[str, int]] = {b"table": {}, b"default": {}, b"setting": {}}
         for kind, name, number in rows:
             found[kind][name.decode(errors="replace")] = int(number)
         default = next(iter(found[b"default"]), None)
-        return _Survey(found[b"table"] | found[b"default"], default, found[b"setting"])
+        return _CatalogInfo(found[b"table"] | found[b"default"], default, found[b"setting"])
 
-    def _check_durability(self, survey: _Survey) -> None:
-        if survey.settings.get("binlog_format"):
+    def _check_durability(self, catalog: _CatalogInfo) -> None:
+        if catalog.settings.get("binlog_format"):
             self._report_once(
                 logging.WARNING,
-                f"{self._shown} runs with binlog_format = STATEMENT: a replica's leases can differ from the"
-                " primary's, so a lock can have two holders after a switchover. Set it to ROW or MIXED",
+                f"{self._display_name} runs with binlog_format = STATEMENT: a replica's leases can differ"
+                " from the primary's, so a lock can have two holders after a switchover."
+                " Set it to ROW or MIXED",
             )
-        for (name, value), (level, what) in _NOT_DURABLE.items():
-            if survey.settings.get(name) == value:
+        for (name, value), (level, component) in _NON_DURABLE_SETTINGS.items():
+            if catalog.settings.get(name) == value:
                 self._report_once(
                     level,
-                    f"{self._shown} runs with {name} = {value}: a crash of the {what} can lose the latest"
-                    " leases, and then a lock has two holders. Set it to 1",
+                    f"{self._display_name} runs with {name} = {value}: a crash of the {component} can lose"
+                    " the latest leases, and then a lock has two holders. Set it to 1",
                 )
 
-    def _check_tables(self, survey: _Survey) -> None:
+    def _check_tables(self, catalog: _CatalogInfo) -> None:
         """Warn if another process has recreated the table, or if other schemas also have a lock table."""
-        schema = self._schema or survey.default
-        if schema is None or schema not in survey.tables:
+        schema = self._schema or catalog.default
+        if schema is None or schema not in catalog.tables:
             return
 
-        number = survey.tables[schema]
+        number = catalog.tables[schema]
         if self._history.tables.get(schema, number) != number:
-            self._report_loss()
+            self._report_recreated_table()
         self._history.tables[schema] = number
 
-        if self._schema is None and (others := sorted(survey.tables.keys() - {schema})):
-            self._report_others(schema, others)
+        if self._schema is None and (others := sorted(catalog.tables.keys() - {schema})):
+            self._report_other_schemas(schema, others)
 
-    def _report_loss(self) -> None:
+    def _report_recreated_table(self) -> None:
         _log.warning(
             "the table %s has vanished from %s, and was created again. A lock that was held can have a second"
             " holder, and the records of when jobs last ran are lost. Make sure that migrations, such as"
             " those that Alembic generates, do not drop the table",
             TABLE,
-            self._shown,
+            self._display_name,
         )
 
-    def _report_others(self, own: str, others: list[str]) -> None:
-        listed = ", ".join(map(repr, others[:_SHOWN_SCHEMAS])) + (", ..." if others[_SHOWN_SCHEMAS:] else "")
+    def _report_other_schemas(self, own: str, others: list[str]) -> None:
+        listed = ", ".join(map(repr, others[:_MAX_LISTED_SCHEMAS])) + (
+            ", ..." if others[_MAX_LISTED_SCHEMAS:] else ""
+        )
         self._report_once(
             logging.WARNING,
-            f"{self._shown} has the table {TABLE} in more than one schema: this process uses the one in"
-            f" {own!r}, and its locks do not exclude those in {listed}. Give all processes the same schema=",
+            f"{self._display_name} has the table {TABLE} in more than one schema: this process uses the one"
+            f" in {own!r}, and its locks do not exclude those in {listed}."
+            " Give all processes the same schema=",
         )
 
     def _report_once(self, level: int, message: str) -> None:

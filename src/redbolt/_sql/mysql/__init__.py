@@ -1,4 +1,4 @@
-"""The MySQL and MariaDB dialect, using PyMySQL. See `redbolt._sql.logins.Logins`.
+"""The MySQL and MariaDB dialect, using PyMySQL. See `redbolt._sql.connect_interface.ConnectInterface`.
 
 On its own connections, redbolt turns ``autocommit`` on, even if ``init_connect`` turns it off, and sets
 ``sql_mode`` to ``STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION``. It lifts the restrictions of
@@ -18,9 +18,9 @@ try:
 except ModuleNotFoundError:
     raise missing_extra("a lock on MySQL", "pymysql", '"PyMySQL[rsa]"') from None
 
-from redbolt._sql.mysql.adoption import adopt, connect_django, keep_former_rights
 from redbolt._sql.mysql.connection import Connection
-from redbolt._sql.mysql.login import read_settings, read_url
+from redbolt._sql.mysql.connector import read_settings, read_url
+from redbolt._sql.mysql.driver_conversion import adopt, connect_django, restore_table_access
 from redbolt._sql.mysql.statements import STATEMENTS
 
 __all__ = [
@@ -29,9 +29,9 @@ __all__ = [
     "Connection",
     "adopt",
     "connect_django",
-    "keep_former_rights",
     "read_settings",
     "read_url",
+    "restore_table_access",
 ]
 
 PRODUCT: Final = "MySQL"

@@ -15,12 +15,12 @@ from redbolt._base.clock import now_ns
 from redbolt._base.system import select
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.dialect import (
-    Borrow,
+    Connector,
     Rows,
     Values,
 )
-from redbolt._sql.mysql.errors import STANDBY, meaning
-from redbolt._sql.mysql.login import log_in
+from redbolt._sql.mysql.connector import open_connection
+from redbolt._sql.mysql.errors import STANDBY_MESSAGE, translate_error
 from redbolt._sql.mysql.statements import IS_WRITABLE
 from redbolt.errors import SetupError
 
@@ -29,7 +29,7 @@ __all__ = ["Connection"]
 
 _SETUP_TIMEOUT_NS: Final = 10_000_000_000
 # After a write that changed nothing, recheck whether the server is read-only, but at most this often.
-_CHECK_NS: Final = 1_000_000_000
+_READ_ONLY_CHECK_INTERVAL_NS: Final = 1_000_000_000
 
 # The session settings that the statements rely on. Set autocommit explicitly: PyMySQL trusts the value in the
 # server's greeting, but init_connect runs later and may change it.
@@ -41,8 +41,8 @@ _SETTINGS: Final = (
     "sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
     "sql_safe_updates = 0, sql_big_selects = 1, sql_select_limit = 18446744073709551615",
 )
-_LOOK: Final = f"SELECT {IS_WRITABLE}, @@log_bin AND @@binlog_format = 'STATEMENT'"
-_RUNNING: Final = (
+_READ_SERVER_STATE: Final = f"SELECT {IS_WRITABLE}, @@log_bin AND @@binlog_format = 'STATEMENT'"
+_FIND_RUNNING_STATEMENT: Final = (
     "SELECT 1 FROM information_schema.processlist"
     " WHERE id = %(session)s AND id <> CONNECTION_ID() AND LOCATE('redbolt_locks', info)"
 )
@@ -71,25 +71,25 @@ class _PyMySqlConnection(Protocol):
 
 
 class Connection:
-    """A MySQL connection that implements `redbolt._sql.link.Session`.
+    """A MySQL connection that implements `redbolt._sql.managed_connection.Session`.
 
-    If ``borrow`` is given, it opens the connection through Django or SQLAlchemy.
+    If ``connector`` is given, it opens the connection through Django or SQLAlchemy.
     """
 
     server_timeout_ns = 1_000_000_000
 
-    def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
-        self._opened: _PyMySqlConnection = log_in(settings, borrow)
-        self._opened._write_timeout = 1.0
-        self.id = self._opened.thread_id()
+    def __init__(self, settings: Mapping[str, Any], connector: Connector | None = None) -> None:
+        self._driver_connection: _PyMySqlConnection = open_connection(settings, connector)
+        self._driver_connection._write_timeout = 1.0
+        self.id = self._driver_connection.thread_id()
         self.is_busy = False
         self._poll = greenlets.poll()
-        self._poll.register(self._opened._sock.fileno(), select.POLLIN)
+        self._poll.register(self._driver_connection._sock.fileno(), select.POLLIN)
 
         self._checked_ns = 0
         # Whether to suspect a read-only server if the outstanding statement changes nothing.
         self._may_be_read_only = False
-        self._replicates_text = False
+        self._has_statement_replication = False
         try:
             until_ns = now_ns() + _SETUP_TIMEOUT_NS
             self._set_up_session(until_ns)
@@ -109,9 +109,9 @@ class Connection:
 
     def _check_server(self, until_ns: int) -> None:
         self._checked_ns = now_ns()
-        [(is_writable, self._replicates_text)] = self.run(_LOOK, {}, until_ns)
+        [(is_writable, self._has_statement_replication)] = self.run(_READ_SERVER_STATE, {}, until_ns)
         if not is_writable:
-            raise SetupError(STANDBY)
+            raise SetupError(STANDBY_MESSAGE)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
         self.send(statement, values)
@@ -119,18 +119,18 @@ class Connection:
 
     def send(self, statement: str, values: Values) -> None:
         # With statement-based replication, the read_only check would make a read-only replica skip the write.
-        if self._replicates_text and statement is not _LOOK:
+        if self._has_statement_replication and statement is not _READ_SERVER_STATE:
             statement = statement.replace(IS_WRITABLE, "TRUE")
         # Skip the read-only check for an acquire's UPDATE, which contains GREATEST. For a new lock name, that
         # UPDATE always changes nothing, and an INSERT follows anyway.
         self._may_be_read_only = IS_WRITABLE in statement and "GREATEST" not in statement
-        text = statement % {name: _literal(value) for name, value in values.items()}
+        text = statement % {name: _sql_literal(value) for name, value in values.items()}
         self.is_busy = True
         try:
-            self._opened._execute_command(COM_QUERY, text)
+            self._driver_connection._execute_command(COM_QUERY, text)
         except (pymysql.Error, OSError) as error:
             self.is_busy = False
-            raise meaning(error) from error
+            raise translate_error(error) from error
 
     def wait(self, until_ns: int) -> bool:
         return bool(self._poll.poll(max(0, until_ns - now_ns()) / 1e6))
@@ -140,17 +140,21 @@ class Connection:
             raise Unavailable("no reply in time")
 
         self.is_busy = False
-        self._opened._read_timeout = max(0.001, (until_ns - now_ns()) / 1e9)
+        self._driver_connection._read_timeout = max(0.001, (until_ns - now_ns()) / 1e9)
         try:
-            count = self._opened._read_query_result()
+            count = self._driver_connection._read_query_result()
         except (pymysql.Error, OSError) as error:
-            raise meaning(error) from error
+            raise translate_error(error) from error
 
-        result = self._opened._result
+        result = self._driver_connection._result
         if result.rows is not None:
             return list(result.rows)
-        if not count and self._may_be_read_only and now_ns() > self._checked_ns + _CHECK_NS:
-            self._check_server(max(until_ns, now_ns() + _CHECK_NS))
+        if (
+            not count
+            and self._may_be_read_only
+            and now_ns() > self._checked_ns + _READ_ONLY_CHECK_INTERVAL_NS
+        ):
+            self._check_server(max(until_ns, now_ns() + _READ_ONLY_CHECK_INTERVAL_NS))
         return [(result.insert_id,)] * count  # LAST_INSERT_ID() has stored the fencing token in insert_id
 
     def cancel(self, until_ns: int) -> None:
@@ -166,17 +170,17 @@ class Connection:
         return False  # on MySQL, statements such as DROP DATABASE do not wait for idle connections
 
     def is_running(self, session_id: int, until_ns: int) -> bool:
-        return bool(self.run(_RUNNING, {"session": session_id}, until_ns))
+        return bool(self.run(_FIND_RUNNING_STATEMENT, {"session": session_id}, until_ns))
 
     def stop(self, session_id: int, until_ns: int) -> None:
         self.run("KILL QUERY %(session)s", {"session": session_id}, until_ns)
 
     def close(self) -> None:
         with suppress(pymysql.Error):  # the connection may already be closed
-            self._opened.close()
+            self._driver_connection.close()
 
 
-def _literal(value: bytes | int | None) -> str | int:
+def _sql_literal(value: bytes | int | None) -> str | int:
     """Format a value as an SQL literal, since PyMySQL has no server-side parameters.
 
     Hexadecimal literals are safe in any character set.

@@ -9,19 +9,19 @@ import pymysql
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.dialect import (
     Conflict,
-    NoTable,
+    MissingTable,
 )
 from redbolt.errors import SetupError
 
-__all__ = ["STANDBY", "meaning"]
+__all__ = ["STANDBY_MESSAGE", "translate_error"]
 
-STANDBY: Final = "it is a standby or read-only, and locks need the primary"
-_NO_TABLE: Final = 1146
-_READ_ONLY: Final = (1290, 1792, 1836)
+STANDBY_MESSAGE: Final = "it is a standby or read-only, and locks need the primary"
+_MISSING_TABLE_CODE: Final = 1146
+_READ_ONLY_CODES: Final = (1290, 1792, 1836)
 # The error codes for a lost race under snapshot isolation, a table that was just created, and a deadlock.
-_CONFLICTS: Final = (1020, 1050, 1213)
-_BLOCKED: Final = 1205  # the server has given up waiting for the table or a row
-_OUTAGES: Final = (
+_CONFLICT_CODES: Final = (1020, 1050, 1213)
+_LOCK_WAIT_TIMEOUT_CODE: Final = 1205  # the server has given up waiting for the table or a row
+_OUTAGE_CODES: Final = (
     0,
     1040,
     1047,
@@ -41,18 +41,18 @@ _OUTAGES: Final = (
 )
 
 
-def meaning(error: Exception) -> Exception:
+def translate_error(error: Exception) -> Exception:
     """Translate a driver error into the error that `Connection` raises."""
     code = error.args[0] if isinstance(error, pymysql.Error) and error.args else None
     text = str(error.args[-1] if error.args else error) or "the connection is closed"
-    if code == _NO_TABLE:
-        return NoTable()
-    if code in _CONFLICTS:
+    if code == _MISSING_TABLE_CODE:
+        return MissingTable()
+    if code in _CONFLICT_CODES:
         return Conflict(text)
-    if code == _BLOCKED:
+    if code == _LOCK_WAIT_TIMEOUT_CODE:
         return NoEffect(text)
 
-    is_of_network = isinstance(error, OSError) or (isinstance(code, int) and 2000 <= code < 2020)
-    if code in _OUTAGES or (is_of_network and "CERTIFICATE" not in text):
+    is_network_error = isinstance(error, OSError) or (isinstance(code, int) and 2000 <= code < 2020)
+    if code in _OUTAGE_CODES or (is_network_error and "CERTIFICATE" not in text):
         return Unavailable(text)
-    return SetupError(f"{STANDBY} ({text})" if code in _READ_ONLY else text)
+    return SetupError(f"{STANDBY_MESSAGE} ({text})" if code in _READ_ONLY_CODES else text)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from redbolt._sql.dialect import (
-    ADD,
+    ACQUIRE_ASSIGNMENTS,
     COLUMNS,
-    FREE,
-    TAKE,
+    INSERT_VALUES,
+    IS_FREE,
     Statements,
 )
 
@@ -41,7 +41,7 @@ def _quote(name: str) -> str:
 
 # Find the lock table and read the server's settings. Ignore the server's other databases, which belong to
 # other applications. Only MariaDB executes the part in /*M! ... */.
-_SURVEY: Final = (
+_READ_CATALOG: Final = (
     "SELECT _binary'default', CAST(table_schema AS BINARY), 1 FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name = 'redbolt_locks'"
     " UNION ALL SELECT _binary'table', %(schema)s, 1 FROM information_schema.tables"
@@ -62,19 +62,22 @@ STATEMENTS: Final = Statements.of(
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL) ENGINE = InnoDB",
     # An upsert would not work: with FOUND_ROWS, which Django sets, it reports one row whether or not it
     # succeeds.
-    take=(
-        _update(TAKE.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"), f"{FREE} AND {IS_WRITABLE}"),
-        f"INSERT IGNORE INTO {COLUMNS} SELECT {ADD.format(fence='LAST_INSERT_ID({now})')}"
+    acquire=(
+        _update(
+            ACQUIRE_ASSIGNMENTS.format(fence="LAST_INSERT_ID(GREATEST(fence + 1, {now}))"),
+            f"{IS_FREE} AND {IS_WRITABLE}",
+        ),
+        f"INSERT IGNORE INTO {COLUMNS} SELECT {INSERT_VALUES.format(fence='LAST_INSERT_ID({now})')}"
         f" FROM DUAL WHERE {IS_WRITABLE}",
     ),
     resume="",
-    may_renew=f" AND {IS_WRITABLE}",
+    renew_condition=f" AND {IS_WRITABLE}",
     verify="SELECT 0 FROM redbolt_locks WHERE id = x'{id}' AND fence = {fence} AND LENGTH(token) > 0"
     " LOCK IN SHARE MODE",
     renew_all=_update(
         "expires = {now} + %(length)s", f"token IN ({{tokens}}) AND {IS_WRITABLE}", "id IN ({ids}) LIMIT 1000"
     ),
     delete="DELETE redbolt_locks FROM redbolt_locks FORCE INDEX (PRIMARY)",
-    survey=_SURVEY,
+    read_catalog=_READ_CATALOG,
     quote=_quote,
 )

@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from redbolt.errors import SetupError
 
-__all__ = ["Tls", "read_tls", "unchecked_context"]
+__all__ = ["TlsRequirements", "read_tls", "unverified_context"]
 
 _MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")  # strictest last
-_TEXTS: Final = (
+_STRING_OPTIONS: Final = (
     "ssl_ca",
     "ssl_capath",
     "ssl_cert",
@@ -23,32 +23,32 @@ _TEXTS: Final = (
 )
 _VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
 # The minimum mode that each option requires when it is true.
-_SWITCHES: Final = {
+_MIN_MODE_BY_FLAG: Final = {
     "ssl": "REQUIRED",
     "ssl_verify_cert": "VERIFY_CA",
     "ssl_verify_identity": "VERIFY_IDENTITY",
     "ssl_check_hostname": "VERIFY_IDENTITY",
     "ssl_verify_server_cert": "VERIFY_IDENTITY",
 }
-_KNOWN: Final = frozenset((*_TEXTS, *_SWITCHES, "ssl_mode", "ssl_disabled"))
+_KNOWN_OPTIONS: Final = frozenset((*_STRING_OPTIONS, *_MIN_MODE_BY_FLAG, "ssl_mode", "ssl_disabled"))
 # Maps the option names used inside ``ssl={...}`` to their top-level equivalents.
-_RENAMED: Final = {"password": "ssl_key_password", "verify_mode": "ssl_verify_cert"}
+_OPTION_ALIASES: Final = {"password": "ssl_key_password", "verify_mode": "ssl_verify_cert"}
 # The strings that count as true. "required", "optional" and "2" are values of verify_mode.
-_TRUE: Final = ("true", "1", "yes", "on", "required", "optional", "2")
-_FALSE: Final = ("false", "0", "no", "off", "none")
+_TRUE_STRINGS: Final = ("true", "1", "yes", "on", "required", "optional", "2")
+_FALSE_STRINGS: Final = ("false", "0", "no", "off", "none")
 
 
-class Tls(NamedTuple):
+class TlsRequirements(NamedTuple):
     """The TLS requirements for a connection.
 
     Attributes:
         mode: a value of MySQL's ``ssl_mode``.
-        texts: the file paths, ciphers, TLS versions and key password, by option name.
+        string_options: the file paths, ciphers, TLS versions and key password, by option name.
         context: the user's own SSLContext, which replaces the other settings.
     """
 
     mode: str
-    texts: dict[str, Any]
+    string_options: dict[str, Any]
     context: ssl.SSLContext | None = None
 
     @property
@@ -68,27 +68,29 @@ class Tls(NamedTuple):
             raise SetupError(f"a TLS file or the TLS ciphers cannot be used: {error}") from None
 
     def _new_context(self) -> ssl.SSLContext:
-        texts = self.texts
-        context = unchecked_context()
+        string_options = self.string_options
+        context = unverified_context()
         if self.mode != "REQUIRED":
             context.verify_mode = ssl.CERT_REQUIRED
             context.check_hostname = self.mode == "VERIFY_IDENTITY"
-            _load_authorities(context, texts)
+            _load_ca_certificates(context, string_options)
 
-        if "ssl_cert" in texts:  # without a password, OpenSSL would ask for one on the terminal
+        if "ssl_cert" in string_options:  # without a password, OpenSSL would ask for one on the terminal
             context.load_cert_chain(
-                texts["ssl_cert"], texts.get("ssl_key"), texts.get("ssl_key_password", "")
+                string_options["ssl_cert"],
+                string_options.get("ssl_key"),
+                string_options.get("ssl_key_password", ""),
             )
-        if "ssl_cipher" in texts:
-            context.set_ciphers(texts["ssl_cipher"])
-        if "tls_version" in texts:
-            versions = _versions_in(texts["tls_version"])
+        if "ssl_cipher" in string_options:
+            context.set_ciphers(string_options["ssl_cipher"])
+        if "tls_version" in string_options:
+            versions = _parse_versions(string_options["tls_version"])
             context.minimum_version = min(versions)
             context.maximum_version = max(versions)
         return context
 
 
-def unchecked_context() -> ssl.SSLContext:
+def unverified_context() -> ssl.SSLContext:
     """Return a context that encrypts, and accepts any certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -96,78 +98,80 @@ def unchecked_context() -> ssl.SSLContext:
     return context
 
 
-def _load_authorities(context: ssl.SSLContext, texts: Mapping[str, Any]) -> None:
-    if "ssl_ca" in texts or "ssl_capath" in texts:
-        context.load_verify_locations(texts.get("ssl_ca"), texts.get("ssl_capath"))
+def _load_ca_certificates(context: ssl.SSLContext, string_options: Mapping[str, Any]) -> None:
+    if "ssl_ca" in string_options or "ssl_capath" in string_options:
+        context.load_verify_locations(string_options.get("ssl_ca"), string_options.get("ssl_capath"))
     else:
         context.load_default_certs()
 
-    if "ssl_crl" in texts:
-        context.load_verify_locations(texts["ssl_crl"])
+    if "ssl_crl" in string_options:
+        context.load_verify_locations(string_options["ssl_crl"])
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
 
 
-def _versions_in(listed: str) -> list[ssl.TLSVersion]:
-    versions = [version for name, version in _VERSIONS.items() if name.lower() in listed.lower()]
+def _parse_versions(text: str) -> list[ssl.TLSVersion]:
+    versions = [version for name, version in _VERSIONS.items() if name.lower() in text.lower()]
     if not versions:
         raise ValueError(f"tls_version must include one of {', '.join(_VERSIONS)}")
     return versions
 
 
-def read_tls(given: Mapping[str, Any], in_file: Mapping[str, str]) -> Tls:
+def read_tls(given: Mapping[str, Any], file_options: Mapping[str, str]) -> TlsRequirements:
     """Combine TLS options, using their strictest interpretation.
 
     Raises `ValueError` for options that cannot be honoured.
     """
-    options = _flattened(given)
+    options = _flatten_options(given)
     if isinstance(context := options.get("ssl"), ssl.SSLContext):
         if len(options) > 1:
             raise ValueError("an SSLContext cannot be combined with other TLS options")
-        return Tls("REQUIRED", {}, context)
+        return TlsRequirements("REQUIRED", {}, context)
 
     if not _is_disabled(options):
-        options = {name: value for name, value in in_file.items() if value} | options
-    if unknown := sorted(options.keys() - _KNOWN):
+        options = {name: value for name, value in file_options.items() if value} | options
+    if unknown := sorted(options.keys() - _KNOWN_OPTIONS):
         raise ValueError(f"PyMySQL has no option {unknown[0]!r}")
 
-    texts: dict[str, Any] = {name: options[name] for name in _TEXTS if name in options}
-    if "ssl_key" in texts and "ssl_cert" not in texts:
+    string_options: dict[str, Any] = {name: options[name] for name in _STRING_OPTIONS if name in options}
+    if "ssl_key" in string_options and "ssl_cert" not in string_options:
         raise ValueError("ssl_key needs ssl_cert")
-    return Tls(_mode_of(options, texts), texts)
+    return TlsRequirements(_mode_of(options, string_options), string_options)
 
 
-def _flattened(given: Mapping[str, Any]) -> dict[str, Any]:
+def _flatten_options(given: Mapping[str, Any]) -> dict[str, Any]:
     options = dict(given)
     if isinstance(options.get("ssl"), Mapping):
-        nested = {_RENAMED.get(name, f"ssl_{name}"): value for name, value in options.pop("ssl").items()}
+        nested = {
+            _OPTION_ALIASES.get(name, f"ssl_{name}"): value for name, value in options.pop("ssl").items()
+        }
         if nested:
             options.setdefault("ssl_mode", nested.pop("ssl_mode", None))
             options = nested | {name: value for name, value in options.items() if value is not None}
         # A dict with only flags, such as ssl={"check_hostname": False}, still enables TLS.
-        if nested and not nested.keys() & {*_TEXTS, "ssl_mode"}:
+        if nested and not nested.keys() & {*_STRING_OPTIONS, "ssl_mode"}:
             options["ssl"] = True
     return {name: value for name, value in options.items() if value is not None and value != ""}
 
 
-def _mode_of(options: Mapping[str, Any], texts: Mapping[str, Any]) -> str:
-    stated = str(options.get("ssl_mode", "PREFERRED")).upper()
-    if stated not in _MODES:
+def _mode_of(options: Mapping[str, Any], string_options: Mapping[str, Any]) -> str:
+    explicit_mode = str(options.get("ssl_mode", "PREFERRED")).upper()
+    if explicit_mode not in _MODES:
         raise ValueError(f"ssl_mode must be one of {', '.join(_MODES)}")
 
-    switches = {name: _is_on(name, options[name]) for name in _SWITCHES if name in options}
-    asked = [stated, *(_SWITCHES[name] for name, is_on in switches.items() if is_on)]
-    if texts:
-        asked.append("REQUIRED")
+    flags = {name: _parse_bool(name, options[name]) for name in _MIN_MODE_BY_FLAG if name in options}
+    requested_modes = [explicit_mode, *(_MIN_MODE_BY_FLAG[name] for name, is_on in flags.items() if is_on)]
+    if string_options:
+        requested_modes.append("REQUIRED")
 
-    has_authority = "ssl_ca" in texts or "ssl_capath" in texts
-    if (has_authority and switches.get("ssl_verify_cert", True)) or "ssl_crl" in texts:
-        asked.append("VERIFY_CA")
-    says_what_to_check = "ssl_mode" in options or switches.keys() - {"ssl"}
+    has_ca = "ssl_ca" in string_options or "ssl_capath" in string_options
+    if (has_ca and flags.get("ssl_verify_cert", True)) or "ssl_crl" in string_options:
+        requested_modes.append("VERIFY_CA")
+    has_verify_mode = "ssl_mode" in options or flags.keys() - {"ssl"}
     # Verify the host name, as an SQLAlchemy engine with the same URL does.
-    if (has_authority or switches.get("ssl")) and not says_what_to_check:
-        asked.append("VERIFY_IDENTITY")
+    if (has_ca or flags.get("ssl")) and not has_verify_mode:
+        requested_modes.append("VERIFY_IDENTITY")
 
-    mode = max(asked, key=_MODES.index)
+    mode = max(requested_modes, key=_MODES.index)
     if not _is_disabled(options):
         return mode
     if mode not in ("DISABLED", "PREFERRED"):
@@ -177,11 +181,11 @@ def _mode_of(options: Mapping[str, Any], texts: Mapping[str, Any]) -> str:
 
 def _is_disabled(options: Mapping[str, Any]) -> bool:
     is_mode = str(options.get("ssl_mode")).upper() == "DISABLED"
-    return is_mode or _is_on("ssl_disabled", options.get("ssl_disabled", False))
+    return is_mode or _parse_bool("ssl_disabled", options.get("ssl_disabled", False))
 
 
-def _is_on(name: str, value: object) -> bool:
+def _parse_bool(name: str, value: object) -> bool:
     text = str(int(value) if isinstance(value, int) else value).lower()
-    if text not in _TRUE + _FALSE:
+    if text not in _TRUE_STRINGS + _FALSE_STRINGS:
         raise ValueError(f"{name} must be true or false")
-    return text in _TRUE
+    return text in _TRUE_STRINGS

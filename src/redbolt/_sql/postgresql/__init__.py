@@ -1,4 +1,4 @@
-"""The PostgreSQL dialect, using psycopg. See `redbolt._sql.logins.Logins`.
+"""The PostgreSQL dialect, using psycopg. See `redbolt._sql.connect_interface.ConnectInterface`.
 
 ``synchronous_commit = off`` becomes ``on`` for redbolt's writes, which then also wait for a synchronous
 standby. Any other value is left as it is.
@@ -25,9 +25,9 @@ except ImportError:  # also raised if psycopg cannot find libpq
         _error.msg = _error.args[0]
     raise _error from None
 
-from redbolt._sql.postgresql.adoption import adopt, connect_django, keep_former_rights
 from redbolt._sql.postgresql.connection import Connection
-from redbolt._sql.postgresql.login import read_settings, read_url
+from redbolt._sql.postgresql.connector import read_settings, read_url
+from redbolt._sql.postgresql.driver_conversion import adopt, connect_django, restore_table_access
 from redbolt._sql.postgresql.statements import STATEMENTS
 
 __all__ = [
@@ -36,9 +36,9 @@ __all__ = [
     "Connection",
     "adopt",
     "connect_django",
-    "keep_former_rights",
     "read_settings",
     "read_url",
+    "restore_table_access",
 ]
 
 PRODUCT: Final = "PostgreSQL"

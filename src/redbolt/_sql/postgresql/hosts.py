@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import psycopg
 
+from redbolt._sql.call_thread import call_in_thread, dispose_later
 from redbolt._sql.dialect import Settings
-from redbolt._sql.errand import dispose_later, start_errand
 
-__all__ = ["connect_to_primary", "in_order", "note_good", "wants_primary"]
+__all__ = ["connect_to_primary", "remember_host", "wants_primary", "with_last_good_host_first"]
 
-_LISTS: Final = "host", "hostaddr", "port"
-_HEAD_START: Final = 0.25  # seconds until the next server is tried in parallel
-_last_good: dict[tuple[str, ...], tuple[str, str]] = {}
+_HOST_LIST_OPTIONS: Final = "host", "hostaddr", "port"
+_STAGGER_DELAY: Final = 0.25  # seconds until the next server is tried in parallel
+_last_good_hosts: dict[tuple[str, ...], tuple[str, str]] = {}
 
 
 def wants_primary(settings: Mapping[str, Any]) -> bool:
@@ -27,8 +27,8 @@ def wants_primary(settings: Mapping[str, Any]) -> bool:
     return settings.get("target_session_attrs") in ("read-write", "primary") and len(_servers(settings)) > 1
 
 
-def _lists(settings: Mapping[str, Any]) -> tuple[str, ...]:
-    return tuple(str(settings.get(name) or "") for name in _LISTS)
+def _host_lists(settings: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(str(settings.get(name) or "") for name in _HOST_LIST_OPTIONS)
 
 
 def _servers(settings: Mapping[str, Any]) -> list[Settings]:
@@ -36,7 +36,11 @@ def _servers(settings: Mapping[str, Any]) -> list[Settings]:
 
     Return an empty list if the host and port lists differ in length.
     """
-    lists = {name: text.split(",") for name, text in zip(_LISTS, _lists(settings), strict=True) if text}
+    lists = {
+        name: text.split(",")
+        for name, text in zip(_HOST_LIST_OPTIONS, _host_lists(settings), strict=True)
+        if text
+    }
     count = max(map(len, lists.values()), default=0)
     if len(lists.get("port", ())) == 1:
         lists["port"] *= count
@@ -44,24 +48,27 @@ def _servers(settings: Mapping[str, Any]) -> list[Settings]:
         return []
 
     servers = [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]
-    good = _last_good.get(_lists(settings))
+    last_good = _last_good_hosts.get(_host_lists(settings))
     return sorted(
-        servers, key=lambda one: (one.get("host") or one.get("hostaddr"), one.get("port") or "5432") != good
+        servers,
+        key=lambda server: (
+            (server.get("host") or server.get("hostaddr"), server.get("port") or "5432") != last_good
+        ),
     )
 
 
-def in_order(settings: Mapping[str, Any]) -> Settings:
+def with_last_good_host_first(settings: Mapping[str, Any]) -> Settings:
     """Return the settings, reordered so that the server that last worked comes first."""
     if not wants_primary(settings):
         return dict(settings)
     servers = _servers(settings)
-    return {**settings, **{name: ",".join(one[name] for one in servers) for name in servers[0]}}
+    return {**settings, **{name: ",".join(server[name] for server in servers) for name in servers[0]}}
 
 
-def note_good(settings: Mapping[str, Any], opened: Any) -> None:
+def remember_host(settings: Mapping[str, Any], opened: Any) -> None:
     """Remember which server a successful connection reached."""
     if wants_primary(settings):
-        _last_good[_lists(settings)] = opened.info.host, str(opened.info.port)
+        _last_good_hosts[_host_lists(settings)] = opened.info.host, str(opened.info.port)
 
 
 def connect_to_primary(
@@ -74,11 +81,11 @@ def connect_to_primary(
     try:
         while untried or running:
             if untried:
-                running.add(start_errand(partial(connect, **{**settings, **untried.pop(0)})))
-            for attempt in wait(running, _HEAD_START if untried else None, FIRST_COMPLETED).done:
+                running.add(call_in_thread(partial(connect, **{**settings, **untried.pop(0)})))
+            for attempt in wait(running, _STAGGER_DELAY if untried else None, FIRST_COMPLETED).done:
                 running.remove(attempt)
                 if (error := attempt.exception()) is None:
-                    note_good(settings, attempt.result())
+                    remember_host(settings, attempt.result())
                     return attempt.result()
                 errors.append(error)
     finally:

@@ -6,22 +6,22 @@ import re
 from typing import Final
 
 from redbolt._sql.dialect import (
-    ADD,
+    ACQUIRE_ASSIGNMENTS,
     COLUMNS,
-    FREE,
-    TAKE,
+    INSERT_VALUES,
+    IS_FREE,
     Statements,
 )
 
 __all__ = ["STATEMENTS"]
 
-_TAKE: Final = TAKE.format(fence="GREATEST(fence + 1, {now})")
+_ASSIGNMENTS: Final = ACQUIRE_ASSIGNMENTS.format(fence="GREATEST(fence + 1, {now})")
 # Make each write's commit wait for the disk, regardless of the session's setting. The override lasts only for
 # that transaction.
-_DURABLY: Final = (
+_FORCE_SYNCHRONOUS_COMMIT: Final = (
     "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 )
-_SURVEY: Final = (
+_READ_CATALOG: Final = (
     "SELECT CASE WHEN pg_table_is_visible(own.oid) THEN 'default' ELSE 'table' END::bytea,"
     " convert_to(nspname, 'UTF8'), own.oid::bigint FROM pg_class AS own JOIN pg_namespace AS place"
     " ON place.oid = relnamespace WHERE relname = 'redbolt_locks' AND relkind IN ('r', 'p')"
@@ -31,7 +31,10 @@ _SURVEY: Final = (
 
 
 def _update(changes: str, condition: str) -> str:
-    return f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} RETURNING fence, {_DURABLY}"
+    return (
+        f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition}"
+        f" RETURNING fence, {_FORCE_SYNCHRONOUS_COMMIT}"
+    )
 
 
 def _quote(name: str) -> str:
@@ -48,11 +51,12 @@ STATEMENTS: Final = Statements.of(
     create="CREATE TABLE redbolt_locks (id bytea PRIMARY KEY, name bytea NOT NULL, token bytea NOT NULL,"
     " fence bigint NOT NULL, expires bigint NOT NULL, record bytea NOT NULL, heir bytea NOT NULL,"
     " heir_since bigint NOT NULL, heir_until bigint NOT NULL, UNIQUE (id, fence))",
-    take=(
-        f"WITH taken AS (UPDATE redbolt_locks SET {_TAKE} WHERE id = (SELECT id FROM redbolt_locks"
-        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) RETURNING fence), added AS (INSERT INTO"
-        f" {COLUMNS} SELECT {ADD.format(fence='{now}')} WHERE NOT EXISTS (SELECT FROM taken) ON CONFLICT"
-        f" DO NOTHING RETURNING fence) SELECT fence, {_DURABLY}"
+    acquire=(
+        f"WITH taken AS (UPDATE redbolt_locks SET {_ASSIGNMENTS} WHERE id = (SELECT id FROM redbolt_locks"
+        f" WHERE id = %(id)s AND {IS_FREE} FOR UPDATE SKIP LOCKED) RETURNING fence), added AS (INSERT INTO"
+        f" {COLUMNS} SELECT {INSERT_VALUES.format(fence='{now}')}"
+        " WHERE NOT EXISTS (SELECT FROM taken) ON CONFLICT"
+        f" DO NOTHING RETURNING fence) SELECT fence, {_FORCE_SYNCHRONOUS_COMMIT}"
         " FROM (TABLE taken UNION ALL TABLE added) AS won",
     ),
     resume=_update(
@@ -63,8 +67,8 @@ STATEMENTS: Final = Statements.of(
     verify="SELECT txid_current() FROM redbolt_locks WHERE id = decode('{id}', 'hex') AND fence = {fence}"
     " AND token <> '' FOR KEY SHARE",
     renew_all="UPDATE redbolt_locks SET expires = {now} + %(length)s"
-    f" WHERE id IN ({{ids}}) AND token IN ({{tokens}}) RETURNING fence, {_DURABLY}",
+    f" WHERE id IN ({{ids}}) AND token IN ({{tokens}}) RETURNING fence, {_FORCE_SYNCHRONOUS_COMMIT}",
     delete="DELETE FROM redbolt_locks",
-    survey=_SURVEY,
+    read_catalog=_READ_CATALOG,
     quote=_quote,
 )

@@ -11,19 +11,21 @@ from typing import Any, Final
 
 import pymysql
 
+from redbolt._sql.connect_interface import ArgumentsGetter, read_row
 from redbolt._sql.dialect import Settings
-from redbolt._sql.frameworks import DjangoConnection
-from redbolt._sql.logins import Arguments, read_row
-from redbolt._sql.mysql.login import TIMEOUTS, connect, read_settings
+from redbolt._sql.framework_protocols import DjangoConnection
+from redbolt._sql.mysql.connector import TIMEOUTS, connect, read_settings
 from redbolt._sql.mysql.mysqlclient import connect_like_mysqlclient
 
-__all__ = ["adopt", "connect_django", "keep_former_rights"]
+__all__ = ["adopt", "connect_django", "restore_table_access"]
 
 _READ_SESSION: Final = "SELECT CURRENT_ROLE(), DATABASE()"
 
 
 def connect_django(wrapper: DjangoConnection) -> object:
-    """See `redbolt._sql.logins.Logins`. Django's mysqlclient backend also accepts PyMySQL connections."""
+    """See `redbolt._sql.connect_interface.ConnectInterface`. Django's mysqlclient backend also accepts
+    PyMySQL connections.
+    """
     wrapper.get_connection_params = {**wrapper.get_connection_params(), **TIMEOUTS}.copy
     if getattr(wrapper.Database, "connect", None) is not pymysql.connect:
         wrapper.get_new_connection = connect_like_mysqlclient
@@ -32,21 +34,21 @@ def connect_django(wrapper: DjangoConnection) -> object:
     return adopt(wrapper.connection, wrapper.connection, wrapper.get_connection_params)
 
 
-def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
-    """See `redbolt._sql.logins.Logins`."""
+def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> object:
+    """See `redbolt._sql.connect_interface.ConnectInterface`."""
     if isinstance(driver, pymysql.connections.Connection):
         return driver
 
     with closing(connection):
         role, database = read_row(connection, _READ_SESSION)
         is_aiomysql = type(driver).__module__.startswith("aiomysql.")
-        given = _arguments_of_aiomysql(driver) if is_aiomysql else arguments()
+        driver_arguments = _arguments_of_aiomysql(driver) if is_aiomysql else arguments()
 
     # Select the database only after setting the role, since access to it may depend on the role.
     if type(driver).__module__.startswith("MySQLdb."):
-        opened = connect_like_mysqlclient(given, database=None)
+        opened = connect_like_mysqlclient(driver_arguments, database=None)
     else:
-        opened = connect(read_settings(given) | {"database": None})
+        opened = connect(read_settings(driver_arguments) | {"database": None})
     try:
         _copy_session(role, database, opened)
     except BaseException:
@@ -55,8 +57,10 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> object:
     return opened
 
 
-def keep_former_rights(opened: object) -> None:
-    """See `redbolt._sql.logins.Logins`. A no-op, since a MySQL role only adds to the user's privileges."""
+def restore_table_access(opened: object) -> None:
+    """See `redbolt._sql.connect_interface.ConnectInterface`. A no-op, since a MySQL role only adds to the
+    user's privileges.
+    """
 
 
 def _copy_session(role: str | None, database: str | None, opened: Any) -> None:

@@ -14,20 +14,20 @@ import pymysql
 from pymysql.constants import CLIENT, ER
 
 from redbolt._sessions.backend import Unavailable
-from redbolt._sql.dialect import Borrow, Settings
-from redbolt._sql.logins import ENCODE, describe, is_about_tls
-from redbolt._sql.mysql.errors import meaning
-from redbolt._sql.mysql.option_file import options_in_file
-from redbolt._sql.mysql.tls import read_tls, unchecked_context
+from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
+from redbolt._sql.dialect import Connector, Settings
+from redbolt._sql.mysql.errors import translate_error
+from redbolt._sql.mysql.option_file import read_option_file
+from redbolt._sql.mysql.tls import read_tls, unverified_context
 from redbolt.errors import SetupError
 
-__all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
+__all__ = ["TIMEOUTS", "connect", "open_connection", "read_settings", "read_url"]
 
 TIMEOUTS: Final = {"connect_timeout": 10, "read_timeout": 10, "write_timeout": 10}
 _KEYWORDS: Final = frozenset(inspect.signature(pymysql.connections.Connection).parameters)
-_RENAMED: Final = {"db": "database", "passwd": "password"}
+_OPTION_ALIASES: Final = {"db": "database", "passwd": "password"}
 # These options are ignored, since their values may be classes or converters from another driver.
-_FOR_RESULTS: Final = ("conv", "cursorclass")
+_IGNORED_OPTIONS: Final = ("conv", "cursorclass")
 
 
 class _Connection(pymysql.connections.Connection):
@@ -41,7 +41,7 @@ class _Connection(pymysql.connections.Connection):
 
         PyMySQL would load them even when it verifies nothing.
         """
-        return given if isinstance(given, ssl.SSLContext) else unchecked_context()
+        return given if isinstance(given, ssl.SSLContext) else unverified_context()
 
     def _get_server_information(self) -> None:
         """Fail if TLS is required but not offered. Before version 1.2, PyMySQL would continue without TLS."""
@@ -52,8 +52,8 @@ class _Connection(pymysql.connections.Connection):
 
 def read_url(url: str) -> Settings:
     """Parse a URL into connection settings."""
-    login, rest = _split_login(url)
-    user, _, password = login.partition(":")
+    credentials, rest = _split_credentials(url)
+    user, _, password = credentials.partition(":")
     parts = None
     with suppress(ValueError):  # the error message may contain part of the password
         split = urlsplit(f"//{rest}")
@@ -62,7 +62,7 @@ def read_url(url: str) -> Settings:
     if parts is None:
         raise ValueError("a MySQL URL must have one host, and a port from 1 to 65535")
     if re.search("[=@]", parts.fragment):
-        raise ValueError(ENCODE)
+        raise ValueError(PERCENT_ENCODING_HINT)
 
     texts = {"host": parts.hostname, "user": user, "password": password, "database": parts.path[1:]}
     named = {name: unquote(text, errors="surrogateescape") for name, text in texts.items() if text}
@@ -74,51 +74,51 @@ def read_url(url: str) -> Settings:
         if "no option" not in str(error) or not re.search("@|passw(or)?d=", parts.query):
             raise
     # Do not name the option, since it may be part of a password.
-    raise ValueError(f"PyMySQL does not know one of the options; {ENCODE}")
+    raise ValueError(f"PyMySQL does not know one of the options; {PERCENT_ENCODING_HINT}")
 
 
-def _split_login(url: str) -> tuple[str, str]:
+def _split_credentials(url: str) -> tuple[str, str]:
     """Split a URL into ``user:password`` and the rest.
 
     `urlsplit` would mistake brackets in a password for an IPv6 address.
     """
     rest = url.partition("://")[2]
-    login = re.match("([^/?#]*)@", rest)
-    return (login[1], rest[login.end() :]) if login else ("", rest)
+    credentials = re.match("([^/?#]*)@", rest)
+    return (credentials[1], rest[credentials.end() :]) if credentials else ("", rest)
 
 
-def _read_options(given: Mapping[str, Any]) -> Settings:
-    if unknown := sorted(name for name in given.keys() - _KEYWORDS if not is_about_tls(name)):
+def _read_options(driver_arguments: Mapping[str, Any]) -> Settings:
+    if unknown := sorted(name for name in driver_arguments.keys() - _KEYWORDS if not is_tls_option(name)):
         raise ValueError(f"PyMySQL has no option {unknown[0]!r}")
-    return read_settings(given)
+    return read_settings(driver_arguments)
 
 
-def read_settings(given: Mapping[str, Any]) -> Settings:
+def read_settings(driver_arguments: Mapping[str, Any]) -> Settings:
     """Return the driver arguments that PyMySQL understands. TLS options are never dropped."""
     settings = {
-        _RENAMED.get(name, name): value
-        for name, value in given.items()
-        if (name in _KEYWORDS and name not in _FOR_RESULTS) or is_about_tls(name)
+        _OPTION_ALIASES.get(name, name): value
+        for name, value in driver_arguments.items()
+        if (name in _KEYWORDS and name not in _IGNORED_OPTIONS) or is_tls_option(name)
     }
-    read_tls(_about_tls(settings), {})
+    read_tls(_tls_options(settings), {})
     return settings
 
 
-def _about_tls(settings: Mapping[str, Any]) -> Settings:
-    return {name: value for name, value in settings.items() if is_about_tls(name)}
+def _tls_options(settings: Mapping[str, Any]) -> Settings:
+    return {name: value for name, value in settings.items() if is_tls_option(name)}
 
 
-def connect(given: Mapping[str, Any], in_file: Mapping[str, str] | None = None) -> Any:
+def connect(driver_arguments: Mapping[str, Any], file_options: Mapping[str, str] | None = None) -> Any:
     """Open a connection directly from settings. Driver errors propagate unchanged."""
-    in_file = options_in_file(given) if in_file is None else in_file
-    tls = read_tls(_about_tls(given), _about_tls(in_file))
-    arguments = {name: value for name, value in given.items() if not is_about_tls(name)}
+    file_options = read_option_file(driver_arguments) if file_options is None else file_options
+    tls = read_tls(_tls_options(driver_arguments), _tls_options(file_options))
+    arguments = {name: value for name, value in driver_arguments.items() if not is_tls_option(name)}
     arguments |= {**tls.arguments(), **TIMEOUTS, "autocommit": True}
     arguments.pop("compress", None)  # PyMySQL does not support compression, and our statements are short
     if ";" in (arguments.get("init_command") or ""):
         arguments["client_flag"] = int(arguments.get("client_flag", 0)) | CLIENT.MULTI_STATEMENTS
 
-    password = arguments.pop("password", None) or in_file.get("password", "")
+    password = arguments.pop("password", None) or file_options.get("password", "")
     if isinstance(password, bytes):
         return _Connection(password=password, **arguments)
     try:
@@ -129,19 +129,19 @@ def connect(given: Mapping[str, Any], in_file: Mapping[str, str] | None = None) 
     return _Connection(password=password.encode("latin-1"), **arguments)  # retry with PyMySQL's own encoding
 
 
-def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> Any:
+def open_connection(settings: Mapping[str, Any], connector: Connector | None) -> Any:
     """Open a connection in autocommit mode. Blocks, and raises `SetupError` or `Unavailable`."""
     try:
-        opened = connect(settings) if borrow is None else borrow()
+        opened = connect(settings) if connector is None else connector()
         opened.autocommit(True)
     except Exception as error:  # do not chain this error, since it may contain the password
-        failure = _meaning(error, settings)
+        failure = _translate_connect_error(error, settings)
     else:
         return opened
     raise failure
 
 
-def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
+def _translate_connect_error(error: Exception, settings: Mapping[str, Any]) -> Exception:
     if isinstance(error, SetupError):
         return SetupError(str(error))
     if isinstance(error, TimeoutError):
@@ -152,9 +152,9 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
     if isinstance(cause, OSError) and "CERTIFICATE" in str(cause):
         return SetupError(str(cause))
     if isinstance(error, (pymysql.Error, OSError)):
-        return meaning(error)
+        return translate_error(error)
 
     error = getattr(error, "orig", None) or error  # unwrap an SQLAlchemy error
     if len(error.args) > 1 and isinstance(error.args[0], int):  # all drivers use the same error codes
-        return meaning(pymysql.OperationalError(*error.args[:2]))
-    return SetupError(describe(error, settings))
+        return translate_error(pymysql.OperationalError(*error.args[:2]))
+    return SetupError(describe_error(error, settings))

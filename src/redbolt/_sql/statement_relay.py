@@ -14,7 +14,7 @@ from redbolt._sql.dialect import Rows
 
 __all__ = ["Relay"]
 
-_POLL_S: Final = 0.001  # poll, because events do not work between greenlets in different threads
+_POLL_INTERVAL_S: Final = 0.001  # poll, because events do not work between greenlets in different threads
 
 
 class Relay:
@@ -24,12 +24,12 @@ class Relay:
         self._execute = execute
         self._generation = process.generation
         # The first thread to take this lock decides whether the statement is executed or cancelled.
-        self._claim = real_lock()
+        self._start_lock = real_lock()
         self._outcome: Rows | Exception | None = None
 
     def execute(self) -> None:
         """Execute the statement, unless it was withdrawn or belongs to the parent process."""
-        if self._generation != process.generation or not self._claim.acquire(blocking=False):
+        if self._generation != process.generation or not self._start_lock.acquire(blocking=False):
             return
         try:
             self._outcome = self._execute()
@@ -44,9 +44,9 @@ class Relay:
         try:
             deliver(self.execute)
             while self._outcome is None and now_ns() < deadline_ns():
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
         finally:
-            is_withdrawn = self._claim.acquire(blocking=False)
+            is_withdrawn = self._start_lock.acquire(blocking=False)
 
         if self._outcome is None:
             raise NoEffect("no reply in time") if is_withdrawn else Unavailable("no reply in time")

@@ -8,15 +8,15 @@ from functools import partial
 from importlib import import_module
 from typing import Final
 
+from redbolt._sql.connect_interface import ConnectInterface, is_tls_option
 from redbolt._sql.dialect import Settings
-from redbolt._sql.frameworks import AlchemyEngine, AlchemyPool, AlchemyUrl
-from redbolt._sql.logins import Logins, is_about_tls
+from redbolt._sql.framework_protocols import AlchemyEngine, AlchemyPool, AlchemyUrl
 from redbolt.errors import SetupError
 
-__all__ = ["can_log_in", "connect", "is_told_by_url", "settings_in"]
+__all__ = ["can_connect", "connect", "is_url_sufficient", "settings_from_url"]
 
 _CONNECT_TIMEOUT: Final = 10  # the connect timeout for an asyncio engine, in seconds
-_CHOOSE_TABLE: Final = frozenset(
+_TABLE_SELECTING_OPTIONS: Final = frozenset(
     [
         "host",
         "port",
@@ -35,7 +35,7 @@ _CHOOSE_TABLE: Final = frozenset(
 )
 
 
-def settings_in(url: AlchemyUrl) -> Settings:
+def settings_from_url(url: AlchemyUrl) -> Settings:
     """Return the settings in an engine's URL. They identify the database, but are not enough to connect."""
     parts = {"host": url.host, "port": url.port, "user": url.username, "database": url.database}
     settings: Settings = {name: value for name, value in parts.items() if value}
@@ -45,34 +45,36 @@ def settings_in(url: AlchemyUrl) -> Settings:
     return settings
 
 
-def can_log_in(engine: AlchemyEngine) -> bool:
+def can_connect(engine: AlchemyEngine) -> bool:
     """Return whether the engine can connect.
 
     It cannot if its URL passes ``sslmode`` to asyncpg, which rejects that option, and no hook could translate
     the option.
     """
     has_rejected_option = engine.driver == "asyncpg" and "sslmode" in engine.url.query
-    return not (has_rejected_option and is_told_by_url(engine))
+    return not (has_rejected_option and is_url_sufficient(engine))
 
 
-def is_told_by_url(engine: AlchemyEngine) -> bool:
+def is_url_sufficient(engine: AlchemyEngine) -> bool:
     """Return whether connecting with the URL alone is as secure as the engine, and finds the same table."""
     arguments = _arguments_before_hooks(engine)
     if arguments is None or list(engine.dialect.dispatch.do_connect):
         return False
-    if not all(_is_of_alchemy(hook) for hook in engine.pool.dispatch.connect.listeners):
+    if not all(_is_sqlalchemy_hook(hook) for hook in engine.pool.dispatch.connect.listeners):
         return False
 
-    _, of_url = engine.dialect.create_connect_args(engine.url)
-    added = (name for name, value in arguments.items() if name not in of_url or value != of_url[name])
-    return not any(is_about_tls(name) or name in _CHOOSE_TABLE for name in added)
+    _, url_arguments = engine.dialect.create_connect_args(engine.url)
+    added = (
+        name for name, value in arguments.items() if name not in url_arguments or value != url_arguments[name]
+    )
+    return not any(is_tls_option(name) or name in _TABLE_SELECTING_OPTIONS for name in added)
 
 
-def _is_of_alchemy(hook: object) -> bool:
+def _is_sqlalchemy_hook(hook: object) -> bool:
     return str(getattr(hook, "__module__", "")).startswith("sqlalchemy.")
 
 
-def connect(engine: AlchemyEngine, dialect: Logins) -> object:
+def connect(engine: AlchemyEngine, dialect: ConnectInterface) -> object:
     """Open a psycopg or PyMySQL connection. This blocks, so the thread must have no running event loop."""
     if not engine.dialect.is_async:
         return _connect(engine, dialect)
@@ -84,10 +86,10 @@ def connect(engine: AlchemyEngine, dialect: Logins) -> object:
         return runner.run(asyncio.wait_for(connecting, _CONNECT_TIMEOUT))
 
 
-def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
+def _connect(engine: AlchemyEngine, dialect: ConnectInterface) -> object:
     # Use a copy of the pool, so that connecting works even while the engine's own pool is exhausted.
     pool = engine.pool.recreate()
-    _leave_first_connection_to_application(pool)
+    _remove_run_once_hooks(pool)
 
     pooled = pool.connect()
     driver = pooled.driver_connection
@@ -95,10 +97,10 @@ def _connect(engine: AlchemyEngine, dialect: Logins) -> object:
 
     connection = pooled.dbapi_connection
     pooled.dbapi_connection = None  # otherwise the pooled object's finalizer would touch the connection
-    return dialect.adopt(connection, driver, partial(_arguments, engine))
+    return dialect.adopt(connection, driver, partial(_arguments_after_hooks, engine))
 
 
-def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
+def _remove_run_once_hooks(pool: AlchemyPool) -> None:
     """Remove the run-once hooks from our copy of the pool.
 
     One of them sets up the dialect. If it ran here, tasks that connect meanwhile would not wait for it.
@@ -109,16 +111,16 @@ def _leave_first_connection_to_application(pool: AlchemyPool) -> None:
             hooks.remove(hook)
 
 
-def _arguments(engine: AlchemyEngine) -> Settings:
+def _arguments_after_hooks(engine: AlchemyEngine) -> Settings:
     """Return the connection arguments (URL and ``connect_args``) after applying the ``do_connect`` hooks."""
     arguments = _arguments_before_hooks(engine)
     if arguments is None:
-        raise _unknown_login(engine)
+        raise _unknown_settings_error(engine)
 
     for hook in engine.dialect.dispatch.do_connect:
-        if (made := hook(engine.dialect, None, [], arguments)) is not None:
-            made.close()
-            raise _unknown_login(engine)
+        if (connection := hook(engine.dialect, None, [], arguments)) is not None:
+            connection.close()
+            raise _unknown_settings_error(engine)
     return arguments
 
 
@@ -128,13 +130,13 @@ def _arguments_before_hooks(engine: AlchemyEngine) -> Settings | None:
     Return None if the application has supplied its own creator.
     """
     creator = engine.pool._creator
-    known = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
-    if "cparams" not in known or any(known.get("cargs_tup") or known.get("cargs") or ()):
+    closure = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
+    if "cparams" not in closure or any(closure.get("cargs_tup") or closure.get("cargs") or ()):
         return None
-    return dict(known["cparams"])
+    return dict(closure["cparams"])
 
 
-def _unknown_login(engine: AlchemyEngine) -> SetupError:
+def _unknown_settings_error(engine: AlchemyEngine) -> SetupError:
     return SetupError(
         f"cannot read the connection settings of this {engine.driver} engine: give the lock a URL, or an"
         " engine for psycopg or PyMySQL"

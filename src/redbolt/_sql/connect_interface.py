@@ -6,17 +6,26 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, TypeAlias
 
 from redbolt._sql.dialect import Dialect, Settings
-from redbolt._sql.frameworks import DjangoConnection
+from redbolt._sql.framework_protocols import DjangoConnection
 
-__all__ = ["ENCODE", "Arguments", "Logins", "describe", "is_about_tls", "read_row"]
+__all__ = [
+    "PERCENT_ENCODING_HINT",
+    "ArgumentsGetter",
+    "ConnectInterface",
+    "describe_error",
+    "is_tls_option",
+    "read_row",
+]
 
-ENCODE: Final = "in a user name or password, write @ as %40, / as %2F, ? as %3F, & as %26 and # as %23"
+PERCENT_ENCODING_HINT: Final = (
+    "in a user name or password, write @ as %40, / as %2F, ? as %3F, & as %26 and # as %23"
+)
 
-Arguments: TypeAlias = Callable[[], Settings]
+ArgumentsGetter: TypeAlias = Callable[[], Settings]
 """A function that returns an SQLAlchemy engine's driver arguments. It raises `SetupError` if unknown."""
 
 
-class Logins(Dialect, Protocol):
+class ConnectInterface(Dialect, Protocol):
     """The functions with which a dialect module opens connections.
 
     "Our driver" means synchronous psycopg, or PyMySQL.
@@ -25,13 +34,13 @@ class Logins(Dialect, Protocol):
     def read_url(self, url: str) -> Settings:
         """Parse a URL into connection settings."""
 
-    def read_settings(self, given: Mapping[str, Any]) -> Settings:
+    def read_settings(self, driver_arguments: Mapping[str, Any]) -> Settings:
         """Extract the connection settings from a driver's arguments."""
 
     def connect_django(self, wrapper: DjangoConnection) -> object:
         """Connect through a Django wrapper, and return a connection that uses our driver."""
 
-    def adopt(self, connection: Any, driver: Any, arguments: Arguments) -> object:
+    def adopt(self, connection: Any, driver: Any, arguments: ArgumentsGetter) -> object:
         """Convert a new application connection to our driver, or replace it with an equivalent one.
 
         Args:
@@ -40,11 +49,11 @@ class Logins(Dialect, Protocol):
             arguments: returns the connection arguments, for drivers whose connections do not expose them.
         """
 
-    def keep_former_rights(self, opened: Any) -> None:
+    def restore_table_access(self, opened: Any) -> None:
         """Undo ``SET ROLE`` if the session user may use the lock table but the current role may not."""
 
 
-def is_about_tls(option: str) -> bool:
+def is_tls_option(option: str) -> bool:
     """Return whether a driver argument concerns TLS, and so must not be ignored."""
     return any(word in option.lower() for word in ("ssl", "tls"))
 
@@ -58,7 +67,7 @@ def read_row(connection: Any, statement: str) -> tuple[Any, ...]:
     return tuple(row.values() if isinstance(row, Mapping) else row)
 
 
-def describe(error: Exception, settings: Mapping[str, Any]) -> str:
+def describe_error(error: Exception, settings: Mapping[str, Any]) -> str:
     """Describe a client-side error, such as one raised by a hook, without revealing the password."""
     kind = type(error).__name__
     if isinstance(error, UnicodeError):

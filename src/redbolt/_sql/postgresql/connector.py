@@ -9,12 +9,12 @@ from typing import Any, Final
 import psycopg
 
 from redbolt._sessions.backend import Unavailable
-from redbolt._sql.dialect import Borrow, Settings
-from redbolt._sql.logins import ENCODE, describe, is_about_tls
+from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
+from redbolt._sql.dialect import Connector, Settings
 from redbolt._sql.postgresql import hosts
 from redbolt.errors import SetupError
 
-__all__ = ["TIMEOUTS", "connect", "log_in", "read_settings", "read_url"]
+__all__ = ["TIMEOUTS", "connect", "open_connection", "read_settings", "read_url"]
 
 TIMEOUTS: Final = {"connect_timeout": 10}
 _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
@@ -24,7 +24,7 @@ _ASYNCPG_MODE: Final = re.compile(
 # Connection errors are recognised by their class name, so that this works with any driver.
 _CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 # Connection errors have no SQLSTATE, so permanent failures are recognised by their message.
-_REFUSED: Final = (
+_PERMANENT_ERROR_PATTERN: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied (for|to)|not permitted|no such "
     "(database|user)|certificate|not support SSL|rejected SSL|invalid .* value|unsupported startup"
 )
@@ -39,7 +39,7 @@ def read_url(url: str) -> Settings:
         settings = psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
     except (psycopg.ProgrammingError, UnicodeError) as error:
         # Raise outside this handler: the error may contain the password, so it must not be chained.
-        problem = _problem_of(url, str(error))
+        problem = _describe_url_error(url, str(error))
     else:
         if re.fullmatch(r"[\d, ]*", str(settings.get("port", ""))):
             return settings
@@ -47,20 +47,20 @@ def read_url(url: str) -> Settings:
     raise ValueError(f"the PostgreSQL URL cannot be read: {problem}")
 
 
-def _problem_of(url: str, message: str) -> str:
+def _describe_url_error(url: str, message: str) -> str:
     option = re.search(r'query parameter: "(\w+)"', message)
     if option is None:
         return "encode special characters in UTF-8, and % as %25"
     if re.search("@|password=", url.partition("?")[2]):  # the option may be a part of a password
-        return f"libpq does not know one of its options; {ENCODE}"
+        return f"libpq does not know one of its options; {PERCENT_ENCODING_HINT}"
     return f"libpq has no option {option[1]!r}"
 
 
-def read_settings(given: Mapping[str, Any]) -> Settings:
+def read_settings(driver_arguments: Mapping[str, Any]) -> Settings:
     """Return the driver arguments that libpq understands. An unknown TLS option raises `ValueError`."""
-    if lost := [name for name in given if name not in _KEYWORDS and is_about_tls(name)]:
-        raise ValueError(f"libpq has no option {lost[0]!r}")
-    return {name: value for name, value in given.items() if name in _KEYWORDS}
+    if unknown := [name for name in driver_arguments if name not in _KEYWORDS and is_tls_option(name)]:
+        raise ValueError(f"libpq has no option {unknown[0]!r}")
+    return {name: value for name, value in driver_arguments.items() if name in _KEYWORDS}
 
 
 def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
@@ -71,19 +71,19 @@ def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
     return psycopg.connect(**arguments)
 
 
-def log_in(settings: Mapping[str, Any], borrow: Borrow | None) -> psycopg.Connection:
+def open_connection(settings: Mapping[str, Any], connector: Connector | None) -> psycopg.Connection:
     """Open a connection. Blocks, and raises `SetupError` or `Unavailable`."""
     try:
-        opened: psycopg.Connection = connect(settings) if borrow is None else borrow()
+        opened: psycopg.Connection = connect(settings) if connector is None else connector()
         opened.commit()  # commit any settings made by the application's hooks
     except Exception as error:  # do not chain this error, since it may contain the password
-        failure = _meaning(error, settings)
+        failure = _translate_connect_error(error, settings)
     else:
         return opened
     raise failure
 
 
-def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
+def _translate_connect_error(error: Exception, settings: Mapping[str, Any]) -> Exception:
     if isinstance(error, SetupError):
         return SetupError(str(error))
 
@@ -93,12 +93,13 @@ def _meaning(error: Exception, settings: Mapping[str, Any]) -> Exception:
         error = psycopg.OperationalError(fields["M"])
 
     has_code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    is_of_login = has_code or isinstance(error, OSError) or type(error).__name__ in _CONNECTION_ERRORS
-    text = (str(error) or "not connected in time") if is_of_login else describe(error, settings)
+    is_connection_error = has_code or isinstance(error, OSError) or type(error).__name__ in _CONNECTION_ERRORS
+    text = (str(error) or "not connected in time") if is_connection_error else describe_error(error, settings)
 
-    if refusal := re.search(f".*({_REFUSED}).*", text):  # the message has one line per address tried
+    # The message has one line per address tried.
+    if refusal := re.search(f".*({_PERMANENT_ERROR_PATTERN}).*", text):
         return SetupError(refusal[0])
-    if not is_of_login and isinstance(error, (TypeError, ValueError, psycopg.ProgrammingError)):
+    if not is_connection_error and isinstance(error, (TypeError, ValueError, psycopg.ProgrammingError)):
         return SetupError(text)
     return Unavailable(text.partition("\n")[0])
 

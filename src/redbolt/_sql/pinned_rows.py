@@ -25,13 +25,13 @@ from redbolt._holders.callers import Caller
 from redbolt._holders.requests import UnitOfWork, current_request
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sql.dialect import Conflict
-from redbolt._sql.drivers import is_in_transaction
+from redbolt._sql.driver_protocols import is_in_transaction
 from redbolt._sql.row import Row, RowGrant
 from redbolt.errors import LockError, quoted
 
-__all__ = ["Pin", "Transaction", "note_pin", "pins_by_owner"]
+__all__ = ["Pin", "Transaction", "pins_by_owner", "record_pin"]
 
-_ANSWER_S: Final = 0.002  # the polling interval while a release is in progress
+_POLL_INTERVAL_S: Final = 0.002  # the polling interval while a release is in progress
 
 
 class Transaction(NamedTuple):
@@ -93,23 +93,23 @@ class Pin:
         self._request: UnitOfWork | None = current_request(caller.owner) if is_shared else None
 
         self._mutex = real_rlock()
-        self._releases = 0  # the number of releases that were sent and not refused
+        self._release_count = 0  # the number of releases that were sent and not refused
 
     @property
-    def is_over(self) -> bool:
+    def is_expired(self) -> bool:
         """Whether the caller can no longer reacquire the lock through this pin."""
         if not self._is_writable and (self._grant() is None or now_ns() >= self.valid_until_ns):
             return True
         return not self.transaction.may_be_open
 
-    def admits(self, caller: Caller, row: Row, waits: bool) -> bool:
+    def can_resume(self, caller: Caller, row: Row, waits: bool) -> bool:
         """Return whether the caller's new acquire belongs to the transaction that pinned the row.
 
         A non-blocking acquire belongs to it only if the transaction runs through Django or SQLAlchemy, and
         the lock uses the same connection settings as the verified lock.
         """
         grant = self._grant()
-        if self.is_over or (grant is not None and not grant.ended):
+        if self.is_expired or (grant is not None and not grant.ended):
             return False
         if not waits and not (self.transaction.framework and row.database is self._database()):
             return False
@@ -120,13 +120,13 @@ class Pin:
         with self._mutex:
             if not self._is_writable and self._grant() is not grant:
                 return True
-            self._releases += 1
+            self._release_count += 1
 
         try:
             return send()
         except Conflict:
             with self._mutex:
-                self._releases -= 1
+                self._release_count -= 1
             raise
 
     def resume(self, row: Row, label: bytes, pending: PendingAcquire) -> None:
@@ -135,7 +135,7 @@ class Pin:
         if grant is not None:
             self.is_resumed = True
             grant.pin = self
-            grant.row.database.keep(grant)
+            grant.row.database.track(grant)
             pending.grant(grant)
 
     def _write_lease(self, row: Row, label: bytes) -> RowGrant | None:
@@ -144,7 +144,7 @@ class Pin:
         def write(until_ns: int) -> RowGrant | None:
             grant = RowGrant(row, new_token(label), fence=self._fence)
             grant.confirm(now_ns())
-            length_us = row.length_ns // 1000
+            length_us = row.lease_ns // 1000
             try:
                 statement = row.statements.resume
                 changed = row.run(statement, until_ns, token=grant.token, fence=self._fence, length=length_us)
@@ -163,7 +163,7 @@ class Pin:
         """Reuse the previous lease, if the transaction still blocks its release and none is in flight."""
         former = self._grant()
         until_ns = now_ns() + row.reply_timeout_ns
-        if former is None or former.lost or not _is_refused(former, until_ns):
+        if former is None or former.lost or not _is_release_blocked(former, until_ns):
             return None
 
         grant = RowGrant(row, former.token, fence=self._fence)
@@ -171,14 +171,14 @@ class Pin:
         grant.due_ns = now_ns()
         while now_ns() < min(until_ns, self.valid_until_ns):
             with self._mutex:
-                if not self._releases:
+                if not self._release_count:
                     self._grant = weakref.ref(grant)
                     return grant
-            time.sleep(_ANSWER_S)
+            time.sleep(_POLL_INTERVAL_S)
         return None
 
 
-def _is_refused(grant: RowGrant, until_ns: int) -> bool:
+def _is_release_blocked(grant: RowGrant, until_ns: int) -> bool:
     """Try to release a grant, and return whether a transaction prevents that."""
     try:
         grant.remove(until_ns)
@@ -193,7 +193,7 @@ pins_by_owner: Final[dict[int, dict[object, Pin]]] = {}
 process.on_fork(pins_by_owner.clear)
 
 
-def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Transaction) -> None:
+def record_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Transaction) -> None:
     """Remember that a caller has verified a lock.
 
     Raises:
@@ -202,7 +202,7 @@ def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Tra
     pin = grant.pin
     if pin is None:
         pin = grant.pin = Pin(grant, transaction, caller)
-    elif pin.is_resumed and pin.transaction.driver() is not transaction.driver() and not pin.is_over:
+    elif pin.is_resumed and pin.transaction.driver() is not transaction.driver() and not pin.is_expired:
         raise LockError(
             f"lock {quoted(grant.name)} was verified in another open transaction of this {caller.noun}, whose"
             " changes this one cannot see: commit that transaction first",
@@ -215,7 +215,7 @@ def note_pin(caller: Caller, identity: object, grant: RowGrant, transaction: Tra
     pins.pop(identity, None)
     while pins:
         name, oldest = next(iter(pins.items()))
-        if not oldest.is_over and not transaction.replaces(oldest.transaction):
+        if not oldest.is_expired and not transaction.replaces(oldest.transaction):
             break
         del pins[name]
     pins[identity] = pin

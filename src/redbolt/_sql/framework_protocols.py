@@ -53,8 +53,8 @@ class DjangoConnections(Protocol):
     def __setitem__(self, alias: str, wrapper: DjangoConnection) -> None: ...
 
 
-def is_django(given: object) -> TypeGuard[DjangoConnection]:
-    return hasattr(given, "vendor")
+def is_django(obj: object) -> TypeGuard[DjangoConnection]:
+    return hasattr(obj, "vendor")
 
 
 # ---- SQLAlchemy ----

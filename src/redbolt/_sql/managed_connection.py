@@ -20,8 +20,9 @@ happen in short-lived threads.
 
 If redbolt could not confirm that a statement has ended, its next connection looks the statement up in
 ``pg_stat_activity`` or the process list, and cancels it. That needs no extra permission. While two such
-statements from one `Link` are still running, the link sends no more, and calls raise ``NodesUnavailable``.
-Behind PgBouncer the lookup finds nothing, so PgBouncer's pool size limits the stuck statements instead.
+statements from one `ManagedConnection` are still running, the link sends no more, and calls raise
+``NodesUnavailable``. Behind PgBouncer the lookup finds nothing, so PgBouncer's pool size limits the stuck
+statements instead.
 """
 
 from __future__ import annotations
@@ -38,30 +39,32 @@ from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._sessions.backend import NoEffect, Unavailable
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Values
-from redbolt._sql.errand import dispose_later, start_errand
-from redbolt._sql.opening import Opened, Opening
+from redbolt._sql.call_thread import call_in_thread, dispose_later
+from redbolt._sql.connection_opener import ConnectionOpener, NewConnection
+from redbolt._sql.dialect import Conflict, Connection, MissingTable, Rows, Values
 from redbolt._sql.priority_lock import PriorityLock, Purpose
 from redbolt._sql.table import Table
 from redbolt.errors import SetupError
 
-__all__ = ["Failures", "Link"]
+__all__ = ["FailureTracker", "ManagedConnection"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
 # The minimum timeout of a statement, even if it used up its time waiting for the connection.
 _MIN_TIMEOUT_NS: Final = 500 * _MS
-_IDLE_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
-_OUTDATED_NS: Final = 3000 * _MS  # after this idle time, a rejected statement is retried on a new connection
-_TRUSTED_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
+_DROP_CHECK_AFTER_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
+# After this idle time, a rejected statement is retried on a new connection.
+_OUTDATED_AFTER_NS: Final = 3000 * _MS
+_PING_AFTER_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
 # The timeout for checking whether an idle connection blocks maintenance. It is below 1 s, the minimum time
 # that a caller waits for the connection, so the check cannot make a caller time out.
 _IDLE_CHECK_TIMEOUT_NS: Final = 800 * _MS
-_GLANCE_NS: Final = 20 * _MS  # how often to check a connection attempt while also waiting for a reply
+# How often to check a connection attempt while also waiting for a reply.
+_CONNECT_POLL_INTERVAL_NS: Final = 20 * _MS
 _CANCEL_WAIT_NS: Final = 250 * _MS  # how long callers wait for a cancellation, on top of the connect time
 _CANCEL_TIMEOUT_NS: Final = 2500 * _MS  # how long a background thread tries to cancel a statement
 _MAX_THREADS: Final = 4  # the maximum number of threads that cancel statements
-_MAX_STUCK: Final = 2  # stop sending once the server has failed to cancel this many statements
+_MAX_STUCK_STATEMENTS: Final = 2  # stop sending once the server has failed to cancel this many statements
 
 
 class Session(Connection, Protocol):
@@ -106,7 +109,7 @@ class Session(Connection, Protocol):
         """Ask the server to cancel another session's statement."""
 
 
-class _Errand(Generic[T]):
+class _CallThread(Generic[T]):
     """Runs calls that may hang in background threads, and tracks the most recent call.
 
     Attributes:
@@ -116,16 +119,16 @@ class _Errand(Generic[T]):
     def __init__(self, dispose: Callable[[T], object]) -> None:
         self.current: Future[T] | None = None
         self._dispose = dispose
-        self._under_way: list[Future[T]] = []
+        self._running: list[Future[T]] = []
 
     def start(self, call: Callable[[], T]) -> bool:
         """Start a call that replaces the current one. Return False instead if too many calls are hanging."""
-        self._under_way = [future for future in self._under_way if not future.done()]
-        if len(self._under_way) >= _MAX_THREADS:
+        self._running = [future for future in self._running if not future.done()]
+        if len(self._running) >= _MAX_THREADS:
             return False
 
-        future = start_errand(call)
-        self._under_way.append(future)
+        future = call_in_thread(call)
+        self._running.append(future)
         self.drop()
         self.current = future
         return True
@@ -147,14 +150,14 @@ class _Errand(Generic[T]):
             dispose_later(future, self._dispose)
 
 
-class Failures:
+class FailureTracker:
     """Records when any connection to a database last timed out or was reset."""
 
     latest_ns = 0
 
 
-class Link:
-    """A database connection that is shared by several threads, one at a time.
+class ManagedConnection:
+    """A database connection, or "link", that is shared by several threads, one at a time.
 
     Attributes:
         replied_ns: when the database last executed a statement from this link.
@@ -162,7 +165,7 @@ class Link:
         is_pooled: whether the latest connection went through a pooler.
     """
 
-    def __init__(self, address: Address, table: Table, failures: Failures) -> None:
+    def __init__(self, address: Address, table: Table, failures: FailureTracker) -> None:
         self.replied_ns = 0
         self.is_connected = False
         self.is_pooled = False
@@ -172,33 +175,33 @@ class Link:
         self._priority_lock = PriorityLock()
         self._pid = os.getpid()
 
-        self._idle: Session | None = None
-        self._in_use: Session | None = None
-        self._checked: Session | None = None
+        self._idle_session: Session | None = None
+        self._active_session: Session | None = None
+        self._checked_session: Session | None = None
         self._sent_ns = 0
-        self._used_ns = 0
+        self._last_used_ns = 0
 
-        self._opening = Opening(address, table)
-        self._login_ns = 0  # how long the latest connect took, used as a latency estimate
+        self._opener = ConnectionOpener(address, table)
+        self._connect_duration_ns = 0  # how long the latest connect took, used as a latency estimate
 
-        self._ending: _Errand[tuple[Session, bool]] = _Errand(lambda ended: ended[0].close())
-        self._ending_id = 0
-        self._ending_until_ns = 0
+        self._cancellation: _CallThread[tuple[Session, bool]] = _CallThread(lambda ended: ended[0].close())
+        self._cancelled_session_id = 0
+        self._cancel_deadline_ns = 0
         # Ids of the sessions whose statements may still be running.
-        self._left_behind: deque[int] = deque(maxlen=8)
+        self._abandoned_session_ids: deque[int] = deque(maxlen=8)
 
     @property
     def refused_ns(self) -> int:
         """When this link last failed to open a connection; 0 if never."""
-        return self._opening.failed_ns
+        return self._opener.failed_ns
 
-    def defers_to(self, other: Link) -> bool:
+    def should_fall_back_to(self, other: ManagedConnection) -> bool:
         """Return whether to send statements through ``other``, because only that link is connected."""
-        return not self.is_connected and other.is_connected and self._opening.is_failing
+        return not self.is_connected and other.is_connected and self._opener.is_failing
 
     def run(
         self,
-        other: Link,
+        other: ManagedConnection,
         statement: str,
         values: Values,
         until_ns: int,
@@ -208,7 +211,7 @@ class Link:
     ) -> Rows:
         """Execute one statement; see `redbolt._sql.database.Database.run`.
 
-        Raises `NoEffect` if this link `defers_to` the other link.
+        Raises `NoEffect` if this link `should_fall_back_to` the other link.
         """
         priority_lock = self._priority_lock
         session = None
@@ -220,49 +223,53 @@ class Link:
             now = now_ns()
             until_ns = max(until_ns, self.replied_ns + reply_timeout_ns)
             is_late = now >= until_ns and self._failed_ns > until_ns - reply_timeout_ns
-            if is_late or self.defers_to(other):
+            if is_late or self.should_fall_back_to(other):
                 # Fail without sending: other threads have already failed to reach the database on this link.
-                raise NoEffect(self._cause_of_silence())
+                raise NoEffect(self._timeout_reason())
             until_ns = max(until_ns, now + _MIN_TIMEOUT_NS)
 
-            if now > self._used_ns + _IDLE_NS and self._idle is not None and self._idle.has_input():
+            if (
+                now > self._last_used_ns + _DROP_CHECK_AFTER_NS
+                and self._idle_session is not None
+                and self._idle_session.has_input()
+            ):
                 self._failures.latest_ns = now
                 self.close()
-            may_be_outdated = self._idle is not None and now > self._used_ns + _OUTDATED_NS
+            may_be_outdated = self._idle_session is not None and now > self._last_used_ns + _OUTDATED_AFTER_NS
 
             try:
-                session, self._idle = self._idle or self._connection(other, until_ns), None
-                self._in_use = session
+                session, self._idle_session = self._idle_session or self._get_session(other, until_ns), None
+                self._active_session = session
                 self.is_connected = True
-                if self._used_ns < max(self._failures.latest_ns, now - _TRUSTED_NS):
+                if self._last_used_ns < max(self._failures.latest_ns, now - _PING_AFTER_NS):
                     self._ping(session, until_ns)
-                if session is not self._checked:
-                    self._check(session, until_ns)
+                if session is not self._checked_session:
+                    self._cancel_abandoned_statements(session, until_ns)
 
                 sent_ns = self._sent_ns = now_ns()
                 if on_send is not None:
                     on_send(sent_ns)
                 rows = self._execute(session, statement, values, until_ns, may_be_outdated)
-            except (Conflict, NoTable) as error:
-                self.replied_ns = self._used_ns = now_ns()
-                self._idle, session = session, None
+            except (Conflict, MissingTable) as error:
+                self.replied_ns = self._last_used_ns = now_ns()
+                self._idle_session, session = session, None
                 raise Conflict(str(error) or "the table is missing") from error
             except Unavailable as error:
-                self._failures.latest_ns = self._failed_ns = self._used_ns = now_ns()
+                self._failures.latest_ns = self._failed_ns = self._last_used_ns = now_ns()
                 failed, session = session, None
-                if (failed is not None and self._put_away(failed, error)) or not sent_ns:
+                if (failed is not None and self._recover_after_failure(failed, error)) or not sent_ns:
                     raise NoEffect(str(error)) from error
                 raise
 
-            self.replied_ns = self._used_ns = now_ns()
-            self._idle, session = session, None
+            self.replied_ns = self._last_used_ns = now_ns()
+            self._idle_session, session = session, None
             return rows
         finally:
             try:
                 # Do not reuse the session as it is: the call was interrupted, or the server may no longer be
                 # the primary.
                 if session is not None:
-                    self._give_up(session)
+                    self._close_or_cancel(session)
             finally:
                 # Avoid `suppress`: it runs Python code, so an interrupt could arrive before the release.
                 try:
@@ -275,10 +282,10 @@ class Link:
     ) -> Rows:
         try:
             session.send(statement, values)
-            if self._sent_ns > self._used_ns + _IDLE_NS:
+            if self._sent_ns > self._last_used_ns + _DROP_CHECK_AFTER_NS:
                 self._replace_if_dropped(session, until_ns)
             return session.receive(until_ns)
-        except NoTable:
+        except MissingTable:
             # Create the table only on demand: IF NOT EXISTS needs the CREATE privilege even if the table
             # exists.
             self._table.create(session, until_ns)
@@ -291,63 +298,63 @@ class Link:
     def _wait_for_connection(self, purpose: Purpose, until_ns: int, reply_timeout_ns: int) -> None:
         """Wait for the connection. Waiting counts toward the timeout only while the database is silent."""
         if not self._priority_lock.wait(purpose, lambda: max(until_ns, self.replied_ns + reply_timeout_ns)):
-            raise NoEffect(self._cause_of_silence())
+            raise NoEffect(self._timeout_reason())
 
-    def _cause_of_silence(self) -> str:
-        refusal = "" if self.is_connected else self._opening.refusal
-        return refusal or "no reply in time"
+    def _timeout_reason(self) -> str:
+        recent_error = "" if self.is_connected else self._opener.recent_error
+        return recent_error or "no reply in time"
 
     # ---- connecting ----
 
-    def _connection(self, other: Link, until_ns: int) -> Session:
+    def _get_session(self, other: ManagedConnection, until_ns: int) -> Session:
         """Return the previous connection once its statement is cancelled, or else open a new connection."""
-        if self._ending.current is not None:
-            if self._ending.is_done(min(until_ns, self._ending_until_ns)):
+        if self._cancellation.current is not None:
+            if self._cancellation.is_done(min(until_ns, self._cancel_deadline_ns)):
                 with suppress(Unavailable):
-                    return self._ending.take()[0]
-            elif until_ns < self._ending_until_ns:
+                    return self._cancellation.take()[0]
+            elif until_ns < self._cancel_deadline_ns:
                 raise Unavailable("no reply in time")
-            self._ending.drop()
-            self._left_behind.append(self._ending_id)
+            self._cancellation.drop()
+            self._abandoned_session_ids.append(self._cancelled_session_id)
 
         self.is_connected = False
         # Connect for only a third of the remaining time, and leave the rest for the other connection.
         if other.is_connected:
             until_ns -= (until_ns - now_ns()) * 2 // 3
         try:
-            opened = self._opening.connection(until_ns)
+            opened = self._opener.connection(until_ns)
         except SetupError as error:
             # Fall back to the other connection, which keeps working even if the password has changed.
             if other.is_connected:
                 raise Unavailable(str(error)) from error
             raise
-        self._used_ns = opened.at_ns
+        self._last_used_ns = opened.ready_ns
         return self._adopt(opened)
 
-    def _adopt(self, opened: Opened) -> Session:
+    def _adopt(self, opened: NewConnection) -> Session:
         self.is_pooled = opened.is_pooled
-        self._login_ns = min(opened.login_ns, _CANCEL_TIMEOUT_NS)
+        self._connect_duration_ns = min(opened.connect_duration_ns, _CANCEL_TIMEOUT_NS)
         return opened.session
 
-    def _check(self, session: Session, until_ns: int) -> None:
+    def _cancel_abandoned_statements(self, session: Session, until_ns: int) -> None:
         """Before first using a connection, cancel the statements that earlier connections left running."""
-        for session_id in snapshot(self._left_behind):
+        for session_id in snapshot(self._abandoned_session_ids):
             if _is_running(session, session_id, until_ns):
                 with suppress(SetupError):
                     session.stop(session_id, until_ns)
             else:
-                self._left_behind.remove(session_id)
-        if len(self._left_behind) >= _MAX_STUCK:
+                self._abandoned_session_ids.remove(session_id)
+        if len(self._abandoned_session_ids) >= _MAX_STUCK_STATEMENTS:
             raise NoEffect("earlier statements are stuck on the server despite being cancelled")
 
-        self._checked = session
+        self._checked_session = session
 
     def _ping(self, session: Session, until_ns: int) -> None:
         """Test an idle connection with a statement that is harmless if it gets lost."""
         session.send("SELECT 1", {})
         self._replace_if_dropped(session, until_ns)
         session.receive(until_ns)
-        self._used_ns = now_ns()
+        self._last_used_ns = now_ns()
 
     def _replace_if_dropped(self, session: Session, until_ns: int) -> None:
         """Wait for the reply on a previously idle connection, which a firewall may have dropped.
@@ -359,93 +366,93 @@ class Link:
         if session.wait(now + (until_ns - now) // 3):
             return
 
-        self._opening.discard_stale()
-        while not self._opening.is_done():
-            if session.wait(min(until_ns, now_ns() + _GLANCE_NS)) or now_ns() >= until_ns:
-                self._opening.drop()
+        self._opener.discard_stale()
+        while not self._opener.is_done():
+            if session.wait(min(until_ns, now_ns() + _CONNECT_POLL_INTERVAL_NS)) or now_ns() >= until_ns:
+                self._opener.drop()
                 return
 
-        fresh = None
+        new_session = None
         is_dropped = False
         try:
             with suppress(Unavailable, SetupError):
-                fresh = self._adopt(self._opening.take())
-                is_dropped = not _is_running(fresh, session.id, until_ns)
-            is_dropped = is_dropped and not session.wait(min(until_ns, now_ns() + self._login_ns))
+                new_session = self._adopt(self._opener.take())
+                is_dropped = not _is_running(new_session, session.id, until_ns)
+            is_dropped = is_dropped and not session.wait(min(until_ns, now_ns() + self._connect_duration_ns))
         finally:
-            if fresh is not None and not is_dropped:
-                fresh.close()
+            if new_session is not None and not is_dropped:
+                new_session.close()
 
         if is_dropped:
-            self._idle = fresh
+            self._idle_session = new_session
             self.replied_ns = now_ns()
             raise Unavailable("the idle connection was dropped")
 
     # ---- cancelling statements ----
 
-    def _put_away(self, session: Session, error: Unavailable) -> bool:
+    def _recover_after_failure(self, session: Session, error: Unavailable) -> bool:
         """Keep or discard the connection after a statement has failed.
 
         Return whether the statement is known to have had no effect.
         """
         if isinstance(error, NoEffect):
-            self._idle = session
+            self._idle_session = session
             return True
 
-        self._give_up(session)
-        if not self._ending.is_done(self._ending_until_ns):
+        self._close_or_cancel(session)
+        if not self._cancellation.is_done(self._cancel_deadline_ns):
             return False
         try:
-            self._idle, had_no_effect = self._ending.take()
+            self._idle_session, had_no_effect = self._cancellation.take()
         except Unavailable:
-            self._left_behind.append(self._ending_id)
+            self._abandoned_session_ids.append(self._cancelled_session_id)
             return False
         return had_no_effect
 
-    def _give_up(self, session: Session) -> None:
+    def _close_or_cancel(self, session: Session) -> None:
         """Close a connection or, if a statement is outstanding, cancel that statement in a thread."""
         if not session.is_busy:
             session.close()
             return
 
-        self._ending_id = session.id
+        self._cancelled_session_id = session.id
         ends_ns = max(now_ns(), self._sent_ns + session.server_timeout_ns)
-        self._ending_until_ns = ends_ns + _CANCEL_WAIT_NS + self._login_ns
+        self._cancel_deadline_ns = ends_ns + _CANCEL_WAIT_NS + self._connect_duration_ns
         is_started = False
         with suppress(RuntimeError):  # the interpreter is shutting down
-            is_started = self._ending.start(partial(_end_statement, session))
+            is_started = self._cancellation.start(partial(_end_statement, session))
         if not is_started:
             session.close()
-        if not is_started or self._idle is not None:
-            self._ending.drop()
-            self._left_behind.append(session.id)
+        if not is_started or self._idle_session is not None:
+            self._cancellation.drop()
+            self._abandoned_session_ids.append(session.id)
 
     def cancel(self, until_ns: int) -> None:
         """Ask the server to cancel the outstanding statement, whichever thread sent it."""
-        session = self._in_use
+        session = self._active_session
         if session is not None and session.is_busy:
             session.cancel(until_ns)
 
     # ---- closing ----
 
-    def is_spare(self, other: Link, idle_ns: int) -> bool:
+    def is_spare(self, other: ManagedConnection, idle_ns: int) -> bool:
         """Return whether this link has been idle for ``idle_ns``, and ``other`` has replied more recently."""
-        has_connection = self.is_connected or self._opening.has_succeeded
-        is_idle = now_ns() >= self._used_ns + idle_ns
+        has_connection = self.is_connected or self._opener.has_succeeded
+        is_idle = now_ns() >= self._last_used_ns + idle_ns
         return has_connection and is_idle and other.is_connected and other.replied_ns > self.replied_ns
 
-    def close_if_spare(self, other: Link, idle_ns: int) -> None:
+    def close_if_spare(self, other: ManagedConnection, idle_ns: int) -> None:
         self._close_unless(lambda: not self.is_spare(other, idle_ns))
 
-    def close_if_in_the_way(self) -> None:
+    def close_if_blocking_maintenance(self) -> None:
         """Close an idle connection, unless the server confirms that it is not blocking maintenance."""
-        self._close_unless(self._is_harmless)
+        self._close_unless(self._can_stay_open)
 
-    def _is_harmless(self) -> bool:
+    def _can_stay_open(self) -> bool:
         # A pooled connection may occupy one of the pooler's few server connections.
-        if self._idle is None or self.is_pooled:
+        if self._idle_session is None or self.is_pooled:
             return False
-        return not self._idle.blocks_maintenance(now_ns() + _IDLE_CHECK_TIMEOUT_NS)
+        return not self._idle_session.blocks_maintenance(now_ns() + _IDLE_CHECK_TIMEOUT_NS)
 
     def _close_unless(self, may_keep: Callable[[], bool]) -> None:
         """Close the connection, unless it is in use or ``may_keep()`` returns True."""
@@ -457,7 +464,7 @@ class Link:
 
         may_stay = False
         try:
-            with suppress(Unavailable, SetupError, NoTable):
+            with suppress(Unavailable, SetupError, MissingTable):
                 may_stay = may_keep()
         finally:
             try:
@@ -468,10 +475,10 @@ class Link:
 
     def close(self) -> None:
         with self._priority_lock.lock:
-            self._opening.drop()
-            self._ending.drop()
-            idle, self._idle = self._idle, None
-            self._checked = None
+            self._opener.drop()
+            self._cancellation.drop()
+            idle, self._idle_session = self._idle_session, None
+            self._checked_session = None
             self.is_connected = False
             if idle is not None:
                 idle.close()
@@ -492,7 +499,7 @@ def _end_statement(session: Session) -> tuple[Session, bool]:
     """
     try:
         session.end_statement(now_ns() + _CANCEL_TIMEOUT_NS)
-    except (NoEffect, Conflict, NoTable):
+    except (NoEffect, Conflict, MissingTable):
         return session, True
     except Exception as error:
         session.close()

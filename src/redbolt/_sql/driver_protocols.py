@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol, TypeGuard
 
-from redbolt._sql.frameworks import AlchemyPooledConnection
+from redbolt._sql.framework_protocols import AlchemyPooledConnection
 
 __all__ = [
     "AlchemyResult",
@@ -46,22 +46,22 @@ class AsyncpgConnection(Protocol):
     def fetchrow(self, statement: str, /) -> object: ...
 
 
-def is_db_api(given: object) -> TypeGuard[DbApiConnection]:
-    return hasattr(given, "cursor")
+def is_db_api(obj: object) -> TypeGuard[DbApiConnection]:
+    return hasattr(obj, "cursor")
 
 
-def is_asyncpg(given: object) -> TypeGuard[AsyncpgConnection]:
-    return hasattr(given, "fetchrow")
+def is_asyncpg(obj: object) -> TypeGuard[AsyncpgConnection]:
+    return hasattr(obj, "fetchrow")
 
 
-def is_pool(given: object) -> bool:
+def is_pool(obj: object) -> bool:
     """Return whether the object is a connection pool. Some pools also have a connection's methods."""
-    return hasattr(given, "acquire") and hasattr(given, "release")
+    return hasattr(obj, "acquire") and hasattr(obj, "release")
 
 
 # The values that libpq's PQtransactionStatus returns for an idle and for a closed connection.
-_IDLE: Final = 0
-_CLOSED: Final = 4
+_PQTRANS_IDLE: Final = 0
+_PQTRANS_UNKNOWN: Final = 4
 
 
 def is_in_transaction(driver: object) -> bool | None:
@@ -74,7 +74,7 @@ def is_in_transaction(driver: object) -> bool | None:
 
     info: object = getattr(driver, "info", None)
     if hasattr(info, "transaction_status"):  # psycopg
-        return info.transaction_status not in (_IDLE, _CLOSED)
+        return info.transaction_status not in (_PQTRANS_IDLE, _PQTRANS_UNKNOWN)
 
     in_transaction: object = getattr(driver, "in_transaction", None)
     if isinstance(in_transaction, bool):
@@ -102,5 +102,5 @@ class AlchemySession(Protocol):
         """Return an `AlchemyResult`."""
 
 
-def is_alchemy_session(given: object) -> TypeGuard[AlchemySession]:
-    return hasattr(given, "scalar")
+def is_alchemy_session(obj: object) -> TypeGuard[AlchemySession]:
+    return hasattr(obj, "scalar")

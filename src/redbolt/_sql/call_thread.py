@@ -8,12 +8,12 @@ from typing import TypeVar
 
 from redbolt._base.background import start_helper
 
-__all__ = ["dispose_later", "start_errand"]
+__all__ = ["call_in_thread", "dispose_later"]
 
 T = TypeVar("T")
 
 
-def start_errand(call: Callable[[], T]) -> Future[T]:
+def call_in_thread(call: Callable[[], T]) -> Future[T]:
     """Make a call in the background. Raises `RuntimeError` if no thread can be started."""
     future: Future[T] = Future()
 

@@ -18,44 +18,46 @@ from typing import Any, Final
 import psycopg
 from psycopg.rows import tuple_row
 
+from redbolt._sql.connect_interface import ArgumentsGetter, read_row
 from redbolt._sql.dialect import Settings
-from redbolt._sql.drivers import is_asyncpg
-from redbolt._sql.frameworks import DjangoConnection
-from redbolt._sql.logins import Arguments, read_row
+from redbolt._sql.driver_protocols import is_asyncpg
+from redbolt._sql.framework_protocols import DjangoConnection
 from redbolt._sql.postgresql import hosts
-from redbolt._sql.postgresql.login import TIMEOUTS, connect, read_settings
-from redbolt._sql.postgresql.tls import settings_like
+from redbolt._sql.postgresql.connector import TIMEOUTS, connect, read_settings
+from redbolt._sql.postgresql.tls import libpq_tls_settings
 from redbolt.errors import SetupError
 
-__all__ = ["adopt", "connect_django", "keep_former_rights"]
+__all__ = ["adopt", "connect_django", "restore_table_access"]
 
 # The order matters: setting session_authorization resets the role.
-_SESSION: Final = ("session_authorization", "role", "search_path")
-_READ_SESSION: Final = "SELECT " + ", ".join(f"current_setting('{name}') AS {name}" for name in _SESSION)
-_NO_CERTIFICATE: Final = (
+_SESSION_SETTINGS: Final = ("session_authorization", "role", "search_path")
+_READ_SESSION: Final = "SELECT " + ", ".join(
+    f"current_setting('{name}') AS {name}" for name in _SESSION_SETTINGS
+)
+_NO_CERTIFICATE_MESSAGE: Final = (
     "the client's certificate cannot be read from an SSLContext: set PGSSLCERT and PGSSLKEY to its files"
 )
-_NEWER_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
-_LOOK_AT_TABLE: Final = """
+_NEWER_LIBPQ_DEFAULTS: Final = {"sslcertmode": "allow", "sslnegotiation": "postgres", "sslkeylogfile": ""}
+_CHECK_TABLE_PRIVILEGE: Final = """
 SELECT NOT has_table_privilege(oid, 'UPDATE') AND has_table_privilege(session_user, oid, 'UPDATE')
 FROM pg_class WHERE relname = 'redbolt_locks' AND pg_table_is_visible(oid)
 """
-_SCHEMA_OF_TABLE: Final = (
+_READ_TABLE_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('redbolt_locks')"
 )
 
 
 def connect_django(wrapper: DjangoConnection) -> psycopg.Connection:
-    """See `redbolt._sql.logins.Logins`."""
+    """See `redbolt._sql.connect_interface.ConnectInterface`."""
     params = wrapper.get_connection_params()
-    wrapper.get_connection_params = {**TIMEOUTS, **hosts.in_order(params)}.copy
+    wrapper.get_connection_params = {**TIMEOUTS, **hosts.with_last_good_host_first(params)}.copy
     wrapper.connect()
-    hosts.note_good(params, wrapper.connection)
+    hosts.remember_host(params, wrapper.connection)
     return adopt(wrapper.connection, wrapper.connection, wrapper.get_connection_params)
 
 
-def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connection:
-    """See `redbolt._sql.logins.Logins`."""
+def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> psycopg.Connection:
+    """See `redbolt._sql.connect_interface.ConnectInterface`."""
     if isinstance(driver, psycopg.Connection):
         return driver
     if isinstance(driver, psycopg.AsyncConnection):
@@ -64,9 +66,9 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
         return opened
 
     with ExitStack() as files:
-        is_secured = _secured(driver) is not None
+        uses_tls = _tls_object_of(driver) is not None
         with closing(connection):
-            session = _session_of(connection, driver)
+            session = _read_session_settings(connection, driver)
             # A pooler drops the server session if its client disconnects during a transaction.
             connection.rollback()
             settings = _settings_of(driver, arguments, files)
@@ -74,9 +76,9 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
         try:
             opened = connect(settings)
         except psycopg.OperationalError as error:
-            if not is_secured or not re.search("client certificate|certificate required", str(error)):
+            if not uses_tls or not re.search("client certificate|certificate required", str(error)):
                 raise
-            raise SetupError(_NO_CERTIFICATE) from None
+            raise SetupError(_NO_CERTIFICATE_MESSAGE) from None
         # Keep the temporary CA file as long as the connection, since libpq rereads it to cancel a statement.
         weakref.finalize(opened, files.pop_all().close)
 
@@ -88,14 +90,14 @@ def adopt(connection: Any, driver: Any, arguments: Arguments) -> psycopg.Connect
     return opened
 
 
-def keep_former_rights(opened: psycopg.Connection) -> None:
-    """See `redbolt._sql.logins.Logins`.
+def restore_table_access(opened: psycopg.Connection) -> None:
+    """See `redbolt._sql.connect_interface.ConnectInterface`.
 
     Earlier redbolt versions set neither a role nor a search path, so a table that they created belongs to the
     session user.
     """
     cursor = psycopg.Cursor(opened, row_factory=tuple_row)
-    table = cursor.execute(_LOOK_AT_TABLE, prepare=False).fetchone()
+    table = cursor.execute(_CHECK_TABLE_PRIVILEGE, prepare=False).fetchone()
     if table is not None:
         if table[0]:
             cursor.execute("SET ROLE NONE", prepare=False)
@@ -103,7 +105,7 @@ def keep_former_rights(opened: psycopg.Connection) -> None:
 
     with opened.transaction(force_rollback=True):
         cursor.execute("SET LOCAL search_path TO DEFAULT", prepare=False)
-        former = cursor.execute(_SCHEMA_OF_TABLE, prepare=False).fetchone()
+        former = cursor.execute(_READ_TABLE_SCHEMA, prepare=False).fetchone()
     if former is not None:
         opened.close()
         raise SetupError(
@@ -113,7 +115,7 @@ def keep_former_rights(opened: psycopg.Connection) -> None:
         )
 
 
-def _session_of(connection: Any, driver: Any) -> tuple[str, ...]:
+def _read_session_settings(connection: Any, driver: Any) -> tuple[str, ...]:
     if not is_asyncpg(driver):
         return read_row(connection, _READ_SESSION)
 
@@ -139,33 +141,33 @@ def _copy_session(session: tuple[str, ...], opened: psycopg.Connection) -> None:
 
     An application without hooks therefore leaves no state in a pooler's sessions.
     """
-    for name, value in zip(_SESSION, session, strict=True):
+    for name, value in zip(_SESSION_SETTINGS, session, strict=True):
         change = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setting(%(name)s) <> %(value)s"
         opened.execute(change, {"name": name, "value": value}, prepare=False)
 
 
-def _secured(driver: Any) -> ssl.SSLObject | ssl.SSLSocket | None:
+def _tls_object_of(driver: Any) -> ssl.SSLObject | ssl.SSLSocket | None:
     """Return the TLS object of an asyncpg or pg8000 connection, or None if there is none."""
     transport = getattr(driver, "_transport", None)
     found = getattr(driver, "_usock", None) if transport is None else transport.get_extra_info("ssl_object")
     return found if isinstance(found, (ssl.SSLObject, ssl.SSLSocket)) else None
 
 
-def _settings_of(driver: Any, arguments: Arguments, files: ExitStack) -> Settings:
+def _settings_of(driver: Any, arguments: ArgumentsGetter, files: ExitStack) -> Settings:
     if hasattr(driver, "get_dsn_parameters"):
         return _settings_of_psycopg2(driver)
 
-    secured = _secured(driver)
-    tls = settings_like(secured, files) if secured else {}
+    tls_object = _tls_object_of(driver)
+    tls = libpq_tls_settings(tls_object, files) if tls_object else {}
     if is_asyncpg(driver):
         return _settings_of_asyncpg(driver) | tls
 
-    given = arguments()
-    if tls or not given.get("ssl_context"):
-        given.pop("ssl_context", None)
-    if path := given.get("unix_sock"):
-        given["host"], _, given["port"] = path.rpartition("/.s.PGSQL.")
-    return read_settings({"dbname": given.get("database"), **given}) | tls
+    driver_arguments = arguments()
+    if tls or not driver_arguments.get("ssl_context"):
+        driver_arguments.pop("ssl_context", None)
+    if path := driver_arguments.get("unix_sock"):
+        driver_arguments["host"], _, driver_arguments["port"] = path.rpartition("/.s.PGSQL.")
+    return read_settings({"dbname": driver_arguments.get("database"), **driver_arguments}) | tls
 
 
 def _settings_of_psycopg2(driver: Any) -> Settings:
@@ -173,9 +175,11 @@ def _settings_of_psycopg2(driver: Any) -> Settings:
 
     psycopg2's libpq may be newer than ours, so omit the default values of options that ours may not support.
     """
-    shown = driver.get_dsn_parameters()
-    chosen = {name: value for name, value in shown.items() if value != _NEWER_DEFAULTS.get(name)}
-    return read_settings({**chosen, "password": driver.info.password})
+    parameters = driver.get_dsn_parameters()
+    non_default = {
+        name: value for name, value in parameters.items() if value != _NEWER_LIBPQ_DEFAULTS.get(name)
+    }
+    return read_settings({**non_default, "password": driver.info.password})
 
 
 def _settings_of_asyncpg(driver: Any) -> Settings:
