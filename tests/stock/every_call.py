@@ -109,7 +109,7 @@ def fast_path_calls(monkeypatch):
         note_nothing_abandoned(one)
 
     monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", note)
-    monkeypatch.setattr(profile, "_INSPECT_NS", 3600 * 10**9)
+    monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 3600 * 10**9)
     yield
     for one in inspected:  # equal stocks of later tests share these profiles
         one.inspect_ns = 0

@@ -95,7 +95,7 @@ def test_no_call_shortens_the_time_for_which_an_order_is_kept(new_stock, valkey,
 
 
 def test_cancelling_an_unknown_order_is_logged_once_a_minute(new_stock, caplog, monkeypatch):
-    monkeypatch.setattr(changes, "_quiet_until_ns", 0)
+    monkeypatch.setattr(changes, "_next_warning_ns", 0)
     stock = new_stock()
     stock.add({"chair": 1})
     stock.take({"chair": 1}, id="known")

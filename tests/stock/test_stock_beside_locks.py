@@ -118,7 +118,7 @@ def test_calls_that_leave_a_count_alone_do_not_wait_for_its_lock(shop, new_stock
 
 
 def test_the_sweep_leaves_a_locked_count_alone(new_stock, server_clock, node, monkeypatch):
-    monkeypatch.setattr(profile, "_INSPECT_NS", 0)
+    monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 0)
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
     stock.add({"chair": 5, "lamp": 10})
     stock.reserve({"chair": 2}, id="left", ttl=1)

@@ -29,7 +29,7 @@ def chance(request):
 @pytest.fixture(params=["usual", "sweeping", "logged"])
 def options(request, monkeypatch):
     """Those of a stock whose sales take the short way where they can, or all look for abandoned articles."""
-    monkeypatch.setattr(profile, "_INSPECT_NS", 10**12 if request.param == "usual" else 0)
+    monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 10**12 if request.param == "usual" else 0)
     return {"log": "log"} if request.param == "logged" else {}
 
 
@@ -199,7 +199,7 @@ def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance
 
 
 def test_sales_of_other_articles_sweep_the_abandoned_ones(server_clock, node, chance, monkeypatch):
-    monkeypatch.setattr(profile, "_INSPECT_NS", 0)
+    monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 0)
     stock = redbolt.Stock(node.url, node_timeout=5, log="log")
     comparison = Comparison(stock, server_clock, chance)
     articles = comparison.calls.articles
