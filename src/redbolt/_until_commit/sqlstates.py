@@ -8,7 +8,7 @@ __all__ = ["is_outcome_unknown"]
 
 # "Statement completion unknown", and the class of connection exceptions, which includes "transaction
 # resolution unknown". Distributed databases and proxies report them on a connection that still works.
-_UNKNOWN: Final = "40003", "08"
+_UNKNOWN_OUTCOME_SQLSTATES: Final = "40003", "08"
 
 
 def is_outcome_unknown(driver_error: BaseException | None) -> bool:
@@ -16,4 +16,4 @@ def is_outcome_unknown(driver_error: BaseException | None) -> bool:
     # psycopg2 calls it `pgcode`, and pg8000 passes the fields of the server's message as a dictionary.
     codes = [getattr(driver_error, name, None) for name in ("sqlstate", "pgcode")]
     codes += [fields.get("C") for fields in getattr(driver_error, "args", ()) if isinstance(fields, dict)]
-    return any(isinstance(code, str) and code.startswith(_UNKNOWN) for code in codes)
+    return any(isinstance(code, str) and code.startswith(_UNKNOWN_OUTCOME_SQLSTATES) for code in codes)

@@ -9,7 +9,7 @@ from sqlalchemy.orm import SessionTransaction
 
 __all__ = ["Reservation", "has_ended"]
 
-_ATTRIBUTE: Final = "_redbolt_reservation"
+_RESERVATION_ATTRIBUTE: Final = "_redbolt_reservation"
 
 
 def has_ended(transaction: Any) -> bool:
@@ -27,36 +27,37 @@ class Reservation:
 
     def __init__(self, transaction: Any) -> None:
         self._transaction = transaction
-        self._unused: list[Connection] = []  # a list, because another thread may close the session
+        # A list, because another thread may close the session.
+        self._reserved_connections: list[Connection] = []
 
     @classmethod
     def of(cls, transaction: Any) -> Reservation:
         """Return the transaction's reservation, which is empty until `reserve` is called."""
-        return getattr(transaction, _ATTRIBUTE, None) or cls(transaction)
+        return getattr(transaction, _RESERVATION_ATTRIBUTE, None) or cls(transaction)
 
     @property
     def pools(self) -> set[Pool]:
         """The pool of the reserved connection; empty if there is none."""
-        return {connection.engine.pool for connection in self._unused.copy()}
+        return {connection.engine.pool for connection in self._reserved_connections.copy()}
 
     def reserve(self, engine: Engine) -> None:
         """Wait for a connection from the engine's pool, and set it aside."""
-        self._keep(engine.connect())
+        self._store_connection(engine.connect())
 
     def connect(self) -> Connection:
         """Give the connection to the session."""
-        return self._unused.pop()
+        return self._reserved_connections.pop()
 
     def cancel(self) -> None:
         """Return the connection to the pool, unless the session has taken it."""
-        if (connection := self._take()) is not None:
+        if (connection := self._pop_connection()) is not None:
             connection.close()
 
     def cancel_if_dead(self) -> None:
         """Drop the connection if the server has closed it since the pool's checks at the checkout."""
         if not any(map(_avoids_dead_connections, self.pools)):
             return
-        if (connection := self._take()) is None:
+        if (connection := self._pop_connection()) is None:
             return
 
         is_alive = False
@@ -64,36 +65,36 @@ class Reservation:
             is_alive = _is_alive(connection)
         finally:
             if is_alive:
-                self._keep(connection)
+                self._store_connection(connection)
             else:
                 connection.invalidate()
                 connection.close()
 
-    def _take(self) -> Connection | None:
+    def _pop_connection(self) -> Connection | None:
         try:
-            return self._unused.pop()
+            return self._reserved_connections.pop()
         except IndexError:
             return None
 
-    def _keep(self, connection: Connection) -> None:
+    def _store_connection(self, connection: Connection) -> None:
         transaction = self._transaction
-        if Reservation.of(transaction)._unused:  # a concurrent call was faster
+        if Reservation.of(transaction)._reserved_connections:  # a concurrent call was faster
             connection.close()
             return
 
-        reservation = getattr(transaction, _ATTRIBUTE, self)
-        reservation._unused.append(connection)
-        if not hasattr(transaction, _ATTRIBUTE):
+        reservation = getattr(transaction, _RESERVATION_ATTRIBUTE, self)
+        reservation._reserved_connections.append(connection)
+        if not hasattr(transaction, _RESERVATION_ATTRIBUTE):
             self._connection_for_bind = transaction._connection_for_bind
             self._close = transaction.close
-            transaction._connection_for_bind = self._substitute
+            transaction._connection_for_bind = self._use_reserved_connection
             transaction.close = self._close_transaction
-            setattr(transaction, _ATTRIBUTE, self)
+            setattr(transaction, _RESERVATION_ATTRIBUTE, self)
         if has_ended(transaction):
             reservation.cancel()
 
-    def _substitute(self, bind: Any, *args: Any, **kwargs: Any) -> Any:
-        if any(bind is connection.engine for connection in self._unused.copy()):
+    def _use_reserved_connection(self, bind: Any, *args: Any, **kwargs: Any) -> Any:
+        if any(bind is connection.engine for connection in self._reserved_connections.copy()):
             bind = self
         elif bind.engine.pool in self.pools:
             self.cancel()  # a session must not wait for a pool from which it has a connection
