@@ -21,7 +21,7 @@ OF_OTHER_CLASSES = {
     ("_sessions/lock_algorithms.py", "own_claim.count"),
     ("_sql/row.py", "lease.fence"),
     ("_transaction/commit.py", "error.key"),
-    ("_zookeeper/recipe.py", "me.fence"),
+    ("_zookeeper/recipe.py", "contender.fence"),
 }
 """Fields that only have the same name as one of a `Lease`."""
 

@@ -19,5 +19,5 @@ SECOND = 10**9
 def test_a_write_in_the_ninth_of_ten_seconds(requests, asked, until):
     validity = Validity(0, 10 * SECOND, asked * SECOND)
     for sent in requests:
-        validity.answered(round(sent * SECOND), round(sent * SECOND) + 1000)
-    assert validity.committed(9 * SECOND) / SECOND == pytest.approx(until, abs=0.01)
+        validity.record_reply(round(sent * SECOND), round(sent * SECOND) + 1000)
+    assert validity.record_commit(9 * SECOND) / SECOND == pytest.approx(until, abs=0.01)

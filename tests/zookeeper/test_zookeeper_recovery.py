@@ -114,7 +114,7 @@ def test_one_failed_connect_does_not_fail_a_nonblocking_acquire(box, monkeypatch
 
 
 def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monkeypatch):
-    ask, waiting, is_back = Session.ask, set(), threading.Event()
+    ask, waiting, is_back = Session.execute, set(), threading.Event()
 
     def ask_unless_recorded(session, request, until_ns):
         write = request.operations[-1] if isinstance(request, Transaction) else None
@@ -142,6 +142,6 @@ def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monke
         await asyncio.gather(*(one() for one in jobs))
 
     runs = []
-    monkeypatch.setattr(Session, "ask", ask_unless_recorded)
+    monkeypatch.setattr(Session, "execute", ask_unless_recorded)
     run(main)
     assert len(runs) == 10

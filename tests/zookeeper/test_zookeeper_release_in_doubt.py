@@ -19,17 +19,17 @@ def new_lock(zookeepers):
 
 
 def lose_next_reply(monkeypatch, meanwhile):
-    ask = Session.ask
+    ask = Session.execute
 
     def unanswered(session, request, until_ns):
         reply = ask(session, request, until_ns)
         if not isinstance(request, Delete):
             return reply
-        monkeypatch.setattr(Session, "ask", ask)
+        monkeypatch.setattr(Session, "execute", ask)
         meanwhile()
         raise Unavailable("no reply in time")
 
-    monkeypatch.setattr(Session, "ask", unanswered)
+    monkeypatch.setattr(Session, "execute", unanswered)
 
 
 def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):

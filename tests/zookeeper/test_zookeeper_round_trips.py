@@ -21,7 +21,7 @@ def zookeepers():
 
 def test_a_lock_takes_two_round_trips_even_if_its_folder_was_swept(people, operator, clock, monkeypatch):
     # The test sends the heartbeats, so that none is under way while it counts or moves the clock.
-    monkeypatch.setattr(Session, "_interval_ns", lambda _: 3600 * 10**9)
+    monkeypatch.setattr(Session, "_heartbeat_interval_ns", lambda _: 3600 * 10**9)
 
     def round_trips_after(seconds, call):
         for _ in range(seconds):

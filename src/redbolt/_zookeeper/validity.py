@@ -16,12 +16,12 @@ from typing import Final
 
 __all__ = ["Validity"]
 
-_DRIFT: Final = 0.01  # the allowed clock drift, as a fraction of the timeout
+_DRIFT_FACTOR: Final = 0.01  # the allowed clock drift, as a fraction of the timeout
 _MARGIN_NS: Final = 2_000_000
 # The minimum number of leader pings per session timeout. The leader pings twice per tick, and by default a
 # session timeout is at least two ticks.
-_PINGS: Final = 4
-_SAMPLES: Final = 50  # the number of requests sampled per timeout
+_MIN_PINGS_PER_TIMEOUT: Final = 4
+_SAMPLES_PER_TIMEOUT: Final = 50  # the number of requests sampled per timeout
 
 
 class Validity:
@@ -35,27 +35,34 @@ class Validity:
     """
 
     def __init__(self, connected_ns: int, negotiated_timeout_ns: int, requested_timeout_ns: int) -> None:
-        self._heard_ns, self._negotiated_timeout_ns, self._requested_timeout_ns = (
+        self._leader_contact_ns, self._negotiated_timeout_ns, self._requested_timeout_ns = (
             connected_ns,
             negotiated_timeout_ns,
             requested_timeout_ns,
         )
-        self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)  # (sent_ns, replied_ns) pairs
+        # (sent_ns, replied_ns) pairs.
+        self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_PER_TIMEOUT)
 
-    def answered(self, sent_ns: int, replied_ns: int) -> None:
+    def record_reply(self, sent_ns: int, replied_ns: int) -> None:
         """Note a request that the server has answered."""
-        if not self._requests or sent_ns - self._requests[-1][0] >= self._negotiated_timeout_ns // _SAMPLES:
+        if (
+            not self._requests
+            or sent_ns - self._requests[-1][0] >= self._negotiated_timeout_ns // _SAMPLES_PER_TIMEOUT
+        ):
             self._requests.append((sent_ns, replied_ns))
 
-    def committed(self, sent_ns: int) -> int:
+    def record_commit(self, sent_ns: int) -> int:
         """Note a write that a quorum has committed. Return the session's earliest possible expiry."""
-        while self._requests and self._requests[0][1] + self._negotiated_timeout_ns // _PINGS <= sent_ns:
-            self._heard_ns = self._requests.popleft()[0]
+        while (
+            self._requests
+            and self._requests[0][1] + self._negotiated_timeout_ns // _MIN_PINGS_PER_TIMEOUT <= sent_ns
+        ):
+            self._leader_contact_ns = self._requests.popleft()[0]
         return min(
-            self._heard_ns + _less_drift(self._negotiated_timeout_ns),
-            sent_ns + _less_drift(self._requested_timeout_ns),
+            self._leader_contact_ns + _subtract_drift(self._negotiated_timeout_ns),
+            sent_ns + _subtract_drift(self._requested_timeout_ns),
         )
 
 
-def _less_drift(timeout_ns: int) -> int:
-    return int(timeout_ns * (1 - _DRIFT)) - _MARGIN_NS
+def _subtract_drift(timeout_ns: int) -> int:
+    return int(timeout_ns * (1 - _DRIFT_FACTOR)) - _MARGIN_NS
