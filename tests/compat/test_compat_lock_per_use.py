@@ -98,7 +98,7 @@ def test_a_closed_engine_is_not_used_again(client, engine_kind):
 
 
 def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, engine_kind, monkeypatch):
-    monkeypatch.setattr(_route, "_MOST", 3)
+    monkeypatch.setattr(_route, "_MAX_CACHE_SIZE", 3)
     Lock(
         client, "name", engine=engine_kind
     )  # as in redis-py, the scripts of the class refer to its first client

@@ -247,6 +247,6 @@ def test_an_unknown_library_stays_as_it_is(valkey, caplog, request, change):
 
 def test_a_new_docstring_and_a_frozen_program_keep_the_engine():
     with with_changed_source("Returns True", "True"):
-        assert _versions.why_unknown(REDIS) == ""
+        assert _versions.unsupported_reason(REDIS) == ""
     with mock.patch("inspect.getsource", side_effect=OSError):
-        assert _versions.why_unknown(REDIS) == ""
+        assert _versions.unsupported_reason(REDIS) == ""

@@ -11,7 +11,7 @@ import redis.asyncio
 from redis.backoff import NoBackoff
 
 from redbolt._base import process
-from redbolt.compat.redis_py._methods import Replacements, _ForThread
+from redbolt.compat.redis_py._methods import Replacements, _PatchedThreadSender
 from redbolt.compat.redis_py._pools import state_of
 from tests.compat.test_pause import LONG, is_listening
 from tests.support.clients import eventually, raw
@@ -33,8 +33,8 @@ def occupied(client):
     with client.lock("other", 50) as other:
         pass
     state = state_of(client)
-    with mock.patch.multiple(state, slots=[], occupant=other.local._redbolt_sender):
-        yield state.occupant
+    with mock.patch.multiple(state, slots=[], last_slot_owner=other.local._redbolt_sender):
+        yield state.last_slot_owner
 
 
 @pytest.mark.parametrize(
@@ -86,10 +86,10 @@ def test_the_client_never_sets_a_token_whose_undo_is_pending(side, valkey):
     client = side.connect(valkey, max_connections=5)
     lock = side.ours(client, "name", 50)
     with (
-        occupied(client) as occupant,
-        mock.patch.object(occupant, "_lock_engine", mock.Mock(pending={b"mine"}.__contains__)),
-        mock.patch.object(Replacements, "_sender_for", return_value=occupant),
-        mock.patch.object(_ForThread, "_send_attempt", side_effect=LookupError),
+        occupied(client) as last_slot_owner,
+        mock.patch.object(last_slot_owner, "_lock_engine", mock.Mock(pending={b"mine"}.__contains__)),
+        mock.patch.object(Replacements, "_sender_for", return_value=last_slot_owner),
+        mock.patch.object(_PatchedThreadSender, "_send_attempt", side_effect=LookupError),
         pytest.raises(LookupError),
     ):
         lock.acquire(token="mine")

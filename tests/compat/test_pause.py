@@ -18,7 +18,7 @@ LONG = 40
 
 
 def waiters():
-    return [waiter for line in list(_waiting._lines.values()) for waiter in line]
+    return [waiter for line in list(_waiting._wait_queues.values()) for waiter in line]
 
 
 def is_listening(count=1):
@@ -92,7 +92,7 @@ def test_without_the_right_to_track_it_polls_in_silence(side, valkey, background
     client = side.connect(valkey, username="app", password="pw")
     lock = side.ours(client, "name", 50, sleep=0.02, blocking_timeout=20, thread_local=False)
     waiting = background.submit(lock.acquire)
-    eventually(lambda: waiters() and waiters()[0]._is_blind)
+    eventually(lambda: waiters() and waiters()[0]._must_poll)
     raw(valkey, "DEL", "name")
     assert waiting.result(10)
     assert caplog.messages == []

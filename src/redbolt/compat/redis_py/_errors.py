@@ -11,16 +11,16 @@ from redis.exceptions import RedisError
 from redbolt._base.system import strerror
 from redbolt.node import Node
 
-__all__ = ["BEHIND", "LEFT_OUT", "error_of"]
+__all__ = ["QUEUED_PREFIX", "SKIPPED_PREFIX", "error_of"]
 
-BEHIND = "queued behind"
+QUEUED_PREFIX = "queued behind"
 """The prefix of an engine's failure message when another thread will read the reply."""
-LEFT_OUT = "left out until it answers again: "
+SKIPPED_PREFIX = "left out until it answers again: "
 """The prefix of an engine's failure message when the server was skipped."""
 
 
 # Error codes that redis-py has a class for. It omits the code from the message.
-_CLASSES: dict[str, type[RedisError]] = {
+_CLASS_BY_CODE: dict[str, type[RedisError]] = {
     "ERR": exceptions.ResponseError,
     "ASK": exceptions.AskError,
     "CLUSTERDOWN": exceptions.ClusterDownError,
@@ -36,7 +36,7 @@ _CLASSES: dict[str, type[RedisError]] = {
     "WRONGPASS": exceptions.AuthenticationError,
 }
 # ERR messages for which redis-py raises a more specific class.
-_MESSAGES: dict[str, type[RedisError]] = {
+_CLASS_BY_MESSAGE: dict[str, type[RedisError]] = {
     "max number of clients reached": exceptions.ConnectionError,
     "invalid password": exceptions.AuthenticationError,
     "AUTH <password> called without any password": exceptions.AuthenticationError,
@@ -46,19 +46,19 @@ _MESSAGES: dict[str, type[RedisError]] = {
 
 def error_of(cause: str, node: Node) -> RedisError:
     """Return the exception that redis-py would raise for the engine failure message ``cause``."""
-    cause = cause.removeprefix(LEFT_OUT)
+    cause = cause.removeprefix(SKIPPED_PREFIX)
     if re.match(r"[A-Z][A-Z]+ ", cause):
-        word, _, rest = cause.partition(" ")
-        if word not in _CLASSES:
+        error_code, _, rest = cause.partition(" ")
+        if error_code not in _CLASS_BY_CODE:
             return exceptions.ResponseError(cause)
-        if word == "ERR":
-            for message, kind in _MESSAGES.items():
+        if error_code == "ERR":
+            for message, error_class in _CLASS_BY_MESSAGE.items():
                 if rest.startswith(message):
-                    return kind(rest)
-        return _CLASSES[word](rest)
-    where = node.path or f"{node.host}:{node.port}"
-    if cause.startswith(("no answer", BEHIND)):
-        return exceptions.TimeoutError(f"Timeout reading from {where}")
+                    return error_class(rest)
+        return _CLASS_BY_CODE[error_code](rest)
+    address = node.path or f"{node.host}:{node.port}"
+    if cause.startswith(("no answer", QUEUED_PREFIX)):
+        return exceptions.TimeoutError(f"Timeout reading from {address}")
     if cause.startswith("no connection"):
         return exceptions.TimeoutError("Timeout connecting to server")
     if cause == "the server closed the connection":
@@ -66,6 +66,6 @@ def error_of(cause: str, node: Node) -> RedisError:
     for code in errno.errorcode:
         if strerror(code) == cause:
             if code in (errno.ECONNRESET, errno.EPIPE):
-                return exceptions.ConnectionError(f"Error while reading from {where} : {(code, cause)}")
-            return exceptions.ConnectionError(f"Error {code} connecting to {where}. {cause}.")
-    return exceptions.ConnectionError(f"Error connecting to {where}. {cause}.")
+                return exceptions.ConnectionError(f"Error while reading from {address} : {(code, cause)}")
+            return exceptions.ConnectionError(f"Error {code} connecting to {address}. {cause}.")
+    return exceptions.ConnectionError(f"Error connecting to {address}. {cause}.")

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from redis import exceptions
 
-__all__ = ["REDIS", "SCRIPTS", "Library", "installed_libraries", "library_for", "own_lock"]
+__all__ = ["REDIS", "SCRIPT_MODULES", "Library", "installed_libraries", "library_for", "library_lock_class"]
 
 
 class Library(NamedTuple):
@@ -21,11 +21,11 @@ class Library(NamedTuple):
     name: str
     exceptions: Any
     """The module with the library's errors."""
-    fault: type[Exception]
+    base_error: type[Exception]
     """The base class of the library's exceptions."""
-    release_unlocked: str
+    unlocked_message: str
     """The error message for a release without an acquire."""
-    is_older: bool
+    has_legacy_behaviour: bool
     """Whether the library's locks predate some redis-py changes. Such locks clear the token before sending
     the release, delete the key if an extension leaves no TTL, and omit the lock name from asyncio errors.
     """
@@ -33,18 +33,27 @@ class Library(NamedTuple):
     """The name of the module that defines the library's script classes."""
 
 
-_own_locks: dict[str, Any] = {path: import_module(path).Lock for path in ("redis.lock", "redis.asyncio.lock")}
+_library_lock_classes: dict[str, Any] = {
+    path: import_module(path).Lock for path in ("redis.lock", "redis.asyncio.lock")
+}
 """The libraries' own lock classes, kept here because a program may replace them with redbolt's."""
 
-_FREE = "Cannot release a lock that's not owned or is already unlocked."
-SCRIPTS = "redis.commands.core", "valkey.commands.core"
-REDIS = Library("redis", exceptions, exceptions.RedisError, _FREE, False, SCRIPTS[0])
+_UNLOCKED_MESSAGE = "Cannot release a lock that's not owned or is already unlocked."
+SCRIPT_MODULES = "redis.commands.core", "valkey.commands.core"
+REDIS = Library("redis", exceptions, exceptions.RedisError, _UNLOCKED_MESSAGE, False, SCRIPT_MODULES[0])
 
 
 @cache
-def _valkey() -> Library:
-    theirs = sys.modules["valkey.exceptions"]
-    return Library("valkey", theirs, theirs.ValkeyError, "Cannot release an unlocked lock", True, SCRIPTS[1])
+def _valkey_library() -> Library:
+    valkey_exceptions = sys.modules["valkey.exceptions"]
+    return Library(
+        "valkey",
+        valkey_exceptions,
+        valkey_exceptions.ValkeyError,
+        "Cannot release an unlocked lock",
+        True,
+        SCRIPT_MODULES[1],
+    )
 
 
 def library_for(client: object, for_asyncio: bool) -> Library | None:
@@ -57,20 +66,20 @@ def library_for(client: object, for_asyncio: bool) -> Library | None:
 
 
 @lru_cache
-def _library_of(kind: type, for_asyncio: bool) -> Library | None:
-    for base in kind.__mro__:
+def _library_of(cls: type, for_asyncio: bool) -> Library | None:
+    for base in cls.__mro__:
         name = base.__module__.partition(".")[0]
         if name in ("redis", "valkey") and hasattr(base, "register_script"):
             if (".asyncio." in f"{base.__module__}.") != for_asyncio:
                 return None
-            return REDIS if name == "redis" else _valkey()
+            return REDIS if name == "redis" else _valkey_library()
     return None
 
 
-def own_lock(library: Library, for_asyncio: bool) -> Any:
+def library_lock_class(library: Library, for_asyncio: bool) -> Any:
     """Return the client library's original sync or asyncio lock class."""
     path = f"{library.name}.asyncio.lock" if for_asyncio else f"{library.name}.lock"
-    return _own_locks.get(path) or _own_locks.setdefault(path, import_module(path).Lock)
+    return _library_lock_classes.get(path) or _library_lock_classes.setdefault(path, import_module(path).Lock)
 
 
 def installed_libraries() -> list[Library]:
@@ -79,4 +88,4 @@ def installed_libraries() -> list[Library]:
         import_module("valkey.exceptions")
     except ImportError:
         return [REDIS]
-    return [REDIS, _valkey()]
+    return [REDIS, _valkey_library()]

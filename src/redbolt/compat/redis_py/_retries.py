@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from redbolt._holders.calls import Calls
 from redbolt._redis.commands import Command
 
-__all__ = ["Send", "cluster_retries", "new_connection", "retry_with_client_policy", "words_of"]
+__all__ = ["Send", "cluster_retries", "command_arguments", "new_connection", "retry_with_client_policy"]
 
 Send: TypeAlias = Callable[..., Calls]
 """Sends a command, given as its name and arguments, and returns the reply."""
@@ -24,7 +24,7 @@ def new_connection(pool: Any) -> Any:
     return pool.connection_class(**pool.connection_kwargs)
 
 
-def words_of(command: Command, *arguments: bytes) -> tuple[str | bytes | int, ...]:
+def command_arguments(command: Command, *arguments: bytes) -> tuple[str | bytes | int, ...]:
     """Build the variant of a command that every server supports. The first argument is the key."""
     name, *rest = (arguments[part] if isinstance(part, int) else part for part in command.variants[-1])
     if name == b"EVAL":  # redis-py 5's asyncio cluster client needs the number of keys as an int
@@ -61,7 +61,11 @@ def retry_with_client_policy(
     def next_attempt() -> Any:
         if errors:
             raise errors.pop()
-        return drive(attempt(partial(_send_on, pool, connection))) if may_connect else connection.disconnect()
+        return (
+            drive(attempt(partial(_send_on_connection, pool, connection)))
+            if may_connect
+            else connection.disconnect()
+        )
 
     try:
         result = yield partial(
@@ -82,12 +86,12 @@ def cluster_retries(client: Any) -> bool:
     return bool(client.retry.get_retries() if attempts is None else attempts)
 
 
-def _send_by_client(client: Any, *words: str | bytes | int) -> Calls:
-    return (yield partial(client.execute_command, *words, NEVER_DECODE=[]))
+def _send_by_client(client: Any, *arguments: str | bytes | int) -> Calls:
+    return (yield partial(client.execute_command, *arguments, NEVER_DECODE=[]))
 
 
-def _send_on(pool: Any, connection: Any, *words: str | bytes | int) -> Calls:
+def _send_on_connection(pool: Any, connection: Any, *arguments: str | bytes | int) -> Calls:
     if hasattr(pool, "get_master_address"):  # without this, a new Sentinel connection would go to localhost
         connection.host, connection.port = yield pool.get_master_address
-    yield partial(connection.send_command, *words)
+    yield partial(connection.send_command, *arguments)
     return (yield partial(connection.read_response, disable_decoding=True))

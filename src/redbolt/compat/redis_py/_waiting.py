@@ -1,9 +1,9 @@
 """Replaces the sleep between a redis-py lock's attempts with a wait that ends when the key is released.
 
-The library's lock modules sleep through their globals ``mod_time`` and ``asyncio``, which `TIME` and
-`ASYNCIO` replace. In each process, only the first waiter for a key listens to the server, so a release causes
-no thundering herd. The other waiters sleep for the full interval, as do all waiters if the server lacks
-client tracking.
+The library's lock modules sleep through their globals ``mod_time`` and ``asyncio``, which `TIME_PROXY` and
+`ASYNCIO_PROXY` replace. In each process, only the first waiter for a key listens to the server, so a release
+causes no thundering herd. The other waiters sleep for the full interval, as do all waiters if the server
+lacks client tracking.
 
 A waiter inside a Django transaction also sleeps for the full interval. The holder probably runs the same code
 and commits after its release, so a waiter that woke at once would read stale data nearly every time.
@@ -29,15 +29,15 @@ from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt.compat.redis_py._reports import name_of
 
-__all__ = ["ASYNCIO", "TIME", "WaitingAcquire", "current_waiter", "note_refusal"]
+__all__ = ["ASYNCIO_PROXY", "TIME_PROXY", "WaitingAcquire", "current_waiter", "note_refusal"]
 
 _NO_TTL: Final = -1
-_SHORTEST: Final = 0.002  # seconds; for a shorter sleep, setting up a listener takes longer than sleeping
-_LONGEST: Final = 86_400.0
+_MIN_WAKEABLE_SLEEP: Final = 0.002  # seconds; a shorter sleep ends before a listener is set up
+_MAX_WAKEABLE_SLEEP: Final = 86_400.0
 
 current_waiter: Final[ContextVar[WaitingAcquire | None]] = ContextVar("redbolt_waiter", default=None)
-_lines: dict[object, list[WaitingAcquire]] = {}  # a FIFO queue of waiters for each engine and key
-_changing = threading.RLock()
+_wait_queues: dict[object, list[WaitingAcquire]] = {}  # a FIFO queue of waiters for each engine and key
+_mutex = threading.RLock()
 
 
 def note_refusal(sender: Any) -> None:
@@ -66,12 +66,12 @@ class WaitingAcquire:
     may_restart = True
     has_awaited_undo = False
     error: Exception | None = None
-    _counted: events.CountedWait | None = None
-    _queue_key: object = None  # this waiter's key in `_lines`
+    _wait_metric: events.CountedWait | None = None
+    _queue_key: object = None  # this waiter's key in `_wait_queues`
     _wake_event: WakeEvent
     _listener: Listener | None = None
     _is_tracked = False  # whether the server will report the next change to the key
-    _is_blind = False  # whether CLIENT TRACKING is unavailable, so that the waiter must poll
+    _must_poll = False  # whether CLIENT TRACKING is unavailable, so that the waiter must poll
     _expires_ns = NEVER
 
     def __init__(
@@ -104,7 +104,7 @@ class WaitingAcquire:
     def note_wait(self) -> None:
         """Mark this acquire as waiting, and count it in the waiter metrics."""
         if not self.has_waited and events.wait_observers:
-            self._counted = events.CountedWait(name_of(self._lock), type(self._lock).__name__)
+            self._wait_metric = events.CountedWait(name_of(self._lock), type(self._lock).__name__)
         self.has_waited = True
 
     def begin_wait(self, seconds: Any) -> Any:
@@ -117,37 +117,41 @@ class WaitingAcquire:
 
         if warn_if_in_transaction() or not self.may_wake:
             return None
-        return sender if type(seconds) in (int, float) and _SHORTEST < seconds < _LONGEST else None
+        return (
+            sender
+            if type(seconds) in (int, float) and _MIN_WAKEABLE_SLEEP < seconds < _MAX_WAKEABLE_SLEEP
+            else None
+        )
 
     def wait(self, sender: Any, seconds: float) -> Operation[None]:
         """Wait until ``seconds`` have passed or the key may be free."""
         until_ns = now_ns() + int(seconds * 1e9)
         engine = sender._caller_engine()
-        line = self._join((sender._lock_engine, sender._server_key()), engine)
-        has_asked = False
+        queue = self._join_queue((sender._lock_engine, sender._server_key()), engine)
+        has_requested_tracking = False
         while now_ns() < until_ns:
-            if self._is_blind or line[0] is not self:
+            if self._must_poll or queue[0] is not self:
                 yield Wait(self._wake_event, until_ns)
                 continue
 
             listener = self._listener_of(engine)
-            if not self._is_tracked and not has_asked:
-                has_asked = True
+            if not self._is_tracked and not has_requested_tracking:
+                has_requested_tracking = True
                 listener.track(sender._server_key(), 1, sender._reply_timeout_ns)
             if not listener.events:
                 yield Wait(listener, min(until_ns, self._expires_ns))
-            has_asked &= not any(event[0] == NODE_READY for event in listener.events)
+            has_requested_tracking &= not any(event[0] == NODE_READY for event in listener.events)
             if self._may_be_free(listener):
                 return
 
-    def _join(self, queue_key: object, engine: Any) -> list[WaitingAcquire]:
-        with _changing:
-            if self not in _lines.get(queue_key, ()):
-                self._leave()
+    def _join_queue(self, queue_key: object, engine: Any) -> list[WaitingAcquire]:
+        with _mutex:
+            if self not in _wait_queues.get(queue_key, ()):
+                self._leave_queue()
                 self._wake_event = engine.wake_event()
                 self._queue_key = queue_key
-                _lines.setdefault(queue_key, []).append(self)
-            return _lines[queue_key]
+                _wait_queues.setdefault(queue_key, []).append(self)
+            return _wait_queues[queue_key]
 
     def _listener_of(self, engine: Any) -> Listener:
         """Return the listener, replacing it if its dispatcher has changed.
@@ -164,14 +168,14 @@ class WaitingAcquire:
     def _may_be_free(self, listener: Listener) -> bool:
         """Consume the listener's events, and return whether the key has changed or expired."""
         while listener.events:
-            what, _, _, value = listener.events.pop(0)
-            self._is_tracked = what == TTL_REPORTED
-            if what == TTL_REPORTED:  # a missing key has a TTL of -2, so it counts as expired
+            event_type, _, _, value = listener.events.pop(0)
+            self._is_tracked = event_type == TTL_REPORTED
+            if event_type == TTL_REPORTED:  # a missing key has a TTL of -2, so it counts as expired
                 self._expires_ns = NEVER if value == _NO_TTL else now_ns() + (value + 1) * 1_000_000
-            elif what == KEY_CHANGED:
+            elif event_type == KEY_CHANGED:
                 self._expires_ns = 0
-            elif what != NODE_READY and value:
-                self._is_blind = True
+            elif event_type != NODE_READY and value:
+                self._must_poll = True
 
         if now_ns() < self._expires_ns:
             return False
@@ -185,33 +189,33 @@ class WaitingAcquire:
         self._listener = None
         self._is_tracked = False
 
-    def _leave(self) -> None:
+    def _leave_queue(self) -> None:
         """Leave the queue, and wake the next waiter so that it starts listening."""
         self._stop_listening()
-        with _changing:
-            line = _lines.get(self._queue_key, [])
-            if self in line:
-                line.remove(self)
-                if line:
-                    line[0]._wake_event.wake()
+        with _mutex:
+            queue = _wait_queues.get(self._queue_key, [])
+            if self in queue:
+                queue.remove(self)
+                if queue:
+                    queue[0]._wake_event.wake()
                 else:
-                    del _lines[self._queue_key]
+                    del _wait_queues[self._queue_key]
 
     def close(self) -> None:
         """Clean up when the acquire ends."""
-        self._leave()
-        if self._counted is not None:
-            self._counted.end()
+        self._leave_queue()
+        if self._wait_metric is not None:
+            self._wait_metric.end()
 
 
 def _sender_for_wait(seconds: float) -> tuple[WaitingAcquire | None, Any]:
     """Start a wait, and return the waiter and its sender. The sender is None if a test mocks the clock."""
     waiter = current_waiter.get()
     sender = None if waiter is None else waiter.begin_wait(seconds)
-    return waiter, sender if type(TIME.monotonic) is BuiltinFunctionType else None
+    return waiter, sender if type(TIME_PROXY.monotonic) is BuiltinFunctionType else None
 
 
-class _Time:
+class _TimeProxy:
     """A proxy for the `time` module, whose `sleep` ends early when the lock is released."""
 
     def __getattr__(self, name: str) -> Any:
@@ -230,7 +234,7 @@ class _Time:
             sender._run_steps(waiter.wait(sender, seconds))
 
 
-class _Asyncio:
+class _AsyncioProxy:
     """A proxy for the `asyncio` module, whose `sleep` ends early when the lock is released."""
 
     def __getattr__(self, name: str) -> Any:
@@ -244,14 +248,14 @@ class _Asyncio:
             await sender._run_steps(waiter.wait(sender, seconds))
 
 
-TIME: Final[Any] = _Time()
-ASYNCIO: Final[Any] = _Asyncio()
+TIME_PROXY: Final[Any] = _TimeProxy()
+ASYNCIO_PROXY: Final[Any] = _AsyncioProxy()
 
 
-def _forked() -> None:
-    global _changing
-    _changing = threading.RLock()
-    _lines.clear()
+def _reset_after_fork() -> None:
+    global _mutex
+    _mutex = threading.RLock()
+    _wait_queues.clear()
 
 
-process.on_fork(_forked)
+process.on_fork(_reset_after_fork)

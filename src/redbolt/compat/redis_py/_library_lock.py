@@ -8,15 +8,15 @@ from typing import Any
 
 from redbolt._clients.client_types import unwrap_client
 from redbolt._engine import EngineChoice
-from redbolt.compat.redis_py._library import REDIS, library_for, own_lock
+from redbolt.compat.redis_py._library import REDIS, library_for, library_lock_class
 from redbolt.compat.redis_py._methods import Replacements, original_of
 
-__all__ = ["hand_to_own_lock", "init_as_own_lock"]
+__all__ = ["convert_to_library_lock", "init_as_library_lock"]
 
 _NOT_COPIED = ("__init__", "__dict__", "__weakref__", "__module__", "__doc__", "__annotations__")
 
 
-def hand_to_own_lock(lock: Any, client: object, reason: str) -> None:
+def convert_to_library_lock(lock: Any, client: object, reason: str) -> None:
     """Replace the methods of a compat lock with those of the library's lock. Overrides of a subclass stay.
 
     Raises:
@@ -31,50 +31,61 @@ def hand_to_own_lock(lock: Any, client: object, reason: str) -> None:
     # delegate to a second lock: the library's methods must call the subclass's overrides, and see attributes
     # such as `timeout` and `local` that programs assign later.
     is_mock = type(client).__module__ == "unittest.mock"
-    lock.__class__ = _with_methods_of(library, is_mock, type(lock), lock._redbolt_class())  # type: ignore[arg-type]
+    lock.__class__ = _subclass_with_library_methods(library, is_mock, type(lock), lock._redbolt_class())  # type: ignore[arg-type]
     lock.engine_choice = EngineChoice((library or REDIS).name, reason)
 
 
-def _may_be_a_client(thing: object) -> bool:
+def _may_be_a_client(obj: object) -> bool:
     """Return whether an object may be a mock, a stub, or a proxy that has no client yet."""
-    return hasattr(type(thing), "__getattr__") or hasattr(thing, "set") or hasattr(thing, "register_script")
+    return hasattr(type(obj), "__getattr__") or hasattr(obj, "set") or hasattr(obj, "register_script")
 
 
-def init_as_own_lock(lock: Any, client: object, **settings: Any) -> None:
-    """Run the library's constructor, after `hand_to_own_lock`."""
-    theirs = lock._own_lock_class
-    if "raise_on_release_error" not in _parameters_of(theirs):
+def init_as_library_lock(lock: Any, client: object, **settings: Any) -> None:
+    """Run the library's constructor, after `convert_to_library_lock`."""
+    lock_class = lock._library_lock_class
+    if "raise_on_release_error" not in _parameters_of(lock_class):
         lock.raise_on_release_error = settings.pop("raise_on_release_error")
-    theirs.__init__(lock, client, **settings)
+    lock_class.__init__(lock, client, **settings)
 
 
 @cache
-def _parameters_of(theirs: type) -> frozenset[str]:
-    return frozenset(signature(theirs).parameters)
+def _parameters_of(lock_class: type) -> frozenset[str]:
+    return frozenset(signature(lock_class).parameters)
 
 
 @cache
-def _with_methods_of(library: Any, is_mock: bool, kind: Any, ours: Any) -> type:
-    """Return a subclass of ``kind`` in which the methods of the library's lock replace those of ``ours``.
+def _subclass_with_library_methods(library: Any, is_mock: bool, cls: Any, compat_class: Any) -> type:
+    """Return a subclass of ``cls`` in which the methods of the library's lock replace those of
+    ``compat_class``.
 
     Mocks and stubs (whose ``library`` is None) get separate classes. The library's lock caches the scripts of
     its first client on the class, and a mock's script would not release a real client's lock.
     """
-    if hasattr(kind, "_own_lock_class"):
-        return kind  # type: ignore[no-any-return]
+    if hasattr(cls, "_library_lock_class"):
+        return cls  # type: ignore[no-any-return]
     library = library or REDIS
-    theirs = own_lock(library, ours._for_asyncio)
-    names = {name: original_of(value) for name, value in vars(theirs).items() if name not in _NOT_COPIED}
-    names |= Replacements(library, ours._for_asyncio, may_send=False).of(names)
-    names["_own_acquire"] = names["acquire"]
+    lock_class = library_lock_class(library, compat_class._for_asyncio)
+    namespace = {
+        name: original_of(value) for name, value in vars(lock_class).items() if name not in _NOT_COPIED
+    }
+    namespace |= Replacements(library, compat_class._for_asyncio, may_send=False).build(namespace)
+    namespace["_library_acquire"] = namespace["acquire"]
     # Reset the scripts, so that each class registers its own. After 6.2, valkey-py marks an unregistered
     # script with a placeholder object instead of None.
-    scripts = dict.fromkeys(("lua_release", "lua_extend", "lua_reacquire"), names.get("_Lock__undefined"))
-    metadata = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__doc__": kind.__doc__}
-    own = type(ours.__name__, (ours,), {**names, **scripts, **metadata, "_own_lock_class": theirs})
+    scripts = dict.fromkeys(("lua_release", "lua_extend", "lua_reacquire"), namespace.get("_Lock__undefined"))
+    metadata = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__doc__": cls.__doc__}
+    fallback_class = type(
+        compat_class.__name__,
+        (compat_class,),
+        {**namespace, **scripts, **metadata, "_library_lock_class": lock_class},
+    )
     for name in list(scripts):  # keep a subclass's custom scripts, but reset those a client registered
-        script = getattr(kind, name)
-        text = getattr(kind, f"{name.upper()}_SCRIPT")
+        script = getattr(cls, name)
+        text = getattr(cls, f"{name.upper()}_SCRIPT")
         if script is not None and getattr(script, "script", None) != text:
             del scripts[name]
-    return own if kind is ours else type(kind.__name__, (kind, own), {**scripts, **metadata})
+    return (
+        fallback_class
+        if cls is compat_class
+        else type(cls.__name__, (cls, fallback_class), {**scripts, **metadata})
+    )
