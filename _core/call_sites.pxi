@@ -25,7 +25,7 @@ cdef class CallSite:
     cdef object code, line, caller
     cdef bytes label
     cdef int instruction
-    cdef bint is_between, is_skipped
+    cdef bint is_wrapper, is_skipped
 
 
 cdef inline object current_frame():
@@ -36,7 +36,7 @@ cdef inline object current_frame():
     return <object><void*>frame
 
 
-cdef inline object frame_above(frame):
+cdef inline object parent_frame(frame):
     """Return ``frame.f_back``."""
     cdef PyFrameObject* back = PyFrame_GetBack(<PyFrameObject*>frame)
     if back == NULL:
@@ -57,7 +57,7 @@ cdef CallSite call_site_of(frame):
 
         call_site = CallSite.__new__(CallSite)
         call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
-        call_site.is_between = code.co_name in blocks.BETWEEN
+        call_site.is_wrapper = code.co_name in blocks.BETWEEN
         call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
         call_site_cache[slot] = call_site
     return call_site
@@ -71,7 +71,7 @@ cdef bytes call_site_label(source, bint is_thread):
     frame = current_frame()
     cdef CallSite call_site = call_site_of(frame)
     while call_site.is_skipped:
-        frame = frame_above(frame)
+        frame = parent_frame(frame)
         if frame is None:
             break
         call_site = call_site_of(frame)

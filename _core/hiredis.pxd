@@ -9,20 +9,20 @@ cdef extern from "reply.h" nogil:
         int type
         long long integer
         size_t length
-        size_t most
-        size_t room
+        size_t max_length
+        size_t capacity
         char* text
         int kind
         uint64_t key_id
-        int broken
+        int is_malformed
     ctypedef struct redisReader:
         pass
     enum: RB_MAX_TEXT
     enum: RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_NOTIFICATION
     redisReader* rb_reader(rb_reply*)
     const char* rb_reader_error(redisReader*)
-    size_t rb_reader_kept(redisReader*)
-    uint64_t rb_reader_drop(redisReader*, size_t)
+    size_t rb_reader_buffered(redisReader*)
+    uint64_t rb_reader_skip_long(redisReader*, size_t)
     void redisReaderFree(redisReader*)
     int redisReaderFeed(redisReader*, const char*, size_t)
     int redisReaderGetReply(redisReader*, void**)

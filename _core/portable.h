@@ -61,16 +61,16 @@ static inline void rb_set_clock_offset_ns(int64_t offset) {
 
 /* ---- atomics ---- */
 
-static inline int rb_add(int *value, int by) { return __atomic_add_fetch(value, by, __ATOMIC_ACQ_REL); }
+static inline int rb_atomic_add(int *value, int by) { return __atomic_add_fetch(value, by, __ATOMIC_ACQ_REL); }
 static inline int rb_load(int *value) { return __atomic_load_n(value, __ATOMIC_ACQUIRE); }
 static inline void rb_store(int *value, int to) { __atomic_store_n(value, to, __ATOMIC_RELEASE); }
 static inline int64_t rb_load64(int64_t *value) { return __atomic_load_n(value, __ATOMIC_ACQUIRE); }
 static inline void rb_store64(int64_t *value, int64_t to) { __atomic_store_n(value, to, __ATOMIC_RELEASE); }
 /* Compare and swap. Return true if the value was `from`. */
-static inline int rb_swap64(int64_t *value, int64_t from, int64_t to) {
+static inline int rb_compare_and_swap64(int64_t *value, int64_t from, int64_t to) {
     return __atomic_compare_exchange_n(value, &from, to, 0, __ATOMIC_ACQ_REL, __ATOMIC_ACQUIRE);
 }
-static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(value, 1, __ATOMIC_RELAXED); }
+static inline uint64_t rb_atomic_increment(uint64_t *value) { return __atomic_add_fetch(value, 1, __ATOMIC_RELAXED); }
 
 /* ---- descriptors: each is registered, so that a forked child can close the ones it inherited ----
  *
@@ -80,10 +80,10 @@ static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(valu
 
 #define RB_MAX_FDS (1 << 20)
 static uint64_t rb_open_fds[RB_MAX_FDS / 64];
-static uint64_t rb_fd_is[RB_MAX_FDS]; /* unused pages take no memory */
+static uint64_t rb_fd_identities[RB_MAX_FDS]; /* unused pages take no memory */
 static void *rb_fd_node[RB_MAX_FDS];  /* the node that accepted this request socket, or NULL */
 
-static uint64_t rb_what_is(int fd) {
+static uint64_t rb_file_identity(int fd) {
     struct stat s;
     if (fstat(fd, &s)) return 0;
 #if defined(__linux__)
@@ -93,19 +93,19 @@ static uint64_t rb_what_is(int fd) {
     return ((uint64_t)s.st_ino * 1099511628211u ^ (uint64_t)s.st_dev) | (uint64_t)1 << 63;
 }
 
-static int rb_is_ours(int fd) {
-    return fd >= 0 && rb_what_is(fd) == __atomic_load_n(&rb_fd_is[fd], __ATOMIC_RELAXED);
+static int rb_owns_fd(int fd) {
+    return fd >= 0 && rb_file_identity(fd) == __atomic_load_n(&rb_fd_identities[fd], __ATOMIC_RELAXED);
 }
 
-static inline int rb_is_recorded(int fd) {
+static inline int rb_is_registered(int fd) {
     return fd >= 0 && fd < RB_MAX_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
 }
 
 /* Register a new descriptor and return it. If its number is still registered, the application closed the
  * earlier descriptor. Renumber the new one in that case, so that the earlier owner does not use it by
  * mistake. */
-static inline int rb_mark(int fd) {
-    while (rb_is_recorded(fd)) {
+static inline int rb_register_fd(int fd) {
+    while (rb_is_registered(fd)) {
         int moved = fcntl(fd, F_DUPFD_CLOEXEC, fd + 1);
         close(fd);
         fd = moved;
@@ -116,12 +116,12 @@ static inline int rb_mark(int fd) {
         errno = EMFILE;
         return -1;
     }
-    __atomic_store_n(&rb_fd_is[fd], rb_what_is(fd), __ATOMIC_RELAXED);
+    __atomic_store_n(&rb_fd_identities[fd], rb_file_identity(fd), __ATOMIC_RELAXED);
     __atomic_fetch_or(&rb_open_fds[fd / 64], (uint64_t)1 << (fd % 64), __ATOMIC_RELAXED);
     return fd;
 }
 
-static inline int rb_duplicate(int fd) { return rb_is_ours(fd) ? rb_mark(fcntl(fd, F_DUPFD_CLOEXEC, 0)) : -1; }
+static inline int rb_duplicate(int fd) { return rb_owns_fd(fd) ? rb_register_fd(fcntl(fd, F_DUPFD_CLOEXEC, 0)) : -1; }
 
 static inline void rb_set_node(int fd, void *node) {
     if (fd >= 0) __atomic_store_n(&rb_fd_node[fd], node, __ATOMIC_RELAXED);
@@ -132,9 +132,9 @@ static inline void rb_set_node(int fd, void *node) {
 static int rb_has_live_socket(void *node) {
     for (int word = 0; word < RB_MAX_FDS / 64; word++)
         for (uint64_t fds = __atomic_load_n(&rb_open_fds[word], __ATOMIC_RELAXED); fds; fds &= fds - 1) {
-            struct pollfd one = {word * 64 + __builtin_ctzll(fds), POLLIN | POLLRDHUP, 0};
-            if (__atomic_load_n(&rb_fd_node[one.fd], __ATOMIC_RELAXED) != node) continue;
-            if (poll(&one, 1, 0) <= 0 || one.revents == POLLIN) return 1;
+            struct pollfd poll_entry = {word * 64 + __builtin_ctzll(fds), POLLIN | POLLRDHUP, 0};
+            if (__atomic_load_n(&rb_fd_node[poll_entry.fd], __ATOMIC_RELAXED) != node) continue;
+            if (poll(&poll_entry, 1, 0) <= 0 || poll_entry.revents == POLLIN) return 1;
         }
     return 0;
 }
@@ -143,13 +143,13 @@ static inline void rb_close(int fd) {
     if (fd < 0) return;
     rb_set_node(fd, NULL);
     __atomic_fetch_and(&rb_open_fds[fd / 64], ~((uint64_t)1 << (fd % 64)), __ATOMIC_RELAXED);
-    if (rb_is_ours(fd)) close(fd);
+    if (rb_owns_fd(fd)) close(fd);
 }
 
 /* Have close() reset the connection, and discard what was not delivered. */
 static inline void rb_reset_on_close(int fd) {
     struct linger at_once = {1, 0};
-    if (rb_is_ours(fd)) setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
+    if (rb_owns_fd(fd)) setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
 }
 
 static void rb_close_all(void) {
@@ -164,14 +164,14 @@ static inline void rb_prepare_fd(int fd) {
 
 static int rb_socket(int family) {
 #if defined(SOCK_CLOEXEC)
-    return rb_mark(socket(family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+    return rb_register_fd(socket(family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
 #else
     int fd = socket(family, SOCK_STREAM, 0), yes = 1;
     if (fd >= 0) {
         rb_prepare_fd(fd);
         setsockopt(fd, SOL_SOCKET, SO_NOSIGPIPE, &yes, sizeof yes);
     }
-    return rb_mark(fd);
+    return rb_register_fd(fd);
 #endif
 }
 
@@ -199,14 +199,14 @@ static void rb_keep_alive(int fd) {
 
 /* Return whether a socket is connected to itself, which can happen if the target is an ephemeral port with no
  * listener. If so, make close() send a reset, which frees the port immediately. */
-static int rb_is_to_itself(int fd) {
-    struct sockaddr_storage here, there;
-    socklen_t here_size = sizeof here, there_size = sizeof there;
-    memset(&here, 0, sizeof here);
-    memset(&there, 0, sizeof there);
-    if (getsockname(fd, (struct sockaddr *)&here, &here_size)) return 0;
-    if (getpeername(fd, (struct sockaddr *)&there, &there_size)) return 0;
-    if (here_size != there_size || memcmp(&here, &there, here_size)) return 0;
+static int rb_is_self_connected(int fd) {
+    struct sockaddr_storage local, peer;
+    socklen_t local_size = sizeof local, peer_size = sizeof peer;
+    memset(&local, 0, sizeof local);
+    memset(&peer, 0, sizeof peer);
+    if (getsockname(fd, (struct sockaddr *)&local, &local_size)) return 0;
+    if (getpeername(fd, (struct sockaddr *)&peer, &peer_size)) return 0;
+    if (local_size != peer_size || memcmp(&local, &peer, local_size)) return 0;
     rb_reset_on_close(fd);
     return 1;
 }
@@ -234,7 +234,7 @@ static int rb_pipe(int *ends) {
     if (pipe(ends)) return -1;
     for (int i = 0; i < 2; i++) {
         rb_prepare_fd(ends[i]);
-        ends[i] = rb_mark(ends[i]);
+        ends[i] = rb_register_fd(ends[i]);
     }
     if (ends[0] >= 0 && ends[1] >= 0) return 0;
     rb_close(ends[0]);
@@ -242,7 +242,7 @@ static int rb_pipe(int *ends) {
     return ends[0] = ends[1] = -1;
 }
 
-static inline void rb_close_waker(int *ends) {
+static inline void rb_close_pipe(int *ends) {
     rb_close(ends[1]);
     rb_close(ends[0]);
     ends[0] = ends[1] = -1;
@@ -252,7 +252,7 @@ static inline void rb_close_waker(int *ends) {
  * unsupported. */
 static int rb_timer(void) {
 #if defined(__linux__)
-    return rb_mark(timerfd_create(CLOCK_BOOTTIME, TFD_NONBLOCK | TFD_CLOEXEC));
+    return rb_register_fd(timerfd_create(CLOCK_BOOTTIME, TFD_NONBLOCK | TFD_CLOEXEC));
 #else
     return -1;
 #endif
@@ -273,7 +273,7 @@ static int rb_set_timer(int fd, int64_t when) {
 
 /* ---- threads of the library: no signal is delivered to them ---- */
 
-static int rb_thread(pthread_t *thread, void *(*body)(void *), void *argument, int detached) {
+static int rb_start_thread(pthread_t *thread, void *(*body)(void *), void *argument, int detached) {
     sigset_t all, before;
     pthread_attr_t attributes;
     pthread_attr_init(&attributes);
@@ -307,7 +307,7 @@ static void rb_name_thread(const char *name) {
 #endif
 }
 
-static int rb_is_thread(int id) {
+static int rb_thread_exists(int id) {
 #if defined(__linux__)
     return id && syscall(SYS_tgkill, getpid(), id, 0) == 0;
 #else
@@ -320,29 +320,29 @@ static int rb_is_thread(int id) {
 static int rb_generation = 1;
 static void (*rb_child_hook)(void);
 
-static void rb_in_child(void) {
+static void rb_after_fork(void) {
     rb_close_all();
-    rb_add(&rb_generation, 1);
+    rb_atomic_add(&rb_generation, 1);
     if (rb_child_hook) rb_child_hook();
 }
 
 static void rb_watch_forks(void (*hook)(void)) {
     rb_child_hook = hook;
-    pthread_atfork(NULL, NULL, rb_in_child);
+    pthread_atfork(NULL, NULL, rb_after_fork);
 }
 
 static inline void rb_mutex_init(pthread_mutex_t *mutex) { pthread_mutex_init(mutex, NULL); }
 
 /* ---- wake event: a futex-style 32-bit word that a thread can sleep on ---- */
 
-#define RB_OPEN 1u /* this bit means that a wake-up is pending; the other bits count broadcasts */
+#define RB_WAKE_PENDING 1u /* this bit means that a wake-up is pending; the other bits count broadcasts */
 
 typedef struct {
     uint32_t word;
     int waiters;
 #if !defined(__linux__)
     pthread_mutex_t mutex;
-    pthread_cond_t moved;
+    pthread_cond_t state_changed;
 #endif
 } rb_event;
 
@@ -351,7 +351,7 @@ static inline void rb_event_reset(rb_event *event) {
     event->waiters = 0;
 #if !defined(__linux__)
     pthread_mutex_init(&event->mutex, NULL);
-    pthread_cond_init(&event->moved, NULL);
+    pthread_cond_init(&event->state_changed, NULL);
 #endif
 }
 
@@ -364,8 +364,8 @@ static inline uint32_t rb_event_word(rb_event *event) { return __atomic_load_n(&
 
 /* Consume the pending wake-up, if any. */
 static inline int rb_event_consume(rb_event *event) {
-    if (!(rb_event_word(event) & RB_OPEN)) return 0;
-    return __atomic_fetch_and(&event->word, ~RB_OPEN, __ATOMIC_SEQ_CST) & RB_OPEN;
+    if (!(rb_event_word(event) & RB_WAKE_PENDING)) return 0;
+    return __atomic_fetch_and(&event->word, ~RB_WAKE_PENDING, __ATOMIC_SEQ_CST) & RB_WAKE_PENDING;
 }
 
 /* Sleep for up to `nanoseconds`, unless the event's state no longer equals `word`. Spurious wake-ups are
@@ -382,7 +382,7 @@ static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) 
     until.tv_sec += nanoseconds / 1000000000;
     until.tv_nsec = nanoseconds % 1000000000;
     pthread_mutex_lock(&event->mutex);
-    if (rb_event_word(event) == word) pthread_cond_timedwait(&event->moved, &event->mutex, &until);
+    if (rb_event_word(event) == word) pthread_cond_timedwait(&event->state_changed, &event->mutex, &until);
     pthread_mutex_unlock(&event->mutex);
 #endif
     __atomic_fetch_sub(&event->waiters, 1, __ATOMIC_SEQ_CST);
@@ -390,17 +390,17 @@ static void rb_event_sleep(rb_event *event, uint32_t word, int64_t nanoseconds) 
 
 /* Set the event. Return whether a sleeping thread must be woken with rb_event_wake(). */
 static inline int rb_event_set(rb_event *event) {
-    __atomic_fetch_or(&event->word, RB_OPEN, __ATOMIC_SEQ_CST);
+    __atomic_fetch_or(&event->word, RB_WAKE_PENDING, __ATOMIC_SEQ_CST);
     return __atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0;
 }
 
-static void rb_event_wake(rb_event *event, int how_many) {
+static void rb_event_wake(rb_event *event, int count) {
 #if defined(__linux__)
-    syscall(SYS_futex, &event->word, RB_FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
+    syscall(SYS_futex, &event->word, RB_FUTEX_WAKE_PRIVATE, count, NULL, NULL, 0);
 #else
-    (void)how_many;
+    (void)count;
     pthread_mutex_lock(&event->mutex); /* prevents a broadcast between a waiter's check and its sleep */
-    pthread_cond_broadcast(&event->moved);
+    pthread_cond_broadcast(&event->state_changed);
     pthread_mutex_unlock(&event->mutex);
 #endif
 }
@@ -432,7 +432,7 @@ static inline uint32_t rb_random(void) { /* for jitter only; tokens come from th
     return (uint32_t)(state >> 33);
 }
 
-static inline int rb_bits(uint64_t mask) { return __builtin_popcountll(mask); }
+static inline int rb_popcount(uint64_t mask) { return __builtin_popcountll(mask); }
 
 static inline char rb_hex_digit(unsigned char value) { return (char)(value + (value < 10 ? '0' : 'a' - 10)); }
 
@@ -445,7 +445,7 @@ static inline void rb_hex(const unsigned char *restrict bytes, int size, char *r
 }
 
 /* Write at most 20 decimal digits, and return their count. snprintf() takes ten times as long. */
-static inline int rb_digits(char *out, uint64_t value) {
+static inline int rb_write_decimal(char *out, uint64_t value) {
     int size = 1;
     for (uint64_t rest = value; rest >= 10; rest /= 10) size++;
     for (int i = size - 1; i >= 0; i--, value /= 10) out[i] = (char)('0' + value % 10);

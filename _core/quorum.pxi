@@ -62,7 +62,7 @@ cpdef inline int64_t renewal_backoff_ns(int failures, int64_t lease_ms) noexcept
 
 
 cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.TABLE
-    int begins
+    int is_prefix
     int meaning
     size_t length
     const char* bytes
@@ -70,27 +70,27 @@ cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.TABLE
 cdef enum:
     MAX_ROWS = 64
 
-cdef ErrorRow[MAX_ROWS] rows
-cdef int row_count = 0
+cdef ErrorRow[MAX_ROWS] error_rows
+cdef int error_row_count = 0
 
 
-cdef int load_table() except -1:
-    global row_count
-    for begins, text, meaning in server_errors.TABLE:
-        if row_count == MAX_ROWS:
+cdef int load_error_table() except -1:
+    global error_row_count
+    for is_prefix, text, meaning in server_errors.TABLE:
+        if error_row_count == MAX_ROWS:
             raise ValueError("server_errors.TABLE has too many rows; increase MAX_ROWS")
-        rows[row_count].begins = begins
-        rows[row_count].meaning = meaning
-        rows[row_count].length = len(text)
-        rows[row_count].bytes = text  # `server_errors.TABLE` keeps these bytes alive
-        row_count += 1
+        error_rows[error_row_count].is_prefix = is_prefix
+        error_rows[error_row_count].meaning = meaning
+        error_rows[error_row_count].length = len(text)
+        error_rows[error_row_count].bytes = text  # `server_errors.TABLE` keeps these bytes alive
+        error_row_count += 1
     return 0
 
 
-load_table()
+load_error_table()
 
 
-cdef inline bint is_same(const char* text, const char* lower, size_t length) noexcept nogil:
+cdef inline bint equals_ignoring_case(const char* text, const char* lower, size_t length) noexcept nogil:
     """Compare ``text`` case-insensitively with the lowercase string ``lower``."""
     cdef size_t i
     for i in range(length):
@@ -102,24 +102,24 @@ cdef inline bint is_same(const char* text, const char* lower, size_t length) noe
 cdef int meaning_in(const char* text, size_t length) noexcept nogil:
     """Classify an error reply using the error table."""
     cdef const ErrorRow* row
-    cdef size_t at
+    cdef size_t offset
     cdef int i
-    for i in range(row_count):
-        row = &rows[i]
+    for i in range(error_row_count):
+        row = &error_rows[i]
         if length < row.length:
             continue
-        for at in range(1 if row.begins else length - row.length + 1):
-            if is_same(text + at, row.bytes, row.length):
+        for offset in range(1 if row.is_prefix else length - row.length + 1):
+            if equals_ignoring_case(text + offset, row.bytes, row.length):
                 return row.meaning
     return UNKNOWN
 
 
-cdef bint is_rejection(const char* text, size_t length) noexcept nogil:
+cdef bint is_server_state_text(const char* text, size_t length) noexcept nogil:
     cdef const ErrorRow* row
     cdef int i
-    for i in range(row_count):
-        row = &rows[i]
-        if row.begins and length >= row.length and is_same(text, row.bytes, row.length):
+    for i in range(error_row_count):
+        row = &error_rows[i]
+        if row.is_prefix and length >= row.length and equals_ignoring_case(text, row.bytes, row.length):
             return row.meaning == PASSING or row.meaning == OTHER_SERVER
     return False
 
@@ -138,15 +138,15 @@ cpdef inline bint passes(int meaning) noexcept nogil:
     return meaning == VARIANT_NOW or meaning == PASSING or meaning == OTHER_SERVER
 
 
-cdef inline bint is_without_hello(int meaning, const char* text, size_t length) noexcept nogil:
+cdef inline bint is_hello_unsupported(int meaning, const char* text, size_t length) noexcept nogil:
     return meaning != PASSING and not (
         starts_with(text, length, b"WRONGPASS") or starts_with(text, length, b"DENIED")
     )
 
 
-cdef inline bint starts_with(const char* text, size_t length, const char* head) noexcept nogil:
-    cdef size_t size = strlen(head)
-    return length >= size and memcmp(text, head, size) == 0
+cdef inline bint starts_with(const char* text, size_t length, const char* prefix) noexcept nogil:
+    cdef size_t size = strlen(prefix)
+    return length >= size and memcmp(text, prefix, size) == 0
 
 
 def meaning_of(bytes error not None):
@@ -156,7 +156,7 @@ def meaning_of(bytes error not None):
 
 def rejects(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.rejects` to the comparison test."""
-    return bool(is_rejection(error, len(error)))
+    return bool(is_server_state_text(error, len(error)))
 
 
 def should_retry_delete(bytes error not None):
@@ -166,4 +166,4 @@ def should_retry_delete(bytes error not None):
 
 def lacks_hello(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.lacks_hello` to the comparison test."""
-    return bool(is_without_hello(meaning_in(error, len(error)), error, len(error)))
+    return bool(is_hello_unsupported(meaning_in(error, len(error)), error, len(error)))

@@ -16,14 +16,14 @@
 typedef struct {
     int type;
     long long integer;
-    size_t length; /* full length of the text, even if it was truncated to `most` */
-    size_t most;
-    size_t room;
+    size_t length; /* full length of the text, even if it was truncated to `max_length` */
+    size_t max_length;
+    size_t capacity;
     char *text;
     int kind;      /* the kind of push message; see the enum below */
     /* The rb_hash of a push message's channel or single key; 0 if the message may concern any key. */
     uint64_t key_id;
-    int broken;    /* a string did not end with CR LF, which hiredis does not check */
+    int is_malformed;    /* a string did not end with CR LF, which hiredis does not check */
 } rb_reply;
 
 /* Kinds of push messages. */
@@ -31,9 +31,9 @@ enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_NOTIFICATION /* a 
 /* Equals `redbolt._engine.contract.NOTIFICATION_CHANNEL_PREFIX`. */
 #define RB_NOTIFICATION_CHANNEL_PREFIX "redbolt_mailbox:"
 
-static void *const rb_seen = (void *)1; /* any value but NULL tells the reader to continue */
+static void *const rb_continue = (void *)1; /* any value but NULL tells the reader to continue */
 
-static inline rb_reply *rb_outermost(const redisReadTask *task) {
+static inline rb_reply *rb_begin_reply(const redisReadTask *task) {
     if (task->parent) return NULL;
     rb_reply *reply = task->privdata;
     reply->type = task->type;
@@ -44,83 +44,83 @@ static inline rb_reply *rb_outermost(const redisReadTask *task) {
     return reply;
 }
 
-static inline int rb_is(const char *text, size_t length, const char *word) {
+static inline int rb_equals(const char *text, size_t length, const char *word) {
     return length == strlen(word) && !memcmp(text, word, length);
 }
 
-static inline int rb_keep(rb_reply *reply, const char *text, size_t length, size_t kept) {
-    if (kept > reply->room) {
-        char *grown = realloc(reply->text, kept);
+static inline int rb_store_text(rb_reply *reply, const char *text, size_t length, size_t stored) {
+    if (stored > reply->capacity) {
+        char *grown = realloc(reply->text, stored);
         if (!grown) return 0;
         reply->text = grown;
-        reply->room = kept;
+        reply->capacity = stored;
     }
-    if (kept) memcpy(reply->text, text, kept);
+    if (stored) memcpy(reply->text, text, stored);
     reply->length = length;
     return 1;
 }
 
 /* Handle a string inside a push message. The message's first element is its kind, and the second is a channel
  * or an array of keys. */
-static inline void rb_inside(const redisReadTask *task, const char *text, size_t length) {
-    const redisReadTask *parent = task->parent, *above = parent->parent;
+static inline void rb_on_nested_string(const redisReadTask *task, const char *text, size_t length) {
+    const redisReadTask *parent = task->parent, *grandparent = parent->parent;
     rb_reply *reply = task->privdata;
     if (length > RB_MAX_KEY) return; /* longer than any key of a lock */
-    if (!above && parent->type == REDIS_REPLY_PUSH) {
+    if (!grandparent && parent->type == REDIS_REPLY_PUSH) {
         if (task->idx == 0)
-            reply->kind = rb_is(text, length, "invalidate")  ? RB_INVALIDATE
-                          : rb_is(text, length, "message")   ? RB_MESSAGE
-                          : rb_is(text, length, "subscribe") ? RB_SUBSCRIBED
+            reply->kind = rb_equals(text, length, "invalidate")  ? RB_INVALIDATE
+                          : rb_equals(text, length, "message")   ? RB_MESSAGE
+                          : rb_equals(text, length, "subscribe") ? RB_SUBSCRIBED
                                                              : RB_OTHER;
         else if (task->idx == 1 && reply->kind == RB_MESSAGE) {
             reply->key_id = rb_hash(text, length);
-            if (length >= strlen(RB_NOTIFICATION_CHANNEL_PREFIX) && rb_is(text, strlen(RB_NOTIFICATION_CHANNEL_PREFIX), RB_NOTIFICATION_CHANNEL_PREFIX)) reply->kind = RB_NOTIFICATION;
+            if (length >= strlen(RB_NOTIFICATION_CHANNEL_PREFIX) && rb_equals(text, strlen(RB_NOTIFICATION_CHANNEL_PREFIX), RB_NOTIFICATION_CHANNEL_PREFIX)) reply->kind = RB_NOTIFICATION;
         } else if (task->idx == 2 && reply->kind == RB_NOTIFICATION)
-            rb_keep(reply, text, length, length);
-    } else if (above && !above->parent && above->type == REDIS_REPLY_PUSH && parent->idx == 1) {
+            rb_store_text(reply, text, length, length);
+    } else if (grandparent && !grandparent->parent && grandparent->type == REDIS_REPLY_PUSH && parent->idx == 1) {
         if (reply->kind == RB_INVALIDATE && parent->elements == 1) reply->key_id = rb_hash(text, length);
     }
 }
 
 static void *rb_on_string(const redisReadTask *task, char *text, size_t length) {
-    rb_reply *reply = rb_outermost(task);
-    if (memcmp(text + length, "\r\n", 2)) ((rb_reply *)task->privdata)->broken = 1;
+    rb_reply *reply = rb_begin_reply(task);
+    if (memcmp(text + length, "\r\n", 2)) ((rb_reply *)task->privdata)->is_malformed = 1;
     if (!reply) {
-        rb_inside(task, text, length);
-        return rb_seen;
+        rb_on_nested_string(task, text, length);
+        return rb_continue;
     }
-    return rb_keep(reply, text, length, length < reply->most ? length : reply->most) ? rb_seen : NULL;
+    return rb_store_text(reply, text, length, length < reply->max_length ? length : reply->max_length) ? rb_continue : NULL;
 }
 
 static void *rb_on_array(const redisReadTask *task, size_t elements) {
     (void)elements;
-    rb_outermost(task);
-    return rb_seen;
+    rb_begin_reply(task);
+    return rb_continue;
 }
 
 static void *rb_on_integer(const redisReadTask *task, long long value) {
     rb_reply *reply = task->privdata;
-    rb_outermost(task);
+    rb_begin_reply(task);
     if (!task->parent || !task->parent->parent) reply->integer = value; /* keep an array's last integer */
-    return rb_seen;
+    return rb_continue;
 }
 
 static void *rb_on_double(const redisReadTask *task, double value, char *text, size_t length) {
     (void)value, (void)text, (void)length;
-    rb_outermost(task);
-    return rb_seen;
+    rb_begin_reply(task);
+    return rb_continue;
 }
 
 static void *rb_on_nil(const redisReadTask *task) { /* also called for RESP2 null strings and arrays */
-    rb_reply *reply = rb_outermost(task);
+    rb_reply *reply = rb_begin_reply(task);
     if (reply) reply->type = REDIS_REPLY_NIL;
-    return rb_seen;
+    return rb_continue;
 }
 
 static void *rb_on_bool(const redisReadTask *task, int value) {
-    rb_reply *reply = rb_outermost(task);
+    rb_reply *reply = rb_begin_reply(task);
     if (reply) reply->integer = value;
-    return rb_seen;
+    return rb_continue;
 }
 
 static void rb_on_free(void *reply) { (void)reply; }
@@ -139,22 +139,22 @@ static redisReader *rb_reader(rb_reply *reply) {
 
 static inline const char *rb_reader_error(redisReader *reader) { return reader->errstr; }
 
-static inline size_t rb_reader_kept(redisReader *reader) { return reader->len - reader->pos; }
+static inline size_t rb_reader_buffered(redisReader *reader) { return reader->len - reader->pos; }
 
-/* If the incomplete reply is a string longer than `most` bytes, discard the buffered part and return the
+/* If the incomplete reply is a string longer than `max_length` bytes, discard the buffered part and return the
  * number of bytes still to come. Otherwise return 0. */
-static inline uint64_t rb_reader_drop(redisReader *reader, size_t most) {
+static inline uint64_t rb_reader_skip_long(redisReader *reader, size_t max_length) {
     if (reader->ridx != 0 || reader->task[0]->type != REDIS_REPLY_STRING) return 0;
     /* `head` points to the length prefix, which hiredis has validated if the line is complete. */
     const char *head = reader->buf + reader->pos;
-    size_t kept = rb_reader_kept(reader), digits = 0;
+    size_t buffered = rb_reader_buffered(reader), digits = 0;
     uint64_t length = 0;
-    for (; digits < kept && digits < 19 && head[digits] >= '0' && head[digits] <= '9'; digits++)
+    for (; digits < buffered && digits < 19 && head[digits] >= '0' && head[digits] <= '9'; digits++)
         length = 10 * length + (uint64_t)(head[digits] - '0');
-    if (length <= most || kept < digits + 2 || memcmp(head + digits, "\r\n", 2)) return 0;
+    if (length <= max_length || buffered < digits + 2 || memcmp(head + digits, "\r\n", 2)) return 0;
     reader->pos = reader->len;
     reader->ridx = -1;
-    return digits + 2 + length + 2 - kept;
+    return digits + 2 + length + 2 - buffered;
 }
 
 #endif

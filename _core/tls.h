@@ -16,7 +16,7 @@
 /* The string fields of `redbolt._clients.tls_settings.TlsSettings`, in the same order. */
 enum {
     RB_CA_FILE, RB_CA_PATH, RB_CA_DATA, RB_SYSTEM_FILE, RB_SYSTEM_PATH, RB_CERTIFICATE, RB_KEY, RB_PASSWORD,
-    RB_CIPHERS, RB_TLS_TEXTS
+    RB_CIPHERS, RB_TLS_STRING_COUNT
 };
 enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 
@@ -24,7 +24,7 @@ enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 
 typedef struct rb_tls rb_tls;
 typedef struct {
-    char *text[RB_TLS_TEXTS]; /* NULL for a setting that was not given */
+    char *text[RB_TLS_STRING_COUNT]; /* NULL for a setting that was not given */
     int verifies, checks_name, least_version, verify_flags, security_level;
     pthread_mutex_t mutex;    /* protects the fields below */
     void *context;
@@ -86,9 +86,9 @@ static const char *rb_tls_load(const char *library, int is_system) {
 struct rb_tls {
     SSL *ssl;
     BIO *in, *out;
-    char *early;         /* plaintext buffered until the handshake completes */
-    size_t early_length;
-    int taken;           /* the content of `out` was sent */
+    char *queued;         /* plaintext buffered until the handshake completes */
+    size_t queued_length;
+    int is_output_sent;           /* the content of `out` was sent */
 };
 
 static int rb_tls_password(char *buffer, int size, int writes, void *settings) {
@@ -100,26 +100,26 @@ static int rb_tls_password(char *buffer, int size, int writes, void *settings) {
     return length;
 }
 
-static uint64_t rb_tls_files(const rb_tls_settings *s) {
+static uint64_t rb_tls_fingerprint(const rb_tls_settings *s) {
     static const int files[] = {RB_CA_FILE, RB_CERTIFICATE, RB_KEY};
-    uint64_t found = 1;
+    uint64_t hash = 1;
     for (int i = 0; i < 3; i++) {
-        struct stat one;
+        struct stat info;
         const char *path = s->text[files[i]];
-        if (!path || stat(path, &one)) continue;
-        found = (found ^ (uint64_t)one.st_ino) * 1099511628211u;
-        found = (found ^ (uint64_t)one.st_size) * 1099511628211u;
+        if (!path || stat(path, &info)) continue;
+        hash = (hash ^ (uint64_t)info.st_ino) * 1099511628211u;
+        hash = (hash ^ (uint64_t)info.st_size) * 1099511628211u;
 #if defined(__APPLE__)
-        found = (found ^ (uint64_t)one.st_mtimespec.tv_nsec ^ (uint64_t)one.st_mtimespec.tv_sec << 30) * 1099511628211u;
+        hash = (hash ^ (uint64_t)info.st_mtimespec.tv_nsec ^ (uint64_t)info.st_mtimespec.tv_sec << 30) * 1099511628211u;
 #else
-        found = (found ^ (uint64_t)one.st_mtim.tv_nsec ^ (uint64_t)one.st_mtim.tv_sec << 30) * 1099511628211u;
+        hash = (hash ^ (uint64_t)info.st_mtim.tv_nsec ^ (uint64_t)info.st_mtim.tv_sec << 30) * 1099511628211u;
 #endif
     }
-    return found;
+    return hash;
 }
 
 /* Write OpenSSL's last error to `cause`, formatted as in Python's ssl module. */
-static void rb_tls_last_error(const char *what, char *cause, size_t size) {
+static void rb_tls_last_error(const char *prefix, char *cause, size_t size) {
     unsigned long first = openssl.ERR_peek_error(), error = openssl.ERR_peek_last_error();
     const char *reason = error ? openssl.ERR_reason_error_string(error) : NULL;
     char code[64] = "SETTINGS";
@@ -134,18 +134,18 @@ static void rb_tls_last_error(const char *what, char *cause, size_t size) {
             code[i] = isalnum((unsigned char)reason[i]) ? (char)toupper((unsigned char)reason[i]) : '_';
         code[i] = 0;
     }
-    snprintf(cause, size, "[SSL: %s] %s%s", code, what, reason);
+    snprintf(cause, size, "[SSL: %s] %s%s", code, prefix, reason);
     openssl.ERR_clear_error();
 }
 
-static int rb_tls_trust(SSL_CTX *context, const char *pem) {
+static int rb_tls_add_ca_data(SSL_CTX *context, const char *pem) {
     BIO *bytes = openssl.BIO_new_mem_buf(pem, -1);
     X509_STORE *store = openssl.SSL_CTX_get_cert_store(context);
-    X509 *one;
+    X509 *certificate;
     int found = 0;
-    while (bytes && (one = openssl.PEM_read_bio_X509(bytes, NULL, NULL, NULL))) {
-        found += openssl.X509_STORE_add_cert(store, one);
-        openssl.X509_free(one);
+    while (bytes && (certificate = openssl.PEM_read_bio_X509(bytes, NULL, NULL, NULL))) {
+        found += openssl.X509_STORE_add_cert(store, certificate);
+        openssl.X509_free(certificate);
     }
     openssl.BIO_free(bytes);
     openssl.ERR_clear_error(); /* OpenSSL reports the end of the PEM data as an error */
@@ -154,7 +154,7 @@ static int rb_tls_trust(SSL_CTX *context, const char *pem) {
 
 static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     char **text = s->text;
-    const char *what = "";
+    const char *prefix = "";
     SSL_CTX *context = openssl.SSL_CTX_new(openssl.TLS_client_method());
     openssl.ERR_clear_error();
     errno = 0;
@@ -166,9 +166,9 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     /* Set the security level before the ciphers, so that ssl_ciphers can override it. */
     if (openssl.SSL_CTX_get_security_level(context) < s->security_level)
         openssl.SSL_CTX_set_security_level(context, s->security_level);
-    what = "ssl_min_version: ";
+    prefix = "ssl_min_version: ";
     if (!openssl.SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, s->least_version, NULL)) goto failed;
-    what = "ssl_ciphers: ";
+    prefix = "ssl_ciphers: ";
     if (text[RB_CIPHERS] && !openssl.SSL_CTX_set_cipher_list(context, text[RB_CIPHERS])) goto failed;
     if (s->verifies) {
         /* Load separately so that, as in Python, the directory is used even if the file is unusable. */
@@ -177,22 +177,22 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
         openssl.ERR_clear_error();
         errno = 0;
     }
-    what = "ssl_ca_certs: ";
+    prefix = "ssl_ca_certs: ";
     if ((text[RB_CA_FILE] || text[RB_CA_PATH]) &&
         !openssl.SSL_CTX_load_verify_locations(context, text[RB_CA_FILE], text[RB_CA_PATH]))
         goto failed;
-    what = "ssl_ca_data: ";
-    if (text[RB_CA_DATA] && !rb_tls_trust(context, text[RB_CA_DATA])) goto failed;
-    what = "ssl_certfile: ";
+    prefix = "ssl_ca_data: ";
+    if (text[RB_CA_DATA] && !rb_tls_add_ca_data(context, text[RB_CA_DATA])) goto failed;
+    prefix = "ssl_certfile: ";
     if (text[RB_CERTIFICATE] && !openssl.SSL_CTX_use_certificate_chain_file(context, text[RB_CERTIFICATE])) goto failed;
-    what = "ssl_keyfile: ";
+    prefix = "ssl_keyfile: ";
     if (text[RB_CERTIFICATE] &&
         !openssl.SSL_CTX_use_PrivateKey_file(
             context, text[text[RB_KEY] ? RB_KEY : RB_CERTIFICATE], SSL_FILETYPE_PEM))
         goto failed;
     return context;
 failed:
-    rb_tls_last_error(what, cause, size);
+    rb_tls_last_error(prefix, cause, size);
     openssl.SSL_CTX_free(context);
     return NULL;
 }
@@ -200,7 +200,7 @@ failed:
 static void rb_tls_close(rb_tls *t) {
     if (!t) return;
     openssl.SSL_free(t->ssl); /* also frees both BIOs */
-    free(t->early);
+    free(t->queued);
     free(t);
 }
 
@@ -208,7 +208,7 @@ static void rb_tls_close(rb_tls *t) {
  * failure, return NULL with the reason in `cause`. */
 static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, size_t size) {
     rb_tls *t = calloc(1, sizeof *t);
-    uint64_t files = rb_tls_files(s);
+    uint64_t files = rb_tls_fingerprint(s);
     if (!t) {
         snprintf(cause, size, "out of memory");
         return NULL;
@@ -237,11 +237,11 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
     openssl.SSL_set_bio(t->ssl, t->in, t->out);
     openssl.SSL_set_connect_state(t->ssl);
     if (*host) {
-        X509_VERIFY_PARAM *rules = openssl.SSL_get0_param(t->ssl);
-        int is_address = openssl.X509_VERIFY_PARAM_set1_ip_asc(rules, host);
+        X509_VERIFY_PARAM *parameters = openssl.SSL_get0_param(t->ssl);
+        int is_address = openssl.X509_VERIFY_PARAM_set1_ip_asc(parameters, host);
         if (!is_address) openssl.SSL_ctrl(t->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name, (void *)host);
-        openssl.X509_VERIFY_PARAM_set_hostflags(rules, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
-        if (!s->checks_name) openssl.X509_VERIFY_PARAM_set1_ip(rules, NULL, 0);
+        openssl.X509_VERIFY_PARAM_set_hostflags(parameters, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
+        if (!s->checks_name) openssl.X509_VERIFY_PARAM_set1_ip(parameters, NULL, 0);
         else if (!is_address) openssl.SSL_set1_host(t->ssl, host);
         openssl.ERR_clear_error();
     }
@@ -249,41 +249,41 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
 }
 
 /* Continue the handshake. Return 1 when complete, 0 if more input is needed, or RB_TLS_ERROR. */
-static int rb_tls_shake(rb_tls *t) {
+static int rb_tls_handshake(rb_tls *t) {
     int done;
     if (openssl.SSL_is_init_finished(t->ssl)) return 1;
     openssl.ERR_clear_error();
     done = openssl.SSL_do_handshake(t->ssl);
     if (done != 1) return openssl.SSL_get_error(t->ssl, done) == SSL_ERROR_WANT_READ ? 0 : RB_TLS_ERROR;
-    if (t->early_length) openssl.SSL_write(t->ssl, t->early, (int)t->early_length);
-    free(t->early);
-    t->early = NULL;
-    t->early_length = 0;
+    if (t->queued_length) openssl.SSL_write(t->ssl, t->queued, (int)t->queued_length);
+    free(t->queued);
+    t->queued = NULL;
+    t->queued_length = 0;
     return 1;
 }
 
 /* Return the pending output. The next call on this session treats it as sent. */
 static size_t rb_tls_output(rb_tls *t, const char **bytes) {
-    t->taken = 1;
+    t->is_output_sent = 1;
     return (size_t)openssl.BIO_ctrl(t->out, BIO_CTRL_INFO, 0, (void *)bytes);
 }
 
-static inline void rb_tls_begin(rb_tls *t) {
-    if (t->taken) openssl.BIO_ctrl(t->out, BIO_CTRL_RESET, 0, NULL);
-    t->taken = 0;
+static inline void rb_tls_clear_sent(rb_tls *t) {
+    if (t->is_output_sent) openssl.BIO_ctrl(t->out, BIO_CTRL_RESET, 0, NULL);
+    t->is_output_sent = 0;
 }
 
 /* Encrypt the data. During the handshake, buffer the data and return the handshake output instead. */
-static void rb_tls_seal(rb_tls *t, const char **bytes, size_t *length) {
-    rb_tls_begin(t);
-    if (rb_tls_shake(t) == 1) {
+static void rb_tls_encrypt(rb_tls *t, const char **bytes, size_t *length) {
+    rb_tls_clear_sent(t);
+    if (rb_tls_handshake(t) == 1) {
         if (*length) openssl.SSL_write(t->ssl, *bytes, (int)*length);
     } else if (*length) {
-        char *grown = realloc(t->early, t->early_length + *length);
+        char *grown = realloc(t->queued, t->queued_length + *length);
         if (grown) {
-            memcpy(grown + t->early_length, *bytes, *length);
-            t->early = grown;
-            t->early_length += *length;
+            memcpy(grown + t->queued_length, *bytes, *length);
+            t->queued = grown;
+            t->queued_length += *length;
         }
     }
     *length = rb_tls_output(t, bytes);
@@ -292,13 +292,13 @@ static void rb_tls_seal(rb_tls *t, const char **bytes, size_t *length) {
 static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) { openssl.BIO_write(t->in, bytes, (int)length); }
 
 /* Decrypt buffered input. Return the byte count, 0 if more input is needed, RB_TLS_CLOSED or RB_TLS_ERROR. */
-static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t room) {
+static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) {
     int size;
-    rb_tls_begin(t);
-    size = rb_tls_shake(t);
+    rb_tls_clear_sent(t);
+    size = rb_tls_handshake(t);
     if (size != 1) return size;
     openssl.ERR_clear_error();
-    size = openssl.SSL_read(t->ssl, bytes, (int)room);
+    size = openssl.SSL_read(t->ssl, bytes, (int)capacity);
     if (size > 0) return size;
     switch (openssl.SSL_get_error(t->ssl, size)) {
     case SSL_ERROR_WANT_READ: return 0;
@@ -342,9 +342,9 @@ static inline rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *ca
 }
 static inline void rb_tls_close(rb_tls *t) { (void)t; }
 static inline size_t rb_tls_output(rb_tls *t, const char **bytes) { return (void)t, (void)bytes, 0; }
-static inline void rb_tls_seal(rb_tls *t, const char **bytes, size_t *length) { (void)t, (void)bytes, (void)length; }
+static inline void rb_tls_encrypt(rb_tls *t, const char **bytes, size_t *length) { (void)t, (void)bytes, (void)length; }
 static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) { (void)t, (void)bytes, (void)length; }
-static inline ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t room) { return (void)t, (void)bytes, (void)room, 0; }
+static inline ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) { return (void)t, (void)bytes, (void)capacity, 0; }
 static inline int rb_tls_is_open(rb_tls *t) { return (void)t, 1; }
 static inline void rb_tls_cause(rb_tls *t, char *cause, size_t size) { (void)t, (void)cause, (void)size; }
 static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }
@@ -353,7 +353,7 @@ static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }
 
 /* Return whether a server speaks plaintext RESP. Such a server never answers a TLS handshake, because it
  * waits for a line ending. Each step blocks for up to 150 ms. */
-static int rb_is_plain(const struct sockaddr *address, socklen_t size) {
+static int rb_is_plaintext(const struct sockaddr *address, socklen_t size) {
     struct timeval timeout = {0, 150000};
     char first = 0;
     int fd = rb_socket(address->sa_family);
@@ -371,7 +371,7 @@ static int rb_is_plain(const struct sockaddr *address, socklen_t size) {
 static void rb_tls_free(rb_tls_settings *s) {
     if (!s) return;
     rb_tls_free_context(s);
-    for (int i = 0; i < RB_TLS_TEXTS; i++) free(s->text[i]);
+    for (int i = 0; i < RB_TLS_STRING_COUNT; i++) free(s->text[i]);
     free(s);
 }
 

@@ -34,25 +34,25 @@ cdef class WakeEvent:
         Return True if a wake-up was consumed, or False on timeout.
         """
         cdef rb_event* wake_event = &self.event
-        cdef int64_t most_ns
+        cdef int64_t max_sleep_ns
         cdef bint woken
-        self.renew()
-        most_ns = SLICE_NS if on_main_thread() else LONGEST_SLEEP_NS
+        self.reset_if_forked()
+        max_sleep_ns = SIGNAL_CHECK_NS if on_main_thread() else MAX_SLEEP_NS
         while True:
             with nogil:
-                woken = event_wait(wake_event, until_ns, most_ns)
+                woken = event_wait(wake_event, until_ns, max_sleep_ns)
             if woken:
                 return True
             if rb_now_ns() >= until_ns:
                 return False
             if PyErr_CheckSignals() != 0:
                 rb_raise()
-            self.renew()
+            self.reset_if_forked()
 
     def wake(self):
         """Wake the current `wait` call, or the next one if no thread is waiting."""
         cdef rb_event* wake_event = &self.event
-        self.renew()
+        self.reset_if_forked()
         if rb_event_set(wake_event):
             # Release the GIL first; otherwise the woken thread has to sleep again until it gets the GIL. With
             # two threads, a hand-off then takes 6 us instead of 20 us. With a hundred, it takes 15 us instead
@@ -60,14 +60,14 @@ cdef class WakeEvent:
             with nogil:
                 rb_event_wake(wake_event, 1)
 
-    cdef void renew(self) noexcept:
+    cdef void reset_if_forked(self) noexcept:
         """In a forked child, reset the count of waiters: the parent's threads do not exist there."""
         if self.generation != rb_generation:
             rb_event_reset(&self.event)
             self.generation = rb_generation
 
 
-cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t most_ns) noexcept nogil:
+cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t max_sleep_ns) noexcept nogil:
     """Sleep once. Return True if a wake-up was consumed, or False on a timeout or spurious wake-up."""
     # Read the event's state before the clock, so that any later wake-up ends the sleep.
     cdef uint32_t word = rb_event_word(wake_event)
@@ -77,5 +77,5 @@ cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t most_ns) no
     left = until_ns - rb_now_ns()
     if left <= 0:
         return False
-    rb_event_sleep(wake_event, word, min(left, most_ns))
+    rb_event_sleep(wake_event, word, min(left, max_sleep_ns))
     return rb_event_consume(wake_event)

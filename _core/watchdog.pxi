@@ -7,26 +7,27 @@ cdef pthread_mutex_t watchdog_mutex    # protects the engine list and the retire
 cdef pthread_mutex_t renewal_mutex  # protects the renewed leases; data.pxd gives the lock order
 # Protects starting, stopping and waking the watchdog. No other mutex is locked while this mutex is held.
 cdef pthread_mutex_t start_mutex
-cdef Engine_* watchdog_engines = NULL
+cdef EngineState* watchdog_engines = NULL
 cdef RetiredConnection* watchdog_retired = NULL  # the retired connections that the watchdog is draining
 cdef pthread_t watchdog_thread
-cdef int watchdog_runs = 0
-cdef int watchdog_stops = 0
+cdef int watchdog_is_running = 0
+cdef int watchdog_is_stopping = 0
 cdef int watchdog_id = 0               # OS thread id of the watchdog
-cdef int watchdog_asked = 0            # `watchdog_due` was called since the watchdog's last exit check
+# `watchdog_schedule` was called since the watchdog's last exit check.
+cdef int watchdog_has_new_work = 0          
 # Set if the watchdog was woken, and so must run again before exiting. Protected by start_mutex.
 cdef int watchdog_woken = 0
-cdef int watchdog_hurries = 0          # if set, the watchdog exits as soon as it is idle
-cdef int watchdog_stays = 0            # the watchdog was asked to exit but still has work
+cdef int watchdog_exits_when_idle = 0          # if set, the watchdog exits as soon as it is idle
+cdef int watchdog_is_busy = 0            # the watchdog was asked to exit but still has work
 cdef int64_t watchdog_idle_deadline_ns = 0     # when the watchdog exits if no new work arrives
-# When the watchdog must exit at the latest, once `watchdog_stops` is set.
+# When the watchdog must exit at the latest, once `watchdog_is_stopping` is set.
 cdef int64_t watchdog_exit_deadline_ns        
 cdef int[2] watchdog_pipe
 cdef int64_t watchdog_wakes_ns = MAX_NS # time of the next scheduled wake-up
 # Descriptor of the wake-up timer, which keeps counting during a system suspend.
 cdef int watchdog_timer = -1
 
-cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
+cdef int64_t MAX_SLEEP_NS = 3_600_000_000_000
 cdef int64_t SURPLUS_TIMEOUT_NS = 60_000_000_000       # idle timeout of surplus connection sets
 cdef int64_t RENEWAL_IDLE_NS = 30_000_000_000   # idle timeout of renewal connections
 # How long the idle watchdog waits before it exits, once surplus connections are closed.
@@ -34,60 +35,61 @@ cdef int64_t WATCHDOG_IDLE_TIMEOUT_NS = 1_000_000_000
 cdef int64_t FORK_TIMEOUT_NS = 100_000_000          # maximum time that a fork waits for the watchdog to exit
 # Replace a connection once it has been silent for this long and its timeout has also passed.
 cdef int64_t SILENCE_TIMEOUT_NS = 1_000_000_000
-cdef int64_t CARES_NS = 5_000_000_000       # stop reconnecting to an engine's nodes after this much idle time
+# Stop reconnecting to an engine's nodes after this much idle time.
+cdef int64_t RECONNECT_WINDOW_NS = 5_000_000_000     
 # How long a closed engine may still connect to send its pending undo commands.
-cdef int64_t AFTERMATH_NS = 1_000_000_000
+cdef int64_t CLOSE_GRACE_NS = 1_000_000_000
 # The watchdog's maximum sleep time. poll() alone does not count the time that the system spends suspended.
-cdef int64_t NAP_NS = 1_000_000_000
+cdef int64_t MAX_WATCHDOG_SLEEP_NS = 1_000_000_000
 cdef int64_t EXIT_TIMEOUT_NS = 100_000_000      # maximum wait at process exit for the last deletes to be sent
 
 
-cdef int watchdog_due(int64_t due) noexcept nogil:
+cdef int watchdog_schedule(int64_t due) noexcept nogil:
     """Schedule the watchdog to run no later than ``due``.
 
     This is cheap if the watchdog is already due by then. Return 0, or an errno if its thread cannot be
     started.
     """
-    rb_store(&watchdog_asked, 1)
+    rb_store(&watchdog_has_new_work, 1)
     return 0 if due >= rb_load64(&watchdog_wakes_ns) else watchdog_wake()
 
 
 cdef int watchdog_wake() noexcept nogil:
-    """Wake the watchdog now. Return 0 or an errno, like `watchdog_due`."""
+    """Wake the watchdog now. Return 0 or an errno, like `watchdog_schedule`."""
     cdef int error = 0
     pthread_mutex_lock(&start_mutex)
-    if watchdog_runs:
-        wake()
-    elif not watchdog_stops:
+    if watchdog_is_running:
+        write_wake_pipe()
+    elif not watchdog_is_stopping:
         error = watchdog_start()
     pthread_mutex_unlock(&start_mutex)
     return error
 
 
-cdef void wake() noexcept nogil:
+cdef void write_wake_pipe() noexcept nogil:
     """Write to the watchdog's wake-up pipe.
 
     If the application closed the pipe, that already woke the watchdog. The caller holds start_mutex.
     """
     global watchdog_woken
     watchdog_woken = 1
-    if rb_is_ours(watchdog_pipe[1]) and write(watchdog_pipe[1], b"!", 1) < 0:
+    if rb_owns_fd(watchdog_pipe[1]) and write(watchdog_pipe[1], b"!", 1) < 0:
         return  # the pipe is full, so the watchdog wakes anyway
 
 
 cdef int watchdog_start() noexcept nogil:
     """Start the watchdog thread, and return 0 or an errno. The caller holds start_mutex."""
     cdef int error
-    global watchdog_asked, watchdog_hurries
+    global watchdog_has_new_work, watchdog_exits_when_idle
     if rb_pipe(watchdog_pipe) != 0:
         return errno
-    watchdog_asked = 1
-    watchdog_hurries = 0
-    error = rb_thread(&watchdog_thread, watchdog_body, NULL, 0)
+    watchdog_has_new_work = 1
+    watchdog_exits_when_idle = 0
+    error = rb_start_thread(&watchdog_thread, watchdog_main, NULL, 0)
     if error:
-        rb_close_waker(watchdog_pipe)
+        rb_close_pipe(watchdog_pipe)
     else:
-        rb_store(&watchdog_runs, 1)
+        rb_store(&watchdog_is_running, 1)
     return error
 
 
@@ -96,8 +98,8 @@ cdef void check_pipe() noexcept nogil:
     global watchdog_woken
     pthread_mutex_lock(&start_mutex)
     watchdog_woken = 0
-    if not rb_is_ours(watchdog_pipe[0]) or not rb_is_ours(watchdog_pipe[1]):
-        rb_close_waker(watchdog_pipe)
+    if not rb_owns_fd(watchdog_pipe[0]) or not rb_owns_fd(watchdog_pipe[1]):
+        rb_close_pipe(watchdog_pipe)
         rb_pipe(watchdog_pipe)
     pthread_mutex_unlock(&start_mutex)
 
@@ -108,7 +110,7 @@ cdef bint set_timer(int64_t due) noexcept nogil:
     The timer is opened on first use, and reopened if the application closed it.
     """
     global watchdog_timer
-    if not rb_is_ours(watchdog_timer):
+    if not rb_owns_fd(watchdog_timer):
         close_timer()
         watchdog_timer = rb_timer()
     return rb_set_timer(watchdog_timer, due)
@@ -120,7 +122,7 @@ cdef void close_timer() noexcept nogil:
     watchdog_timer = -1
 
 
-cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
+cdef bint can_exit(bint has_new_work, bint has_surplus, int64_t* due) noexcept nogil:
     """Return whether the watchdog has been idle long enough to exit.
 
     Called when its only remaining work is to close unused connections.
@@ -128,9 +130,9 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
     cdef int64_t now = rb_now_ns()
     global watchdog_idle_deadline_ns
     # The second test detects a clock that was set back.
-    if asked or watchdog_idle_deadline_ns > now + WATCHDOG_IDLE_TIMEOUT_NS:
+    if has_new_work or watchdog_idle_deadline_ns > now + WATCHDOG_IDLE_TIMEOUT_NS:
         watchdog_idle_deadline_ns = now + WATCHDOG_IDLE_TIMEOUT_NS
-    if rb_load(&watchdog_hurries):
+    if rb_load(&watchdog_exits_when_idle):
         return True
     if now < watchdog_idle_deadline_ns:
         due[0] = min(due[0], watchdog_idle_deadline_ns)
@@ -138,71 +140,71 @@ cdef bint may_end(bint asked, bint has_surplus, int64_t* due) noexcept nogil:
     return not has_surplus
 
 
-cdef bint watchdog_ends() noexcept nogil:
+cdef bint watchdog_try_exit() noexcept nogil:
     """Mark the watchdog as stopped and return True.
 
     Return False instead if it was woken during this iteration or is being joined.
     """
-    cdef bint ends
+    cdef bint exits
     pthread_mutex_lock(&start_mutex)
-    ends = not watchdog_woken and not watchdog_stops
-    if ends:
-        rb_close_waker(watchdog_pipe)
+    exits = not watchdog_woken and not watchdog_is_stopping
+    if exits:
+        rb_close_pipe(watchdog_pipe)
         close_timer()
         pthread_detach(pthread_self())
-        rb_store(&watchdog_runs, 0)
+        rb_store(&watchdog_is_running, 0)
     pthread_mutex_unlock(&start_mutex)
-    return ends
+    return exits
 
 
-cdef void hurry_watchdog() noexcept nogil:
+cdef void watchdog_request_exit() noexcept nogil:
     """Make the watchdog exit as soon as it is idle."""
     pthread_mutex_lock(&start_mutex)
-    if watchdog_runs:
-        rb_store(&watchdog_hurries, 1)
-        wake()
+    if watchdog_is_running:
+        rb_store(&watchdog_exits_when_idle, 1)
+        write_wake_pipe()
     pthread_mutex_unlock(&start_mutex)
 
 
-cdef void end_before_fork() noexcept nogil:
+cdef void stop_before_fork() noexcept nogil:
     """Stop the watchdog if it is idle, because Python warns when a multithreaded process forks."""
     cdef int64_t until_ns = rb_now_ns() + FORK_TIMEOUT_NS
-    rb_store(&watchdog_stays, 0)
-    hurry_watchdog()
-    while rb_load(&watchdog_runs) and not rb_load(&watchdog_stays) and rb_now_ns() < until_ns:
+    rb_store(&watchdog_is_busy, 0)
+    watchdog_request_exit()
+    while rb_load(&watchdog_is_running) and not rb_load(&watchdog_is_busy) and rb_now_ns() < until_ns:
         usleep(20)
-    while not rb_load(&watchdog_runs) and rb_is_thread(watchdog_id) and rb_now_ns() < until_ns:
+    while not rb_load(&watchdog_is_running) and rb_thread_exists(watchdog_id) and rb_now_ns() < until_ns:
         usleep(20)
 
 
-cdef void* watchdog_body(void* nothing) noexcept nogil:
-    cdef Text fds  # the pollfd array
+cdef void* watchdog_main(void* unused) noexcept nogil:
+    cdef Buffer fds  # the pollfd array
     cdef int64_t due, idle_due, now
     cdef char[64] drain
-    cdef Engine_* e
-    cdef bint ends, asked, has_surplus
+    cdef EngineState* e
+    cdef bint exits, has_new_work, has_surplus
     global watchdog_id, watchdog_idle_deadline_ns
     memset(&fds, 0, sizeof(fds))
     watchdog_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
-        # Reset the wake-up time first, so that any `watchdog_due` call from now on wakes the watchdog.
+        # Reset the wake-up time first, so that any `watchdog_schedule` call from now on wakes the watchdog.
         rb_store64(&watchdog_wakes_ns, MAX_NS)
         check_pipe()
-        asked = rb_load(&watchdog_asked)
-        rb_store(&watchdog_asked, 0)
+        has_new_work = rb_load(&watchdog_has_new_work)
+        rb_store(&watchdog_has_new_work, 0)
         due = idle_due = MAX_NS
         pthread_mutex_lock(&watchdog_mutex)
-        if rb_load(&watchdog_stops):
+        if rb_load(&watchdog_is_stopping):
             now = rb_now_ns()
             if now >= watchdog_exit_deadline_ns or not has_more_to_send():
                 close_timer()
                 pthread_mutex_unlock(&watchdog_mutex)
                 break
             due = now + MS
-        take_retired()
+        collect_retired()
         fds.length = 0
-        watch(&fds, watchdog_pipe[0], POLLIN)
+        add_poll_fd(&fds, watchdog_pipe[0], POLLIN)
         e = watchdog_engines
         while e != NULL:
             service_idle_sets(e, &fds, &due, &idle_due)
@@ -214,109 +216,110 @@ cdef void* watchdog_body(void* nothing) noexcept nogil:
         while e != NULL:
             renew_leases(e, &fds, &due, &idle_due)
             e = e.next
-        see_off_retired(&fds, &due)
-        ends = False
+        drain_all_retired(&fds, &due)
+        exits = False
         if due != MAX_NS:
             watchdog_idle_deadline_ns = rb_now_ns() + WATCHDOG_IDLE_TIMEOUT_NS
-            rb_store(&watchdog_stays, 1)
-        elif may_end(asked, has_surplus, &due):
-            tidy()
-            ends = watchdog_ends()
+            rb_store(&watchdog_is_busy, 1)
+        elif can_exit(has_new_work, has_surplus, &due):
+            close_unused()
+            exits = watchdog_try_exit()
         pthread_mutex_unlock(&watchdog_mutex)
-        if ends:
+        if exits:
             break
-        if asked:  # run again soon, so that upcoming requests can queue work without waking the watchdog
-            due = min(due, rb_now_ns() + HELD_NS)
+        # Run again soon, so that upcoming requests can queue work without waking the watchdog.
+        if has_new_work:
+            due = min(due, rb_now_ns() + MAX_DEFER_NS)
         now = rb_now_ns()
-        due = min(due, idle_due, now + NAP_NS)
+        due = min(due, idle_due, now + MAX_WATCHDOG_SLEEP_NS)
         rb_store64(&watchdog_wakes_ns, due)
         if due > now and set_timer(due):
-            watch(&fds, watchdog_timer, POLLIN)
+            add_poll_fd(&fds, watchdog_timer, POLLIN)
         poll(<pollfd*>fds.bytes, fds.length // sizeof(pollfd), <int>((due - now + MS - 1) // MS) if due > now else 0)
-        while rb_is_ours(watchdog_pipe[0]) and read(watchdog_pipe[0], drain, sizeof(drain)) > 0:
+        while rb_owns_fd(watchdog_pipe[0]) and read(watchdog_pipe[0], drain, sizeof(drain)) > 0:
             pass
-    text_free(&fds)
+    buffer_free(&fds)
     return NULL
 
 
 cdef bint has_more_to_send() noexcept nogil:
     """Return whether a delete remains to be sent to a node that may reply. The caller holds watchdog_mutex.
     """
-    cdef Engine_* e = watchdog_engines
-    cdef RetiredConnection* one
+    cdef EngineState* e = watchdog_engines
+    cdef RetiredConnection* retired
     cdef ConnectionSet* cs
-    cdef bint pays, found = False
+    cdef bint may_send_undos, found = False
     cdef int i
-    take_retired()
-    one = watchdog_retired
-    while one != NULL:
-        if (one.out.length or (one.pending_undos and one.retry_ns)) and not one.node.unresponsive:
+    collect_retired()
+    retired = watchdog_retired
+    while retired != NULL:
+        if (retired.out.length or (retired.pending_undos and retired.retry_ns)) and not retired.node.unresponsive:
             return True
-        one = one.next
+        retired = retired.next
     while e != NULL and not found:
         pthread_mutex_lock(&e.mutex)
-        pays = e.used_at == e.closings or has_pending_undos(e)
+        may_send_undos = e.close_count_at_use == e.close_count or has_pending_undos(e)
         for i in range(e.nodes):
-            found = found or (pays and e.node[i].pending_undos and not e.node[i].unreachable)
+            found = found or (may_send_undos and e.node[i].pending_undos and not e.node[i].unreachable)
             cs = e.idle
             while cs != NULL:
-                found = found or owes(e.node[i], &cs.conn[i])
+                found = found or has_unsent_work(e.node[i], &cs.conn[i])
                 cs = cs.next_idle
         pthread_mutex_unlock(&e.mutex)
         e = e.next
     return found
 
 
-cdef bint owes(NodeState* node, Connection* conn) noexcept nogil:
+cdef bint has_unsent_work(NodeState* node, Connection* conn) noexcept nogil:
     """Return whether the connection has commands left to send.
 
     For an unresponsive node, return whether it has unanswered writes that must be undone.
     """
     cdef bint found
     pthread_mutex_lock(&conn.mutex)
-    found = late_tags(conn) != 0 if node.unresponsive else conn.out.length != 0
+    found = pending_tokens_of(conn) != 0 if node.unresponsive else conn.out.length != 0
     pthread_mutex_unlock(&conn.mutex)
     return found
 
 
-cdef inline void watch(Text* fds, int fd, short events) noexcept nogil:
+cdef inline void add_poll_fd(Buffer* fds, int fd, short events) noexcept nogil:
     """Add a descriptor to the watchdog's next poll().
 
     If out of memory, it is only checked after poll() returns.
     """
-    cdef pollfd one = pollfd(fd=fd, events=events, revents=0)
-    text_add(fds, <char*>&one, sizeof(one))
+    cdef pollfd poll_entry = pollfd(fd=fd, events=events, revents=0)
+    buffer_append(fds, <char*>&poll_entry, sizeof(poll_entry))
 
 
-cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
+cdef void service_idle_sets(EngineState* e, Buffer* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Service an engine's idle connection sets. No other thread can check one out during this call."""
     cdef ConnectionSet* cs
-    cdef bint first = True
-    cdef bint others
+    cdef bint is_first_set = True
+    cdef bint has_other_users
     cdef int i
     cdef int64_t now = rb_now_ns()
     for i in range(e.nodes):
         node_retry_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
-    others = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < AFTERMATH_NS and has_pending_undos(e))
-    if e.idle == NULL and (others or e.used_at == e.closings):
-        have_an_idle_set(e, now)
-    elif not others and e.used_at != e.closings:
+    has_other_users = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < CLOSE_GRACE_NS and has_pending_undos(e))
+    if e.idle == NULL and (has_other_users or e.close_count_at_use == e.close_count):
+        ensure_idle_set(e, now)
+    elif not has_other_users and e.close_count_at_use != e.close_count:
         close_idle_sets(e)  # these sets were opened after the engine was closed, and are no longer needed
     cs = e.idle
     while cs != NULL:
-        service_set(e, cs, first, fds, now, due)
+        service_set(e, cs, is_first_set, fds, now, due)
         lend_sockets(e, cs, <uint64_t>-1)
-        first = False
+        is_first_set = False
         cs = cs.next_idle
-    serve_waiters(e, now, due)
+    lend_loop_sockets(e, now, due)
     if now - e.refused_ns >= SURPLUS_TIMEOUT_NS:
         rb_store64(&e.refused_ns, 0)
     close_surplus(e, now, SPARE_TIMEOUT_NS if e.refused_ns else SURPLUS_TIMEOUT_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
 
 
-cdef bint has_pending_undos(Engine_* e) noexcept nogil:
+cdef bint has_pending_undos(EngineState* e) noexcept nogil:
     """Return whether any node that had unsent undo commands when the engine was closed still has unsent ones.
     """
     cdef int i
@@ -326,95 +329,95 @@ cdef bint has_pending_undos(Engine_* e) noexcept nogil:
     return False
 
 
-cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
+cdef void ensure_idle_set(EngineState* e, int64_t now) noexcept nogil:
     """Create an idle connection set if a node needs a health check or has pending undo commands.
 
     Do so only if all existing sets belong to key trackers, event loops or renewals. The caller holds the
     engine's mutex.
     """
-    cdef ConnectionSet* cs = e.all
+    cdef ConnectionSet* cs = e.all_sets
     cdef int i
     while cs != NULL:
-        if not cs.of_loop and cs != e.renewal_set:  # a request is using this set, and will return it
+        if not cs.belongs_to_loop and cs != e.renewal_set:  # a request is using this set, and will return it
             return
         cs = cs.next
     for i in range(e.nodes):
-        if e.node[i].pending_undos or (e.node[i].unresponsive and is_cared_for(e, now)):
-            cs = conn_set_new(e, ORDINARY)
+        if e.node[i].pending_undos or (e.node[i].unresponsive and needs_health_checks(e, now)):
+            cs = conn_set_new(e, FOR_REQUESTS)
             if cs != NULL:
                 cs.used_ns = now
-                cs.next = e.all
-                e.all = e.idle = cs
+                cs.next = e.all_sets
+                e.all_sets = e.idle = cs
             return
 
 
-cdef inline bint is_cared_for(Engine_* e, int64_t now) noexcept nogil:
+cdef inline bint needs_health_checks(EngineState* e, int64_t now) noexcept nogil:
     """Return whether the engine still needs to know when an unresponsive node replies again."""
-    return e.loops or rb_load(&e.lease_count) or now - e.used_ns < CARES_NS
+    return e.loops or rb_load(&e.lease_count) or now - e.used_ns < RECONNECT_WINDOW_NS
 
 
-cdef void service_set(Engine_* e, ConnectionSet* cs, bint first, Text* fds, int64_t now, int64_t* due) noexcept nogil:
+cdef void service_set(EngineState* e, ConnectionSet* cs, bint is_first_set, Buffer* fds, int64_t now, int64_t* due) noexcept nogil:
     cdef Connection* conn
     cdef int i
     for i in range(e.nodes):
         conn = &cs.conn[i]
         pthread_mutex_lock(&conn.mutex)
-        service_connection(e, conn, first, now, due)
-        cs.late |= late_tags(conn)
-        if (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
+        service_connection(e, conn, is_first_set, now, due)
+        cs.pending_tokens |= pending_tokens_of(conn)
+        if (conn.pending_count or conn.out.length or conn.state < READY) and conn_poll_events(conn):
             if (
-                e.node[i].unresponsive or conn.state < READY or (conn.out.length and not conn.held_ns)
+                e.node[i].unresponsive or conn.state < READY or (conn.out.length and not conn.deferred_until_ns)
                 or e.node[i].late_undo != NULL or may_fall_back(conn)
             ):  # fmt: skip
-                watch(fds, conn.fd, conn_interest(conn))
+                add_poll_fd(fds, conn.fd, conn_poll_events(conn))
         pthread_mutex_unlock(&conn.mutex)
 
 
-cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t now, int64_t* due) noexcept nogil:
+cdef void service_connection(EngineState* e, Connection* conn, bint is_first_set, int64_t now, int64_t* due) noexcept nogil:
     cdef NodeState* node = e.node[conn.node]
-    cdef char[CAUSE] cause
-    cdef int64_t replace_ns
+    cdef char[CAUSE_SIZE] cause
+    cdef int64_t abandon_ns
     cdef long long silent_ms
     conn_check_descriptor(e, NULL, conn)
     if conn.state == READY or conn.state == HANDSHAKE:
-        if conn.held_ns > now and not rb_load(&watchdog_stops):
-            due[0] = min(due[0], conn.held_ns)
+        if conn.deferred_until_ns > now and not rb_load(&watchdog_is_stopping):
+            due[0] = min(due[0], conn.deferred_until_ns)
         else:
             conn_flush(conn)
-        if conn.slots:
+        if conn.pending_count:
             conn_read(e, NULL, conn)
     elif conn.state != CLOSED:
-        conn_advance(e, NULL, conn, stirring(conn))
-    if conn.state == READY and (node.unresponsive or (first and node.pending_undos)):
+        conn_advance(e, NULL, conn, ready_events(conn))
+    if conn.state == READY and (node.unresponsive or (is_first_set and node.pending_undos)):
         # Probe all connections now; otherwise each dead connection would cost a separate timeout.
-        if is_doubtful(node, conn) or not node.no_ping:
+        if may_be_wrong_server(node, conn) or not node.no_ping:
             conn_check_health(e, NULL, conn, now, SILENCE_TIMEOUT_NS)
     if conn.step_deadline_ns:
         conn_check_step_timeout(e, NULL, conn)
         due[0] = min(due[0], conn.step_deadline_ns or now)
     if CLOSED < conn.state < READY:
-        replace_ns = conn.opened_ns + max(conn.node_timeout_ns, SILENCE_TIMEOUT_NS)
-        if now >= replace_ns:
+        abandon_ns = conn.opened_ns + max(conn.node_timeout_ns, SILENCE_TIMEOUT_NS)
+        if now >= abandon_ns:
             silent_ms = (now - conn.opened_ns) // MS
             snprintf(cause, sizeof(cause), b"no connection within %lld ms", silent_ms)
             conn_fail(e, NULL, conn, cause, conn.state < HANDSHAKE)
         else:
-            due[0] = min(due[0], replace_ns)
+            due[0] = min(due[0], abandon_ns)
             if conn.state < HANDSHAKE and conn.fd < 0:
                 due[0] = min(due[0], now + MS)
-    if conn.state == READY and first and node.pending_undos:
+    if conn.state == READY and is_first_set and node.pending_undos:
         conn_read(e, NULL, conn)  # the server may have closed the connection since the last read
         if conn.state == READY:
             send_pending_undos(node, conn, now, now + SILENCE_TIMEOUT_NS)
-    if conn.state == READY and first and node.unresponsive and not conn.slots and is_cared_for(e, now):
-        ask_whether_there(e, conn, now)
-    if conn.state == READY and conn.slots:
+    if conn.state == READY and is_first_set and node.unresponsive and not conn.pending_count and needs_health_checks(e, now):
+        ping_node(e, conn, now)
+    if conn.state == READY and conn.pending_count:
         check_reply_timeout(e, NULL, conn, now, due)
-    if conn.state == CLOSED and first:
+    if conn.state == CLOSED and is_first_set:
         pthread_mutex_lock(&node.mutex)
         node_expire_undos(node, now)
         pthread_mutex_unlock(&node.mutex)
-        if node.pending_undos or (node.unresponsive and is_cared_for(e, now)):
+        if node.pending_undos or (node.unresponsive and needs_health_checks(e, now)):
             if not is_backing_off(node, now):
                 conn_open(e, NULL, conn, SILENCE_TIMEOUT_NS)
                 due[0] = min(due[0], now + MS)
@@ -422,7 +425,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
                 due[0] = min(due[0], next_connect(node))
 
 
-cdef void check_reply_timeout(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
+cdef void check_reply_timeout(EngineState* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
     """If the oldest reply is overdue, mark the node as unresponsive and replace the connection.
 
     An event loop's connection gets extra time, because its later requests may still be answered. The
@@ -433,47 +436,47 @@ cdef void check_reply_timeout(Engine_* e, ConnectionSet* cs, Connection* conn, i
     mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    cdef PendingReply* oldest = slot_at(conn, 0)
-    cdef int64_t replace_ns, timeout_ns = oldest.due_ns - oldest.sent_ns
-    cdef char[CAUSE] cause
+    cdef PendingReply* oldest = pending_at(conn, 0)
+    cdef int64_t abandon_ns, timeout_ns = oldest.due_ns - oldest.sent_ns
+    cdef char[CAUSE_SIZE] cause
     if now < oldest.due_ns:
         due[0] = min(due[0], oldest.due_ns)
         return
     snprintf(cause, sizeof(cause), b"no answer within %lld ms", <long long>(timeout_ns // MS))
-    if not conn.silent:
-        node_is_unresponsive(node, cause)
-    if not conn.silent and cs != NULL:
+    if not conn.is_timeout_reported:
+        node_mark_unresponsive(node, cause)
+    if not conn.is_timeout_reported and cs != NULL:
         if cs.kind:
             notify(cs, TRACKING_LOST, conn.node, 0, 0)
-        conn.silent = 1
-        watchdog_due(now)
+        conn.is_timeout_reported = 1
+        watchdog_schedule(now)
     if cs != NULL and not cs.kind and node.discovery == NULL:
         timeout_ns += min(timeout_ns, 2 * SILENCE_TIMEOUT_NS)
-    replace_ns = oldest.sent_ns + max(SILENCE_TIMEOUT_NS, timeout_ns)
-    if now >= replace_ns:
+    abandon_ns = oldest.sent_ns + max(SILENCE_TIMEOUT_NS, timeout_ns)
+    if now >= abandon_ns:
         # Force a health check of the node's other connections. They may have been dropped too, and this
         # connection's undo commands must not be sent on a dead connection.
-        rb_add(&node.faults, 1)
+        rb_atomic_add(&node.faults, 1)
         conn_fail(e, cs, conn, cause, False)
     else:
-        due[0] = min(due[0], replace_ns)
+        due[0] = min(due[0], abandon_ns)
 
 
-cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept nogil:
+cdef void ping_node(EngineState* e, Connection* conn, int64_t now) noexcept nogil:
     """Ping a node that became unresponsive on another connection, such as a key tracker's.
 
     This connection has no pending reply, so only a PING can show that the node has recovered. The caller
     holds the connection's mutex.
     """
-    cdef PendingReply reply_slot
+    cdef PendingReply pending
     if e.node[conn.node].no_ping:
         conn_fail(e, NULL, conn, b"silent on another connection", False)
         return
-    memset(&reply_slot, 0, sizeof(reply_slot))
-    reply_slot.sent_ns = now
-    reply_slot.due_ns = now + SILENCE_TIMEOUT_NS
-    reply_slot.command = HANDSHAKE_PING
-    conn_put(conn, PING, strlen(PING), &reply_slot)
+    memset(&pending, 0, sizeof(pending))
+    pending.sent_ns = now
+    pending.due_ns = now + SILENCE_TIMEOUT_NS
+    pending.command = HANDSHAKE_PING
+    conn_send_command(conn, PING, strlen(PING), &pending)
 
 
 cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns, int64_t due_ns) noexcept nogil:
@@ -482,9 +485,9 @@ cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns,
     pthread_mutex_lock(&node.mutex)
     node_expire_undos(node, rb_now_ns())
     for i in range(node.pending_undos):
-        if conn_put_undo(conn, node.pending_undo[i], due_ns):
-            slot_at(conn, conn.slots - 1).sent_ns = sent_ns
-            packed_free(node.pending_undo[i])
+        if conn_send_undo(conn, node.pending_undo[i], due_ns):
+            pending_at(conn, conn.pending_count - 1).sent_ns = sent_ns
+            packed_decref(node.pending_undo[i])
         else:
             node.pending_undo[left] = node.pending_undo[i]
             left += 1
@@ -492,9 +495,9 @@ cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns,
     pthread_mutex_unlock(&node.mutex)
 
 
-cdef void tidy() noexcept nogil:
+cdef void close_unused() noexcept nogil:
     """Close idle connections before the watchdog exits. The caller holds watchdog_mutex."""
-    cdef Engine_* e = watchdog_engines
+    cdef EngineState* e = watchdog_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
     while e != NULL:
@@ -508,7 +511,7 @@ cdef void tidy() noexcept nogil:
         e = e.next
 
 
-cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) noexcept nogil:
+cdef void close_surplus(EngineState* e, int64_t now, int64_t idle_ns, int64_t* due) noexcept nogil:
     """Close connection sets that have been idle for ``idle_ns``, always keeping the first.
 
     The caller holds the engine's mutex.
@@ -529,132 +532,132 @@ cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) 
         conn_set_close(e, cs)
 
 
-cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
+cdef void forget_conn_set(EngineState* e, ConnectionSet* cs) noexcept nogil:
     """Remove ``cs`` from the engine's list of connection sets. The caller holds the engine's mutex."""
-    cdef ConnectionSet** link = &e.all
+    cdef ConnectionSet** link = &e.all_sets
     while link[0] != cs:
         link = &link[0].next
     link[0] = cs.next
     e.idle_ns = max(e.idle_ns, cs.used_ns)
 
 
-cdef void take_retired() noexcept nogil:
+cdef void collect_retired() noexcept nogil:
     """Move the newly retired connections to the watchdog's own list."""
-    cdef RetiredConnection* one
-    global retired_new, watchdog_retired
+    cdef RetiredConnection* retired
+    global newly_retired, watchdog_retired
     pthread_mutex_lock(&retired_mutex)
-    while retired_new != NULL:
-        one = retired_new
-        retired_new = one.next
-        one.next = watchdog_retired
-        watchdog_retired = one
+    while newly_retired != NULL:
+        retired = newly_retired
+        newly_retired = retired.next
+        retired.next = watchdog_retired
+        watchdog_retired = retired
     pthread_mutex_unlock(&retired_mutex)
 
 
-cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
+cdef void drain_all_retired(Buffer* fds, int64_t* due) noexcept nogil:
     """Drain the retired connections: flush the output, half-close, and read until EOF.
 
     Their undo commands can then be sent on other connections.
     """
     cdef RetiredConnection** link = &watchdog_retired
-    cdef RetiredConnection* one
+    cdef RetiredConnection* retired
     cdef int64_t now = rb_now_ns()
     cdef int alive = 0
     while link[0] != NULL:
-        one = link[0]
-        if alive >= MAX_RETIRED or now >= one.until_ns:
-            if one.pending_undos:
-                rb_reset_on_close(one.fd)  # otherwise the kernel could deliver the commands much later
-        elif not retired_ended(one):
+        retired = link[0]
+        if alive >= MAX_RETIRED or now >= retired.until_ns:
+            if retired.pending_undos:
+                rb_reset_on_close(retired.fd)  # otherwise the kernel could deliver the commands much later
+        elif not drain_retired(retired):
             alive += 1
-            if 0 < one.retry_ns <= now:
-                resend_undos(one)
+            if 0 < retired.retry_ns <= now:
+                resend_undos(retired)
                 due[0] = min(due[0], now)
-            due[0] = min(due[0], one.until_ns, one.retry_ns or MAX_NS)
-            watch(fds, one.fd, POLLIN | POLLOUT if one.out.length else POLLIN)
-            link = &one.next
+            due[0] = min(due[0], retired.until_ns, retired.retry_ns or MAX_NS)
+            add_poll_fd(fds, retired.fd, POLLIN | POLLOUT if retired.out.length else POLLIN)
+            link = &retired.next
             continue
-        link[0] = one.next
-        if one.pending_undos:
+        link[0] = retired.next
+        if retired.pending_undos:
             due[0] = min(due[0], now)
-        free_retired(one)
+        free_retired(retired)
 
 
-cdef void resend_undos(RetiredConnection* one) noexcept nogil:
+cdef void resend_undos(RetiredConnection* retired) noexcept nogil:
     """Queue a retired connection's undo commands, so that other connections send them.
 
     The second call for a connection skips the commands that only repeat an unanswered delete.
     """
     cdef int i
-    pthread_mutex_lock(&one.node.mutex)
-    for i in range(one.pending_undos):
-        if one.retry_ns or one.pending_undo[i].undoes_write:
-            node_add_undo(one.node, packed_keep(one.pending_undo[i]))
-    one.retry_ns = 0
-    pthread_mutex_unlock(&one.node.mutex)
+    pthread_mutex_lock(&retired.node.mutex)
+    for i in range(retired.pending_undos):
+        if retired.retry_ns or retired.pending_undo[i].undoes_write:
+            node_add_undo(retired.node, packed_incref(retired.pending_undo[i]))
+    retired.retry_ns = 0
+    pthread_mutex_unlock(&retired.node.mutex)
 
 
-cdef void free_retired(RetiredConnection* one) noexcept nogil:
+cdef void free_retired(RetiredConnection* retired) noexcept nogil:
     """Close and free a retired connection, and leave its undo commands to other connections."""
     cdef int i
-    resend_undos(one)
-    for i in range(one.pending_undos):
-        packed_free(one.pending_undo[i])
-    rb_close(one.fd)
-    node_free(one.node)
-    free(one.pending_undo)
-    free_late_replies(one.late_replies)
-    text_free(&one.out)
-    free(one)
+    resend_undos(retired)
+    for i in range(retired.pending_undos):
+        packed_decref(retired.pending_undo[i])
+    rb_close(retired.fd)
+    node_free(retired.node)
+    free(retired.pending_undo)
+    free_late_replies(retired.late_replies)
+    buffer_free(&retired.out)
+    free(retired)
 
 
-cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
-    cdef char[CHUNK] chunk
+cdef bint drain_retired(RetiredConnection* retired) noexcept nogil:
+    cdef char[READ_SIZE] chunk
     cdef ssize_t size
     cdef int chunks = 0
-    if not rb_is_ours(one.fd):
+    if not rb_owns_fd(retired.fd):
         return True
-    while one.out.length:
-        size = send(one.fd, one.out.bytes, one.out.length, MSG_NOSIGNAL | MSG_DONTWAIT)
+    while retired.out.length:
+        size = send(retired.fd, retired.out.bytes, retired.out.length, MSG_NOSIGNAL | MSG_DONTWAIT)
         if size < 0:
             if errno == EINTR:
                 continue
             if errno == EAGAIN:
                 break
             return True
-        text_drop(&one.out, size)
-    if one.out.length == 0 and not one.shut:
-        shutdown(one.fd, SHUT_WR)
-        one.shut = 1
+        buffer_consume(&retired.out, size)
+    if retired.out.length == 0 and not retired.is_half_closed:
+        shutdown(retired.fd, SHUT_WR)
+        retired.is_half_closed = 1
     while chunks < MAX_CHUNKS_READ:
         chunks += 1
-        size = recv(one.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
+        size = recv(retired.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
         if size == 0:
             return True
         if size < 0:
             if errno == EINTR:
                 continue
             return errno != EAGAIN
-        if one.late_replies != NULL:
-            take_late_bytes(one.late_replies, chunk, size)
+        if retired.late_replies != NULL:
+            feed_late_bytes(retired.late_replies, chunk, size)
     return False
 
 
-cdef void in_child() noexcept nogil:
+cdef void reset_after_fork() noexcept nogil:
     """Reset the watchdog, the engine list and the mutexes in a forked child.
 
     Inherited data is left untouched.
     """
-    global watchdog_runs, watchdog_engines, watchdog_retired, watchdog_timer, watchdog_id, retired_new
+    global watchdog_is_running, watchdog_engines, watchdog_retired, watchdog_timer, watchdog_id, newly_retired
     rb_mutex_init(&watchdog_mutex)
     rb_mutex_init(&renewal_mutex)
     rb_mutex_init(&start_mutex)
     rb_mutex_init(&retired_mutex)
-    rb_mutex_init(&runs_mutex)
-    watchdog_runs = watchdog_id = 0
+    rb_mutex_init(&server_runs_mutex)
+    watchdog_is_running = watchdog_id = 0
     watchdog_timer = -1
     watchdog_engines = NULL
-    watchdog_retired = retired_new = NULL
+    watchdog_retired = newly_retired = NULL
     rb_store64(&watchdog_wakes_ns, MAX_NS)
 
 
@@ -663,25 +666,25 @@ def stop_watchdog():
 
     It is never restarted.
     """
-    cdef int runs
+    cdef int is_running
     global watchdog_exit_deadline_ns
     with nogil:
         pthread_mutex_lock(&start_mutex)
         watchdog_exit_deadline_ns = rb_now_ns() + EXIT_TIMEOUT_NS
-        rb_store(&watchdog_stops, 1)
-        runs = watchdog_runs
-        if runs:
-            wake()
+        rb_store(&watchdog_is_stopping, 1)
+        is_running = watchdog_is_running
+        if is_running:
+            write_wake_pipe()
         pthread_mutex_unlock(&start_mutex)
-        if runs:
+        if is_running:
             pthread_join(watchdog_thread, NULL)
-            rb_store(&watchdog_runs, 0)
+            rb_store(&watchdog_is_running, 0)
 
 
 def before_fork():
     """Stop the watchdog if it is idle."""
     with nogil:
-        end_before_fork()
+        stop_before_fork()
 
 
 def set_clock_offset_ns(int64_t offset_ns):
@@ -689,7 +692,7 @@ def set_clock_offset_ns(int64_t offset_ns):
     rb_set_clock_offset_ns(offset_ns)
     with nogil:
         wake_loss_waiters()
-        if rb_load(&watchdog_runs):
+        if rb_load(&watchdog_is_running):
             watchdog_wake()
 
 
@@ -697,5 +700,5 @@ rb_mutex_init(&watchdog_mutex)
 rb_mutex_init(&renewal_mutex)
 rb_mutex_init(&start_mutex)
 rb_mutex_init(&retired_mutex)
-rb_mutex_init(&runs_mutex)
-rb_watch_forks(in_child)
+rb_mutex_init(&server_runs_mutex)
+rb_watch_forks(reset_after_fork)

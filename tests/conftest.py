@@ -353,7 +353,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     def wake_event(step: drivers.Wait) -> object:
         return step[0] if inspect.iscoroutinefunction(step[0].wait) else SimpleNamespace(wait=skip)
 
-    monkeypatch.setattr(wait_loop, "SLICE_NS", _clock.NEVER)
+    monkeypatch.setattr(wait_loop, "MAX_WAIT_SLICE_NS", _clock.NEVER)
     monkeypatch.setattr(wait_loop, "now_ns", now_ns)
     monkeypatch.setattr(drivers.Wait, "wake_event", property(wake_event))
     monkeypatch.setattr(

@@ -78,7 +78,8 @@ def main(library: str, urls: str, *names: str) -> None:
     """Run the named rows, and make callgrind dump its counters after each batch of calls."""
     switch = ctypes.PyDLL(library)
     shop = Shop(*urls.split(","))
-    pure._STALE_NS = NEVER  # valgrind is so slow that the pure engine would often treat a connection as idle
+    # Valgrind is so slow that the pure engine would often treat a connection as idle.
+    pure._STALE_AFTER_NS = NEVER
     gc.freeze()  # a full garbage collection would cost as much as hundreds of measured calls
     switch.start()
 

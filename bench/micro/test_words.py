@@ -15,7 +15,7 @@ import pytest
 
 import redbolt
 from redbolt._engine import engine_for
-from redbolt._pure.resp import PREPARED, Answer, Reader, decode, pack_command
+from redbolt._pure.resp import PREPARED, NodeResult, Reader, decode, pack_command
 from redbolt._redis import quorum as quorum_rules
 from redbolt._redis.commands import ACQUIRE, EXISTS, IS_OWNER, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, UNDECIDED, WAITING, YES
@@ -68,9 +68,9 @@ def test_pack_word_by_word(benchmark: Any) -> None:
 def test_read(benchmark: Any, command: Command, data: bytes, vote: int) -> None:
     reader, plan = Reader(), PREPARED[command.index]
 
-    def read() -> Answer | None:
+    def read() -> NodeResult | None:
         [found] = reader.feed(data)
-        return plan.answers.get(found) or decode(plan.decoder, found, TOKEN)
+        return plan.results.get(found) or decode(plan.decoder, found, TOKEN)
 
     answer = benchmark(read)
     assert answer is not None

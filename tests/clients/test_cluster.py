@@ -348,7 +348,7 @@ def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytes
     refreshing = InBackground(known.refresh)
     try:
         assert asked.wait(10)
-        InBackground(lambda: known.learn(7, ("b", 1))).result()
+        InBackground(lambda: known.assign_slot(7, ("b", 1))).result()
         assert known.shard_of(7).address == ("b", 1)
     finally:
         answer.set()
@@ -416,11 +416,11 @@ def test_close_ends_the_thread_that_looks_after_leases(engine_kind: str, cluster
     assert lock.acquire()
     known = lock._lock_engine._cluster
     known.refresh()
-    thread = known._renewing.thread
+    thread = known._renewal_thread.thread
     redbolt.close()
     eventually(lambda: not thread.is_alive())
     known.refresh()  # as by a lookup that was under way
-    assert known._renewing is None
+    assert known._renewal_thread is None
 
 
 @pytest.mark.slow
@@ -486,7 +486,7 @@ def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         return original(until_ns)
 
     monkeypatch.setattr("redbolt._engine.slot_engine.sleep_until", partial(pause, sleep_until))
-    monkeypatch.setattr("redbolt._engine.redirected.Sleep", partial(pause, Sleep))
+    monkeypatch.setattr("redbolt._engine.redirected_commands.Sleep", partial(pause, Sleep))
     return event
 
 

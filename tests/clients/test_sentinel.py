@@ -18,7 +18,7 @@ import redbolt.asyncio
 from redbolt import Lock, LockLost, NodesUnavailable, SetupError
 from redbolt._clients.failover_watcher import stop_watchers, watch
 from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._engine import primaries
+from redbolt._engine import sentinel_failover
 from redbolt.local import LocalNode, LocalNodes, LocalSentinels
 from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw
@@ -254,10 +254,10 @@ def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
     monkeypatch.setattr(SentinelPrimary, "find", find)
     lock = Lock(group.url, "name", engine=engine_kind)
     discovery = Node.from_url(group.url).discovery
-    primaries._look_up(discovery)
+    sentinel_failover._look_up(discovery)
     assert has_answer.wait(30)
     primary = new
-    primaries._look_up(discovery)
+    sentinel_failover._look_up(discovery)
     may_end.set()
     eventually(lambda: is_on(new))
 

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.usefixtures("quick_switches"), pytest.mark.every_case]
 MANY = 500  # so that a copy takes long enough to meet a change
 SECONDS = 0.15
 REQUEST = SimpleNamespace(
-    token=b"other", command=SimpleNamespace(undone=False, writes=False), is_write_of=lambda *_: False
+    token=b"other", command=SimpleNamespace(has_undo=False, writes=False), is_write_of=lambda *_: False
 )
 
 
@@ -101,9 +101,9 @@ def test_an_acquire_finds_an_unconfirmed_release_while_others_are_sent(monkeypat
 
 
 def test_a_late_delete_is_found_while_others_are_noted(monkeypatch):
-    monkeypatch.setattr(late_deletes, "_latest", deque())
+    monkeypatch.setattr(late_deletes, "_recent_deletes", deque())
     late_deletes.note_late_delete(b"key", b"token")
-    change = crowd(late_deletes._latest, (0, 0))
+    change = crowd(late_deletes._recent_deletes, (0, 0))
     assert answers_beside(change, lambda: late_deletes.has_late_delete(b"key", b"token", 0)) == {True}
 
 
@@ -114,20 +114,20 @@ def test_a_late_delete_is_found_while_others_are_noted(monkeypatch):
 )
 def test_the_work_of_the_watchdog_is_searched_while_more_is_queued(pool, name, item):
     change = crowd(getattr(pool.maintenance, name), item)
-    assert answers_beside(change, lambda: pool.maintenance.has(b"other")) == {True}
+    assert answers_beside(change, lambda: pool.maintenance.has_queued_write(b"other")) == {True}
 
 
 def test_pending_replies_are_searched_while_their_owner_sends(conn):
     def search():
-        return conn.holds(b"token") or conn.may_undo((b"key", b"token")) or conn.may_fall_back()
+        return conn.has_pending_write(b"token") or conn.may_undo((b"key", b"token")) or conn.may_fall_back()
 
-    assert answers_beside(crowd(conn.unanswered, (REQUEST, 0, 0)), search) == {False}
+    assert answers_beside(crowd(conn.pending_replies, (REQUEST, 0, 0)), search) == {False}
 
 
 def test_an_outbox_is_searched_while_commands_are_queued():
     conn_set = ConnectionSet(1, None, now_ns())
     change = crowd(conn_set.outbox, (0, REQUEST))
-    assert answers_beside(change, lambda: conn_set.holds(0, b"token")) == {False}
+    assert answers_beside(change, lambda: conn_set.has_pending_write(0, b"token")) == {False}
 
 
 def test_two_threads_add_undos_beyond_the_limit(pool, monkeypatch):
@@ -145,20 +145,20 @@ def test_two_threads_add_undos_beyond_the_limit(pool, monkeypatch):
 def test_a_wrong_server_is_doubted_while_another_thread_connects(pool, conn):
     class Neighbour:
         node = conn.node
-        is_doubted = False
+        needs_health_check = False
 
-        def doubt(self):
-            self.is_doubted = True
+        def require_health_check(self):
+            self.needs_health_check = True
             pool.connections.add(Neighbour())  # as `Pool.open` does, without the lock
 
     neighbours = {Neighbour(), Neighbour()}
     pool.connections.update(neighbours)
-    conn.wrong = conn.is_blameless = True
+    conn.is_wrong_server = conn.ignores_failure = True
     try:
         pool.clean_up_after(conn)
     finally:
         pool.connections.clear()
-    assert all(each.is_doubted for each in neighbours)
+    assert all(each.needs_health_check for each in neighbours)
 
 
 def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):

@@ -8,7 +8,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._engine.contract import ALL_IN_USE
+from redbolt._engine.contract import NO_FREE_CONNECTION_ERROR
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.quorum import FAULT, NO
 from redbolt.local import LocalNodes
@@ -138,7 +138,7 @@ def test_a_caller_that_waits_in_vain_is_told_of_the_limit(url, engine_of):
         held = InBackground(lambda: attempt(engine, limit=30))
         eventually(lambda: admin.info("clients")["blocked_clients"])
 
-        eventually(lambda: causes(ask(engine, EXISTS, limit=0.2))[0].startswith(ALL_IN_USE))
+        eventually(lambda: causes(ask(engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
         admin.client_unpause()
         assert said(held.result()) != [FAULT]
 

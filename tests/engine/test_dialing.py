@@ -20,7 +20,7 @@ import redis.connection
 import redbolt
 from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt._engine import engine_for
-from redbolt._pure.dial import Dialing
+from redbolt._pure.client_connector import ClientConnector
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import (
@@ -189,7 +189,7 @@ def test_few_threads_dial_at_once(valkey: LocalNode, gate: Gate) -> None:
 def test_a_queued_connect_is_not_started_once_it_is_cancelled(valkey: LocalNode, gate: Gate) -> None:
     node = Node.from_client(own(valkey, Gated, gate=gate))
     assert node.dialer is not None
-    dialing = Dialing(node, node.dialer, lambda: None)
+    dialing = ClientConnector(node, node.dialer, lambda: None)
     dials = [dialing.begin() for _ in range(6)]
     eventually(lambda: gate.waiting == 4)
     for dial in dials[2:]:
@@ -430,7 +430,7 @@ def test_a_dial_that_is_forgotten_closes_what_it_made(valkey: LocalNode) -> None
     before = fd_count()
     node = Node.from_client(own(valkey, OwnConnection))
     assert node.dialer is not None
-    dialing = Dialing(node, node.dialer, lambda: None)
+    dialing = ClientConnector(node, node.dialer, lambda: None)
     dials = [dialing.begin()]
     eventually(lambda: dials[0].done)
     assert fd_count() == before + 1

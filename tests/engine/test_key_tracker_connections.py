@@ -13,7 +13,7 @@ import redis.connection
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine import Event, engine_for
-from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED
+from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
@@ -268,7 +268,7 @@ WITHOUT = {
 )
 def test_a_server_without_tracking_support_is_asked_only_once(watching, without: str) -> None:
     answer = by_name(PTTL=b":7\r\n", SET=OK, SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
-    lost = TRACKING_LOST, 0, 0, HUNG_UP if "hangs up" in without else 1
+    lost = TRACKING_LOST, 0, 0, CLOSED_IN_HANDSHAKE if "hangs up" in without else 1
     with ScriptedNode(answer=answer, background=WITHOUT[without]) as node:
         engine, watch = watching(node.url)
         watch.track(KEY, 1, LIMIT)

@@ -17,7 +17,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Event, Settings, thread_tracker
 from redbolt._engine.contract import MESSAGE, NODE_READY, NOTIFICATION_CHANNEL_PREFIX, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._pure.descriptors import NOBODY, identity
+from redbolt._pure.descriptors import NO_IDENTITY, identity
 from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw
@@ -254,7 +254,7 @@ def test_a_connection_may_get_the_number_of_one_that_the_program_has_closed(
 
 
 def open_descriptors() -> set[int]:
-    return {fd for fd in range(256) if identity(fd) != NOBODY}
+    return {fd for fd in range(256) if identity(fd) != NO_IDENTITY}
 
 
 # ---- interrupts ----
@@ -280,7 +280,7 @@ def test_after_an_interrupt_the_loss_is_reported_and_a_wake_ends_the_poll(
         interrupt_after(0.1 * SLACK)
         watch.wait(1 << 62)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-    monkeypatch.setattr(thread_tracker, "_SLICE_NS", 600 * S)
+    monkeypatch.setattr(thread_tracker, "_SIGNAL_CHECK_NS", 600 * S)
     waiting = InBackground(lambda: watch.wait(1 << 62))
     eventually(lambda: watch._busy)
     watch.wake()

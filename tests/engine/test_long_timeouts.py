@@ -53,15 +53,15 @@ def test_a_timed_out_release_is_retried_if_the_watchdog_runs_before_the_caller_r
     engine = engine_of(link.url)
     attempt(engine)
     assert raw(valkey, "PERSIST", KEY)
-    put_back = Pool.put_back
+    check_in = Pool.check_in
 
     def put_back_late(pool, *arguments):
-        monkeypatch.setattr(Pool, "put_back", put_back)
+        monkeypatch.setattr(Pool, "check_in", check_in)
         ask(engine, RELEASE, b"another token")  # its reply ends the watchdog's checks of the node
         eventually(lambda: pool.maintenance.due_ns == NEVER and WATCHDOG.wake_ns, what="the watchdog sleeps")
-        put_back(pool, *arguments)
+        check_in(pool, *arguments)
 
-    monkeypatch.setattr(Pool, "put_back", put_back_late)
+    monkeypatch.setattr(Pool, "check_in", put_back_late)
     time_out(lambda: ask(engine, RELEASE, TOKEN, limit=TIMEOUT / SLACK))
 
     eventually(lambda: not raw(valkey, "EXISTS", KEY), what="the lock is free")

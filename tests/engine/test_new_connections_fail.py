@@ -7,7 +7,7 @@ import pytest
 import redis
 
 import redbolt
-from redbolt._engine.contract import ALL_IN_USE
+from redbolt._engine.contract import NO_FREE_CONNECTION_ERROR
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.quorum import NO
 from tests.support.actors import Actors, each_way
@@ -106,13 +106,13 @@ def occupied(engine_of, door, admin):
 
 def test_a_caller_that_waits_in_vain_is_told_the_words_of_the_refusal(occupied, door):
     door.fail("other words")
-    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2)) == [ALL_IN_USE + WORDS])
+    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2)) == [NO_FREE_CONNECTION_ERROR + WORDS])
 
 
 @pytest.mark.parametrize("way", ["other words", "hang-up"])
 def test_connections_are_opened_again_when_they_work(occupied, door, clock, way):
     door.fail(way)
-    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2))[0].startswith(ALL_IN_USE))
+    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
 
     door.way = None
     eventually(lambda: said(ask(occupied, EXISTS, limit=0.5)) == [NO])

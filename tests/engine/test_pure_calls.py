@@ -16,7 +16,7 @@ SETTINGS = Settings(lease_ms=30_000, quorum=1, drift_ns=302_000_000, node_timeou
 
 
 def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypatch):
-    monkeypatch.setattr(pure, "_STALE_NS", NEVER)  # a pause of the machine must not add calls
+    monkeypatch.setattr(pure, "_STALE_AFTER_NS", NEVER)  # a pause of the machine must not add calls
     engine = engine_for((Node.from_url(valkey.url),), "pure")
 
     def cycle():
@@ -69,4 +69,4 @@ def test_the_watchdog_looks_at_a_new_lease_before_it_is_due(valkeys, monkeypatch
     grant = Grant(maybe_written, started_ns, started_ns + validity_s * 1_000_000_000)
     renewal = engine.renew(b"key", b"token", SETTINGS, grant, NEVER)
     renewal.stop()
-    assert started_ns < looks[renewal.renewals] <= renewal.due_ns()
+    assert started_ns < looks[renewal.scheduler] <= renewal.due_ns()

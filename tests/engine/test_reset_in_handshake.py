@@ -4,7 +4,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from redbolt._engine.contract import HUNG_UP, NODE_READY, TRACKING_LOST
+from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, NODE_READY, TRACKING_LOST
 from tests.support.key_trackers import LIMIT, heard
 from tests.support.proxy import FaultProxy
 from tests.support.twemproxy import HOST, sharding_proxy
@@ -21,7 +21,7 @@ def test_each_reset_costs_a_second(watching, valkey, clock, command):
         _, watch = watching(proxy.url)
         for _ in range(3):
             proxy.drop_reply(command, then="reset")
-            assert tracked(watch) == (TRACKING_LOST, HUNG_UP)
+            assert tracked(watch) == (TRACKING_LOST, CLOSED_IN_HANDSHAKE)
             clock(1)
             assert tracked(watch) == (NODE_READY, 0)
             proxy.reset_connections()

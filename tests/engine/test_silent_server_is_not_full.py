@@ -17,5 +17,5 @@ def test_a_connection_that_has_timed_out_does_not_count_as_working(valkey, monke
         assert node.has_working_socket()
 
         for connection in answered:
-            connection.doubt()  # as the engine does when a reply is overdue
+            connection.require_health_check()  # as the engine does when a reply is overdue
         assert not node.has_working_socket()

@@ -67,7 +67,7 @@ def test_engines_follow_their_slot_although_a_lock_is_made_meanwhile(engine_kind
     names = (f"name {number}" for number in range(100))
 
     with growing(cluster._engines, lambda: redbolt.Lock(url, next(names), engine=engine_kind)):
-        cluster.learn(key_slot(b"moving"), addresses[1])
+        cluster.assign_slot(key_slot(b"moving"), addresses[1])
     assert lock._lock_engine.inner.nodes == (cluster.shard_at(addresses[1]).node,)
 
 
@@ -78,7 +78,7 @@ def test_an_engine_follows_a_slot_that_moves_while_it_is_made(engine_kind, addre
 
     def make(node):
         if not moves:
-            moves.append(background.submit(cluster.learn, key_slot(b"moving"), second))
+            moves.append(background.submit(cluster.assign_slot, key_slot(b"moving"), second))
             wait(moves, 0.1)  # it ends only if nothing holds it back
         return engine_for((node,), engine_kind)
 

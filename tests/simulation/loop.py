@@ -25,13 +25,13 @@ from redbolt._operations import contended_fast_path
 from redbolt._pure import (
     batching_connection,
     connection,
+    connection_opener,
     connection_set,
     descriptors,
     engine,
     late_deletes,
     loop_connections,
     maintenance,
-    opening,
     pool,
     watchdog,
 )
@@ -216,7 +216,7 @@ def _forget_undos(ended: pool.Pool) -> None:
 def inside(world: World, seed: int) -> Iterator[Loop]:
     """Run the library in this world during the block."""
     tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # a prefix is unique, too
-    begin = pool.Pool._begin
+    begin = pool.Pool._reset
 
     def new_token(label: bytes) -> bytes:
         return next(tokens)
@@ -249,7 +249,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
         stack.enter_context(mock.patch.object(contended_fast_path, "time", loop.time))
         stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
-        stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
+        stack.enter_context(mock.patch.object(pool.Pool, "_reset", ordered))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", mine.wake))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake_ns", _clock.NEVER))
@@ -263,7 +263,16 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             if "new_token" in vars(module):
                 stack.enter_context(mock.patch.object(module, "new_token", new_token))
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
-        users = batching_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
+        users = (
+            batching_connection,
+            maintenance,
+            connection_set,
+            connection,
+            engine,
+            connection_opener,
+            pool,
+            greenlets,
+        )
         for name, stand_in in sockets(world):
             for module in users:
                 if hasattr(module, name):
@@ -272,7 +281,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(lifecycle._receipt_names.clear)
         outage._outages.clear()  # their times are those of another clock
         stack.callback(outage._outages.clear)
-        late_deletes._latest.clear()  # every run uses the same tokens and times
+        late_deletes._recent_deletes.clear()  # every run uses the same tokens and times
         world.wake_watchdog = mine.wake
         try:
             yield loop

@@ -285,7 +285,7 @@ class Asker:
         self.engine = engine
         self.host = Witness(event_loop.current())
         self.line = engine.loop_connections(self.host, tracking)
-        self.host.serve(self.line)
+        self.host.attach(self.line)
         _askers.append(self)
 
     def attempt(

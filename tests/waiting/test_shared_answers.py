@@ -20,7 +20,7 @@ ABSENT, HELD = -2, 30_000
 
 
 class UnconnectedDispatcher(Dispatcher):
-    def ask(self, key, nodes, node_timeout_ns, channel):
+    def track(self, key, nodes, node_timeout_ns, channel):
         """Send nothing: the test answers."""
 
 

@@ -42,7 +42,7 @@ def tasks_of_a_blocked_loop(lock, background):
     with closing(LoopThread()) as loop:
         tasks = background.submit(loop.do, visits())
         eventually(lambda: len(lock._wait_queue.waiters) == 3)
-        loop.soon(block)
+        loop.call_in_loop(block)
         try:
             assert is_blocked.wait(LIMIT)
             yield

@@ -10,7 +10,7 @@ from redbolt._engine.contract import (
     Votes,
     WakeEvent,
 )
-from redbolt._engine.factory import chosen, engine_for, is_of_slot
+from redbolt._engine.factory import engine_for, is_slot_engine, select_engine
 from redbolt._engine.registry import close_engines, engines, on_close, on_idle
 from redbolt._engine.settings import AttemptSettings, Settings
 
@@ -26,12 +26,12 @@ __all__ = [
     "Votes",
     "WakeEvent",
     "choose",
-    "chosen",
     "close_engines",
     "engine",
     "engine_for",
     "engines",
-    "is_of_slot",
+    "is_slot_engine",
     "on_close",
     "on_idle",
+    "select_engine",
 ]

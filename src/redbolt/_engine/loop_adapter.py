@@ -8,47 +8,47 @@ from functools import partial
 from redbolt._base.clock import NEVER
 from redbolt._engine import LoopConnections
 from redbolt._engine.contract import READABLE, WRITABLE
-from redbolt._engine.loop_state import Alarm, Loop
+from redbolt._engine.loop_state import Loop, Timer
 
 __all__ = ["LoopAdapter"]
 
 
-def _nothing(*anything: object) -> None:
+def _no_op(*args: object) -> None:
     pass
 
 
 class LoopAdapter:
     """The event loop's interface for `LoopConnections`; see `redbolt._engine.LoopAdapter`."""
 
-    def __init__(self, loop: Loop, notify: Callable[[int, int, int, int], object] = _nothing) -> None:
+    def __init__(self, loop: Loop, notify: Callable[[int, int, int, int], object] = _no_op) -> None:
         self._loop = loop
         self.future = loop.future
         self.notify = notify
         self._registered: dict[int, tuple[int, int]] = {}
-        self._alarm = Alarm(NEVER, None)
+        self._timer = Timer(NEVER, None)
         self._connections: LoopConnections | None = None
-        self._flush: Callable[[], object] = _nothing
+        self._flush: Callable[[], object] = _no_op
 
-    def serve(self, connections: LoopConnections) -> None:
+    def attach(self, connections: LoopConnections) -> None:
         """Attach the adapter to these connections."""
         self._connections = connections
         self._flush = connections.flush
 
     def listen(self, index: int, fd: int, events: int) -> None:
         """Watch ``fd`` for ``events``, and call the connections' ``read`` or ``write`` when it is ready."""
-        known, before = self._registered.get(index, (-1, 0))
+        known_fd, old_events = self._registered.get(index, (-1, 0))
         connections = self._connections
         if connections is None:
             return
         if not events:
             # Remove both events: an interrupted call may have left either one registered.
-            self._loop.listen(fd, 0, READABLE | WRITABLE, _nothing, _nothing)
-            if known == fd:
+            self._loop.listen(fd, 0, READABLE | WRITABLE, _no_op, _no_op)
+            if known_fd == fd:
                 del self._registered[index]
-        elif known != fd or events != before:
-            before = before if known == fd else 0
+        elif known_fd != fd or events != old_events:
+            old_events = old_events if known_fd == fd else 0
             self._loop.listen(
-                fd, events, before, partial(connections.read, index), partial(connections.write, index)
+                fd, events, old_events, partial(connections.read, index), partial(connections.write, index)
             )
             self._registered[index] = fd, events
 
@@ -58,16 +58,16 @@ class LoopAdapter:
 
     def run_timers_by(self, due_ns: int) -> None:
         """Run the connections' timers at ``due_ns`` or earlier."""
-        alarm = self._alarm
-        if alarm.callback is not None:
-            if alarm.due_ns <= due_ns:
+        timer = self._timer
+        if timer.callback is not None:
+            if timer.due_ns <= due_ns:
                 return
-            self._loop.cancel(alarm)
-        self._alarm = self._loop.at(due_ns, self.run_timers)
+            self._loop.cancel(timer)
+        self._timer = self._loop.call_at(due_ns, self.run_timers)
 
     def wake(self) -> bool:
         """Run the connections' timers soon. Return False if the event loop is not running."""
-        self._loop.soon(self.run_timers)
+        self._loop.call_in_loop(self.run_timers)
         loop = self._loop.loop
         return loop is not None and loop.is_running()
 
@@ -79,6 +79,6 @@ class LoopAdapter:
     def end(self) -> None:
         """Detach the adapter from its connections, and cancel its timer."""
         self._connections = None
-        self._flush = _nothing
-        if self._alarm.callback is not None:
-            self._loop.cancel(self._alarm)
+        self._flush = _no_op
+        if self._timer.callback is not None:
+            self._loop.cancel(self._timer)

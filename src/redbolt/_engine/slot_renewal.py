@@ -37,7 +37,7 @@ class SlotRenewal:
         self._wake_event = wake_event
         self._max_validity_ns: int | None = None
         self._is_paused = self.is_stopped = False
-        self._failures = 0  # the failure count on this server at the last `is_stuck` call
+        self._failures = 0  # the failure count on this server at the last `has_new_failure` call
         self._inner: Renewal
 
     def __getattr__(self, name: str) -> Any:
@@ -50,7 +50,7 @@ class SlotRenewal:
         )
         self._failures = 0
 
-    def follow(self) -> None:
+    def reroute(self) -> None:
         """Move the renewal to the server that now owns the key's slot."""
         before = self._inner
         if self.is_stopped or before.lost:
@@ -64,12 +64,12 @@ class SlotRenewal:
         if self.is_stopped:  # another thread has called `stop` in the meantime
             self._inner.stop()
 
-    def is_stuck(self) -> bool:
+    def has_new_failure(self) -> bool:
         """Return whether any renewal has failed since the last call."""
         failures, self._failures = self._failures, self._inner.failed
         return self._failures > failures and not (self.is_stopped or self._is_paused or self._inner.lost)
 
-    def renew_here(self) -> None:
+    def renew_inline(self) -> None:
         """Renew the lease in the calling thread, with the TTL that the engine would have used."""
         lease_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
         # Take the start time here: if the request is split by key, `votes` only has the last part's

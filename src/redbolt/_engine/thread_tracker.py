@@ -23,8 +23,8 @@ __all__ = ["ThreadTracker"]
 _MS: Final = 1_000_000
 _ROUND_UP_NS: Final = _MS - 1
 # Polls are limited to this time, because a signal that arrives just before a poll does not interrupt it.
-_SLICE_NS: Final = 50 * _MS
-_PIPE: Final = -1  # marks the wake-up pipe where a node index is expected
+_SIGNAL_CHECK_NS: Final = 50 * _MS
+_PIPE_INDEX: Final = -1  # marks the wake-up pipe where a node index is expected
 
 
 class ThreadTracker:
@@ -43,13 +43,13 @@ class ThreadTracker:
         """
         self._engine, self._tracking = engine, tracking
         self._inbox: list[Event] = []  # the events that `wait` has not returned yet
-        self._dues: list[int] = []  # the sorted deadlines for calling `run_timers`
-        self._listened: dict[int, tuple[int, int]] = {}  # maps a descriptor to its node index and events
+        self._deadlines: list[int] = []  # the sorted deadlines for calling `run_timers`
+        self._watched: dict[int, tuple[int, int]] = {}  # maps a descriptor to its node index and events
         self._pipe = Pipe()
         # This mutex prevents a thread from writing to the pipe while another thread closes it.
         self._pipe_lock = threading.RLock()
         self._busy = False  # a call of `track` or `wait` is under way
-        self._sound = False  # the last `track` or `wait` call returned normally
+        self._is_usable = False  # the last `track` or `wait` call returned normally
         self._woken = self._closed = self._forked = self._flush_is_due = False
         _trackers.add(self)
 
@@ -57,16 +57,16 @@ class ThreadTracker:
         """Like `LoopConnections.track`, but the query is sent immediately."""
         try:
             self._busy = True
-            if self._closed or not self._sound:
+            if self._closed or not self._is_usable:
                 self._start()
-            self._sound = False
+            self._is_usable = False
             # Run overdue timers first; otherwise the new request would appear to be late too.
-            if self._dues and self._dues[0] <= clock.now_ns():
-                self._dues.clear()
+            if self._deadlines and self._deadlines[0] <= clock.now_ns():
+                self._deadlines.clear()
                 self._connections.run_timers()
             self._connections.track(key, nodes, node_timeout_ns, channel)
             self._flush()
-            self._sound = True
+            self._is_usable = True
         finally:
             self._busy = False
             if self._closed:
@@ -76,9 +76,9 @@ class ThreadTracker:
         """Wait for events and return them in order. The list may be empty at ``until_ns`` or after `wake`."""
         try:
             self._busy = True
-            if self._closed or not self._sound:
+            if self._closed or not self._is_usable:
                 self._start()
-            self._sound = False
+            self._is_usable = False
             connections = self._connections
             inbox = self._inbox
 
@@ -86,19 +86,19 @@ class ThreadTracker:
             while not is_over:
                 # This is `now_ns`, inlined to save a Python call.
                 now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns
-                end_ns = now + _SLICE_NS
+                end_ns = now + _SIGNAL_CHECK_NS
                 end_ns = end_ns if end_ns < until_ns else until_ns
-                if self._dues and self._dues[0] <= end_ns:
+                if self._deadlines and self._deadlines[0] <= end_ns:
                     end_ns = self._run_due_timers(now, end_ns)
                 left_ns = 0 if inbox or self._woken or end_ns < now else end_ns - now
                 ready = self._poll.poll((left_ns + _ROUND_UP_NS) // _MS)
                 if self._forked:
                     raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
                 for fd, events in ready:
-                    index, wanted = self._listened.get(fd, (_PIPE, 0))
-                    if index == _PIPE and wanted and self._pipe.is_ours():
+                    index, wanted = self._watched.get(fd, (_PIPE_INDEX, 0))
+                    if index == _PIPE_INDEX and wanted and self._pipe.is_ours():
                         self._pipe.drain()
-                    elif index == _PIPE:
+                    elif index == _PIPE_INDEX:
                         self._open_pipe()
                     elif events & select.POLLOUT or wanted == WRITABLE:
                         connections.write(index)
@@ -114,7 +114,7 @@ class ThreadTracker:
             found = inbox.copy()
             inbox.clear()
             self._woken = False
-            self._sound = True
+            self._is_usable = True
             return found
         finally:
             self._busy = False
@@ -124,7 +124,7 @@ class ThreadTracker:
     def wake(self) -> None:
         """Make the current `wait` call return immediately, or the next call if no thread is waiting."""
         self._woken = True
-        self._end_poll()
+        self._interrupt_poll()
 
     def close(self) -> None:
         """Close the connections. If a `track` or `wait` call is in progress, wake it and let it close them.
@@ -154,15 +154,15 @@ class ThreadTracker:
         if hasattr(self, "_connections"):
             self._connections.close()
             self._inbox += [(TRACKING_LOST, index, 0, 0) for index in range(len(self._engine.nodes))]
-        self._listened.clear()
-        self._dues.clear()
+        self._watched.clear()
+        self._deadlines.clear()
         self._poll = greenlets.poll()
         self._open_pipe()
         adapter = SimpleNamespace(
             future=None,  # a key tracker sends no requests, so it needs no futures
             listen=self._listen,
             flush_soon=self._flush_soon,
-            run_timers_by=partial(insort, self._dues),
+            run_timers_by=partial(insort, self._deadlines),
             wake=self._run_timers_soon,
             notify=lambda *event: self._inbox.append(event),
             inbox=self._inbox,
@@ -171,16 +171,16 @@ class ThreadTracker:
 
     def _run_due_timers(self, now: int, end_ns: int) -> int:
         """Run the timers that are due. Return the next timer's deadline, or ``end_ns`` if that is earlier."""
-        if self._dues[0] <= now:
-            self._dues.clear()
+        if self._deadlines[0] <= now:
+            self._deadlines.clear()
             self._connections.run_timers()
-        return min((end_ns, *self._dues))
+        return min((end_ns, *self._deadlines))
 
     def _open_pipe(self) -> None:
         """Register the wake-up pipe with the poll. Create the pipe if it is missing or was closed."""
-        self._listen(_PIPE, self._pipe.open(), READABLE)
+        self._listen(_PIPE_INDEX, self._pipe.open(), READABLE)
 
-    def _end_poll(self) -> None:
+    def _interrupt_poll(self) -> None:
         if self._busy and not self._forked:
             with self._pipe_lock:
                 self._pipe.wake()
@@ -193,22 +193,22 @@ class ThreadTracker:
 
     def _listen(self, index: int, fd: int, events: int) -> None:
         """Poll the descriptor for these events, replacing the node's previous descriptor."""
-        for known, (node, _) in list(self._listened.items()):
+        for known, (node, _) in list(self._watched.items()):
             if node == index and (events or known == fd):
-                del self._listened[known]
+                del self._watched[known]
                 with suppress(KeyError):
                     self._poll.unregister(known)
         if events:
             mask = (select.POLLIN if events & READABLE else 0) | (select.POLLOUT if events & WRITABLE else 0)
             self._poll.register(fd, mask)
-            self._listened[fd] = index, events
+            self._watched[fd] = index, events
 
     def _flush_soon(self) -> None:
         self._flush_is_due = True
 
     def _run_timers_soon(self) -> bool:
-        self._dues.insert(0, 0)
-        self._end_poll()
+        self._deadlines.insert(0, 0)
+        self._interrupt_poll()
         # Report that no loop is running, so that the thread that calls `close` closes the connections itself.
         return False
 

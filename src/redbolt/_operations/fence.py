@@ -20,9 +20,9 @@ from typing import Final, cast
 
 from redbolt._base.log import warn_once
 from redbolt._engine import Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Request, Sender
+from redbolt._engine.drivers import FENCE_COMMAND_COUNT, LockSpec, Operation, Request, Sender
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.redirected import retry_while_redirected
+from redbolt._engine.redirected_commands import retry_while_redirected
 from redbolt._holders.loss_messages import explain_loss
 from redbolt._redis.command_definition import script
 from redbolt._redis.commands import RAISE_FENCE, Command
@@ -62,8 +62,8 @@ _LASTING: Final = _format_of((b"PERSIST", _KEY))
 
 
 def counting(key: bytes, forever: bool) -> bytes:
-    """Encode the pipelined commands that increment a fencing counter; `FENCE_COMMANDS` is their number. The
-    first reply is 1 if the server's time was used. The third reply is the new value.
+    """Encode the pipelined commands that increment a fencing counter; `FENCE_COMMAND_COUNT` is their number.
+    The first reply is 1 if the server's time was used. The third reply is the new value.
 
     Args:
         key: the counter's key.
@@ -82,14 +82,14 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     """
     by_node = votes.replies()
     first = by_node[0]
-    uses_fast_path = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMANDS and first[0] == 1
+    uses_fast_path = len(by_node) == votes.yes == 1 and len(first) >= FENCE_COMMAND_COUNT and first[0] == 1
     # Fast path for a single server; see the "Lock, fence" instruction-count benchmark.
     if uses_fast_path and isinstance(number := first[2], int):
         return number, True
 
     numbers = []
     for (vote, _), replies in zip(votes.outcomes(), by_node, strict=True):
-        if vote == YES and len(replies) >= FENCE_COMMANDS and isinstance(replies[2], int):
+        if vote == YES and len(replies) >= FENCE_COMMAND_COUNT and isinstance(replies[2], int):
             numbers.append(replies[2])
             if replies[0] != 1:
                 warn_once(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from redbolt._engine.drivers import Operation, Sender, Through
+from redbolt._engine.drivers import Operation, RunNested, Sender
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt.lease import Lease
@@ -128,5 +128,5 @@ def through_engine_of(
     commands are ordered only within one engine, and the lease's bitmasks use that engine's node order.
     """
     sender = lease._caller.sender(lease._engine)
-    result: T = yield Through(sender, operation(lock, sender, lease, *arguments))
+    result: T = yield RunNested(sender, operation(lock, sender, lease, *arguments))
     return result

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base.system import select
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
-from redbolt._pure.request import Confirmation, PipelinedCommand, PipelinedCommands, Request
+from redbolt._pure.request import PipelinedCommands, PipelinedReplies, ReplicaConfirmation, Request
 from redbolt._redis.timeouts import EncodedTimeout
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 __all__ = ["BatchingConnection"]
 
 # The limit on unanswered commands, in bytes. It is high because all tasks of a loop share the connection.
-_MAX_OF_ALL = 4_194_304
+_MAX_LOOP_BACKLOG = 4_194_304
 _REQUEST_WEIGHT = 1024  # added to the backlog per request, because even short requests take server time
 _REPLY_WEIGHT = 8192  # added to the backlog for the replies to pipelined commands, which may be long
 
@@ -29,90 +29,92 @@ class BatchingConnection(Connection):
     together are followed by one such command per distinct replica count and timeout.
     """
 
-    most_backlog = _MAX_OF_ALL
+    max_backlog = _MAX_LOOP_BACKLOG
     # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
-    full_backlog = _MAX_OF_ALL // 2
+    full_backlog = _MAX_LOOP_BACKLOG // 2
 
     def __init__(
         self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: EncodedTimeout
     ) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
-        self.stuck = False  # the socket's send buffer is full
-        self._unconfirmed: dict[bytes, list[PipelinedCommand]] = {}
+        self.is_send_blocked = False  # the socket's send buffer is full
+        self._deferred_waits: dict[bytes, list[PipelinedReplies]] = {}
         """The WAIT commands to send after the writes in ``out``, each with the requests that share its
         reply.
         """
 
-    def interest(self) -> int:
+    def poll_events(self) -> int:
         """Return the poll events that the connection is waiting for."""
         if self.state in (HANDSHAKE, READY):
-            return select.POLLIN | select.POLLOUT if self.stuck else select.POLLIN
-        return Connection.interest(self)
+            return select.POLLIN | select.POLLOUT if self.is_send_blocked else select.POLLIN
+        return Connection.poll_events(self)
 
-    def put(self, request: Request, variant: int, data: bytes) -> None:
+    def send_command(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command and its pending reply."""
-        size = len(data) + _REQUEST_WEIGHT if request.kept else len(data)
+        size = len(data) + _REQUEST_WEIGHT if request.accepts_votes else len(data)
         if request.blocking_command:
             self.queue_blocking_command(request)
-        if request.asking:
-            self.ask_first(request)
-        if request.command.writes and request.command.proofs[variant] & ~self.proven:
-            self.has_unproven = True
-        self.unanswered.append((request, variant, size))
+        if request.sends_asking:
+            self.queue_asking(request)
+        if request.command.writes and request.command.variant_bits[variant] & ~self.verified_variants:
+            self.has_unverified = True
+        self.pending_replies.append((request, variant, size))
         self.out += data
         if request.pipelined is not None:
-            size += self._put_pipelined(request, request.pipelined)
+            size += self._queue_pipelined(request, request.pipelined)
         self.backlog += size
         if self.state > READY:  # the watchdog is draining this connection, so the loop will not flush it
             self.flush()
         elif not self.conn_set.flush_is_due:
             self.conn_set.flush_later()
 
-    def _put_pipelined(self, request: Request, pipelined: PipelinedCommands) -> int:
+    def _queue_pipelined(self, request: Request, pipelined: PipelinedCommands) -> int:
         """Queue the pipelined commands of a request, except for a WAIT, which follows at the next flush.
         Return what they add to the backlog.
         """
-        pipelined_command = PipelinedCommand(request, pipelined, self.node.index)
+        pipelined_replies = PipelinedReplies(request, pipelined, self.node.index)
         data = pipelined.data
         count = pipelined.count
-        if pipelined.least:
+        if pipelined.min_replicas:
             # Find the start of the final WAIT command, whose only "*" is its RESP array header.
             start = data.rindex(b"*")
-            self._unconfirmed.setdefault(data[start:], []).append(pipelined_command)
+            self._deferred_waits.setdefault(data[start:], []).append(pipelined_replies)
             data = data[:start]
             count -= 1
         if not count:
             return 0
 
         weight = len(data) + _REPLY_WEIGHT
-        self.unanswered.extend([(pipelined_command, 0, 0)] * (count - 1) + [(pipelined_command, 0, weight)])
+        self.pending_replies.extend(
+            [(pipelined_replies, 0, 0)] * (count - 1) + [(pipelined_replies, 0, weight)]
+        )
         self.out += data
         return weight
 
-    def _put_confirmations(self) -> None:
+    def _queue_confirmations(self) -> None:
         """Queue the WAITs for the writes that are about to be sent."""
-        unconfirmed = self._unconfirmed
-        self._unconfirmed = {}
-        for command, pipelined in unconfirmed.items():
-            self.unanswered.append((Confirmation(pipelined), 0, 0))
+        deferred_waits = self._deferred_waits
+        self._deferred_waits = {}
+        for command, pipelined in deferred_waits.items():
+            self.pending_replies.append((ReplicaConfirmation(pipelined), 0, 0))
             self.out += command
 
-    def hold(self, request: Request, variant: int, data: bytes) -> None:
+    def defer(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command to be sent with the next command, or when the loop next runs its timers."""
-        if request.command.writes and request.command.proofs[variant] & ~self.proven:
-            self.has_unproven = True
-        self.unanswered.append((request, variant, len(data)))
+        if request.command.writes and request.command.variant_bits[variant] & ~self.verified_variants:
+            self.has_unverified = True
+        self.pending_replies.append((request, variant, len(data)))
         self.backlog += len(data)
         self.out += data
 
-    def put_safely(self, request: Request) -> None:
+    def send_unawaited(self, request: Request) -> None:
         """Send a command without waiting for its reply."""
-        variant = request.command.safe_variant(self.proven)
-        self._prolong_trust()
-        self.note_if_first(request)
-        if request.asking:
-            self.ask_first(request)
-        self.hold(request, variant, request.command.packers[variant](request.arguments))
+        variant = request.command.safe_variant(self.verified_variants)
+        self._postpone_check_unless_due()
+        self.note_if_first_undo(request)
+        if request.sends_asking:
+            self.queue_asking(request)
+        self.defer(request, variant, request.command.packers[variant](request.arguments))
         self.flush()
 
     def flush(self) -> None:
@@ -120,16 +122,16 @@ class BatchingConnection(Connection):
         sock = self.sock
         if sock is None:
             return  # the loop's thread closed the socket while another thread was about to flush
-        if self._unconfirmed:
-            self._put_confirmations()
-        stuck = False
+        if self._deferred_waits:
+            self._queue_confirmations()
+        is_send_blocked = False
         try:
             while self.out:
                 del self.out[: sock.send(self.out, NO_SIGNAL)]
         except (BlockingIOError, InterruptedError):
-            stuck = True
+            is_send_blocked = True
         except OSError:
             self.out.clear()
-        if stuck != self.stuck:
-            self.stuck = stuck
+        if is_send_blocked != self.is_send_blocked:
+            self.is_send_blocked = is_send_blocked
             self.conn_set.register(self)

@@ -14,13 +14,13 @@ from redbolt._base.snapshots import snapshot
 __all__ = ["has_late_delete", "note_late_delete"]
 
 # Each entry is (hash of the key and token, time of the delete).
-_latest: Final[deque[tuple[int, int]]] = deque(maxlen=1024)
+_recent_deletes: Final[deque[tuple[int, int]]] = deque(maxlen=1024)
 
 
 def note_late_delete(key: bytes, token: bytes) -> None:
-    _latest.append((hash((key, token)), now_ns()))
+    _recent_deletes.append((hash((key, token)), now_ns()))
 
 
 def has_late_delete(key: bytes, token: bytes, since_ns: int) -> bool:
     wanted = hash((key, token))
-    return any(deleted == wanted and at_ns >= since_ns for deleted, at_ns in snapshot(_latest))
+    return any(deleted == wanted and at_ns >= since_ns for deleted, at_ns in snapshot(_recent_deletes))

@@ -19,11 +19,11 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, MAX_BACKLOG, READY, Connection
+from redbolt._pure.connection import CLOSED_BY_APPLICATION, HANDSHAKE, MAX_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.renewal import DROPPED, Renewal, RenewalRequest, RestoreRequest
+from redbolt._pure.renewal import CANCELLED_FAULT, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
-from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
+from redbolt._pure.resp import PREPARED, NodeResult, PreparedCommand
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_backoff_ns, verdict
@@ -38,16 +38,16 @@ __all__ = ["RenewalScheduler"]
 _MS: Final = 1_000_000
 _IDLE_TIMEOUT_NS = 30_000_000_000  # connections that are unused for this long are closed
 _MAX_SLACK_NS = 500_000_000
-_BATCH = 128  # the maximum number of leases per batch
-_CROWDED = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
+_MAX_BATCH = 128  # the maximum number of leases per batch
+_BACKLOG_THRESHOLD = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
 _MAX_READS = 8
 _TIMEOUT_NS = 1_000_000_000
 _CHECK_AGAIN_NS = 1_000_000_000  # wake at least this often, as poll timeouts exclude system suspend time
 
-_QUEUED: Final[Answer] = (FAULT, 0, "an earlier write of the token is unanswered")
+_PENDING_WRITE_FAULT: Final[NodeResult] = (FAULT, 0, "an earlier write of the token is unanswered")
 
 
-_Entry: TypeAlias = "tuple[int, int, weakref.ref[Renewal]]"
+_HeapEntry: TypeAlias = "tuple[int, int, weakref.ref[Renewal]]"
 
 
 class RenewalScheduler:
@@ -56,7 +56,7 @@ class RenewalScheduler:
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self.all_nodes = (1 << len(pool.nodes)) - 1  # a bitmask of all nodes
-        self._number: Callable[[], int] = itertools.count(1).__next__
+        self._next_id: Callable[[], int] = itertools.count(1).__next__
         self.reset()
 
     def reset(self) -> None:
@@ -65,28 +65,28 @@ class RenewalScheduler:
         """
         self.conn_set: ConnectionSet | None = None
         self.answered: deque[RenewalRequest] = deque()
-        self._due_ns = self.surplus_ns = NEVER
+        self._due_ns = self.surplus_due_ns = NEVER
         self._changed: dict[weakref.ref[Renewal], None] = {}
         self._woken = False
         self._closing = False
-        self._kept: set[weakref.ref[Renewal]] = set()
+        self._leases: set[weakref.ref[Renewal]] = set()
         # The weakref callback for freed leases. It is a C function, so no signal handler can interrupt it.
-        self.on_gone = self._kept.discard
-        self._heap: list[_Entry] = []
+        self.on_lease_freed = self._leases.discard
+        self._heap: list[_HeapEntry] = []
         self._requests: list[tuple[int, int, RenewalRequest]] = []  # a heap of requests, by deadline
-        self._open = 0  # number of requests that some node has not answered yet
+        self._open_requests = 0  # number of requests that some node has not answered yet
         # For each node, the requests that are waiting for its connection to become ready.
-        self._for_ready: list[list[RenewalRequest]] = [[] for _ in self._pool.nodes]
-        self._in_hand: list[Renewal] = []
+        self._awaiting_connection: list[list[RenewalRequest]] = [[] for _ in self._pool.nodes]
+        self._processing: list[Renewal] = []
         # The connections whose batched commands have yet to be flushed.
         self._unsent: dict[Connection, None] = {}
-        self._crowded = False
+        self._is_throttled = False
         self._used_ns = 0
         self.begun_ns = 0  # when the scheduler last began to process due leases
 
     def tokens_of(self, key: bytes) -> list[bytes]:
         """Return the tokens of the current leases on a key."""
-        renewals = filter(None, [ref() for ref in {*list(self._changed), *self._kept.copy()}])
+        renewals = filter(None, [ref() for ref in {*list(self._changed), *self._leases.copy()}])
         return [each.token for each in renewals if each.key == key and not (each.stopped or each.lost)]
 
     # ---- Job interface ----
@@ -122,19 +122,19 @@ class RenewalScheduler:
             if self.conn_set is not None:
                 self._read()
             self._count_all_votes()
-            self._end_requests()
+            self._time_out_requests()
             self._check_reply_timeout()  # check before renewing, so that unresponsive nodes are skipped
             self._renew_due()
             self._count_all_votes()
             self._service_set()
             self._count_all_votes()
-            self._plan_next()
+            self._schedule_next_run()
         finally:
-            self._put_down()
+            self._end_processing()
 
     def is_idle(self) -> bool:
         """Return whether nothing is left to do except closing the renewal connections."""
-        return not (self.keeps() or self._open or self._woken)
+        return not (self.has_leases() or self._open_requests or self._woken)
 
     def close_unused(self) -> None:
         """Close the renewal connections, because the watchdog is about to exit."""
@@ -142,87 +142,89 @@ class RenewalScheduler:
         conn_set = self.conn_set
         if conn_set is not None:
             with self._pool.lock:
-                self._pool.dismiss(conn_set)
+                self._pool.close_set(conn_set)
                 self.conn_set = None
 
-    def drop_stolen(self) -> None:
+    def drop_closed_sockets(self) -> None:
         """Discard the connections whose file descriptors the application has closed."""
         conn_set, now = self.conn_set, now_ns()
         for conn in () if conn_set is None else list(conn_set.conns):
-            if conn_set is not None and conn is not None and conn.has_lost_its_socket():
-                conn.end(CLOSED_BY_PROGRAM)
-                self._follow_up(conn_set, conn, now)
+            if conn_set is not None and conn is not None and conn.was_closed_by_application():
+                conn.end(CLOSED_BY_APPLICATION)
+                self._handle_state_change(conn_set, conn, now)
         self._woken = True
 
     # ---- methods that any thread may call ----
 
-    def keep(self, renewal: Renewal) -> None:
+    def register(self, renewal: Renewal) -> None:
         """Register a lease for the watchdog to renew or monitor."""
         # Reopen the pool here, because doing so in the watchdog could override a concurrent `close`.
         self._pool.closed_ns = 0
         self._closing = False
         self._changed[renewal.ref] = None
         started_ns, length_ms, until_ns = renewal.validity
-        life_ns = until_ns - started_ns
-        if life_ns > length_ms * _MS:
-            life_ns = length_ms * _MS
+        validity_ns = until_ns - started_ns
+        if validity_ns > length_ms * _MS:
+            validity_ns = length_ms * _MS
         # Wake the watchdog at a cheap, conservative estimate of `Renewal.due_ns`. Most leases are released
         # before then, so the exact time is never computed.
-        WATCHDOG.wake_by(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
+        WATCHDOG.wake_by(
+            self, started_ns + validity_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4)
+        )
         # Wake the watchdog if it is overdue, which happens because poll timeouts exclude system suspend time.
         if 0 < WATCHDOG.wake_ns < started_ns:
             WATCHDOG.wake()
-        if WATCHDOG.missing:
-            raise RuntimeError(f"no thread can be started to renew the lease: {WATCHDOG.missing}")
+        if WATCHDOG.start_error:
+            raise RuntimeError(f"no thread can be started to renew the lease: {WATCHDOG.start_error}")
         for node in self._pool.nodes:
             if node.unresponsive:
                 # Make the maintenance job probe the node, which it does while leases are held.
                 self._pool.wake()
                 break
 
-    def drop(self, renewal: Renewal) -> None:
+    def unregister(self, renewal: Renewal) -> None:
         """Unregister a stopped lease. Most leases are stopped before the watchdog has scheduled them."""
         self._changed.pop(renewal.ref, None)
-        self._kept.discard(renewal.ref)
+        self._leases.discard(renewal.ref)
 
-    def change(self, renewal: Renewal) -> None:
+    def reschedule(self, renewal: Renewal) -> None:
         """Schedule a lease again after a change."""
         if renewal.generation != process.generation:
             return
         self._changed[renewal.ref] = None
-        WATCHDOG.due(self, min(renewal.due_ns(), renewal.give_up_ns()))
+        WATCHDOG.schedule(self, min(renewal.due_ns(), renewal.give_up_ns()))
 
     def wake(self) -> None:
         """Make the watchdog run `do_work` now, if there are connections."""
         if self.conn_set is not None:
             self._woken = True
-            WATCHDOG.due(self, 0)
+            WATCHDOG.schedule(self, 0)
 
     def close(self) -> None:
         """End all renewals as if no node could be reached, and close the connections."""
-        for ref in [*list(self._changed), *self._kept.copy()]:
+        for ref in [*list(self._changed), *self._leases.copy()]:
             renewal = ref()
             if renewal is not None and not renewal.stopped and renewal.generation == process.generation:
                 renewal.lose(UNANSWERED)
             self._changed.pop(ref, None)
-            self._kept.discard(ref)
+            self._leases.discard(ref)
         self._closing = True
         self.wake()
 
-    def keeps(self) -> bool:
+    def has_leases(self) -> bool:
         """Return whether any leases are registered."""
-        return bool(self._kept or self._changed)
+        return bool(self._leases or self._changed)
 
     # ---- leases that the watchdog is working on ----
 
-    def _take(self, renewal: Renewal) -> bool:
+    def _begin_processing(self, renewal: Renewal) -> bool:
         """Mark a lease as in use by the watchdog. Return False if the lease is stopped or lost."""
-        if not renewal.in_hand:
-            renewal.in_hand = True
-            self._in_hand.append(renewal)
+        if not renewal.is_processing:
+            renewal.is_processing = True
+            self._processing.append(renewal)
         return not renewal.stopped and not renewal.lost
 
-    def _put_down(self) -> None:
+    def _end_processing(self) -> None:
         """Flush the batched commands, and mark their leases as no longer in use by the watchdog."""
         try:
             for conn in self._unsent:
@@ -231,19 +233,19 @@ class RenewalScheduler:
                         conn.flush()
         finally:
             self._unsent.clear()
-            for renewal in self._in_hand:
-                renewal.in_hand = False
-            self._in_hand.clear()
+            for renewal in self._processing:
+                renewal.is_processing = False
+            self._processing.clear()
 
-    def _hold(self, conn: Connection, request: Request, variant: int, data: bytes, now: int) -> None:
+    def _add_to_batch(self, conn: Connection, request: Request, variant: int, data: bytes, now: int) -> None:
         """Add a command to the connection's batch, after any deletes that must precede it."""
         with conn.lock:
             conn.conn_set.unfinished = True
             conn.send_pending_undos(now)
-            if conn.has_unproven and request.command.tries:
-                conn.resend_unproven()
-            conn.keep_fresh(now)
-            conn.hold(request, variant, data)
+            if conn.has_unverified and request.command.tries:
+                conn.resend_unverified()
+            conn.postpone_health_check(now)
+            conn.defer(request, variant, data)
         self._unsent[conn] = None
         self._used_ns = now
 
@@ -257,23 +259,27 @@ class RenewalScheduler:
         if renewal is None or conn.state != READY:
             return False
         try:
-            if not self._take(renewal) or now_ns() >= min(deadline_ns, renewal.validity[2]):
+            if not self._begin_processing(renewal) or now_ns() >= min(deadline_ns, renewal.validity[2]):
                 return False
-            conn.put(request, variant, request.command.packers[variant](request.arguments))
+            conn.send_command(request, variant, request.command.packers[variant](request.arguments))
             return True
         finally:
-            self._put_down()
+            self._end_processing()
 
     def resend_after_reconnect(self, request: RenewalRequest, index: int) -> None:
         """Send a renewal on the next connection to a node."""
-        self._for_ready[index].append(request)
+        self._awaiting_connection[index].append(request)
 
     def _is_written_elsewhere(self, index: int, token: bytes) -> bool:
         """Return whether another connection set has an unanswered or unsent write of the token for a node. No
         lock is taken: see the module docstring.
         """
         for conn_set in list(self._pool.conn_sets):
-            if conn_set is not self.conn_set and conn_set.may_hold(token) and conn_set.holds(index, token):
+            if (
+                conn_set is not self.conn_set
+                and conn_set.may_have_pending_write(token)
+                and conn_set.has_pending_write(index, token)
+            ):
                 return True
         return False
 
@@ -282,22 +288,22 @@ class RenewalScheduler:
     def _reschedule_changed(self) -> None:
         """Schedule new and changed leases. Remove outdated heap entries if there are too many."""
         for ref in list(self._changed):
-            self._kept.add(ref)  # add before removing, so that `close` can always find the lease
+            self._leases.add(ref)  # add before removing, so that `close` can always find the lease
             self._changed.pop(ref, None)
             renewal = ref()
             if renewal is not None and not renewal.stopped and not renewal.lost:
                 self._schedule(renewal)
             else:
-                self._kept.discard(ref)
-        if len(self._heap) > 2 * len(self._kept) + 64:
-            self._heap = [entry for entry in self._heap if self._counts(entry) is not None]
+                self._leases.discard(ref)
+        if len(self._heap) > 2 * len(self._leases) + 64:
+            self._heap = [entry for entry in self._heap if self._lease_of(entry) is not None]
             heapify(self._heap)
 
-    def _counts(self, entry: _Entry) -> Renewal | None:
+    def _lease_of(self, entry: _HeapEntry) -> Renewal | None:
         """Return the lease of a heap entry, or None if the entry is outdated."""
         _, number, ref = entry
         renewal = ref()
-        if renewal is None or renewal.entry != number or renewal.stopped or renewal.lost:
+        if renewal is None or renewal.heap_entry_id != number or renewal.stopped or renewal.lost:
             return None
         return renewal
 
@@ -305,27 +311,27 @@ class RenewalScheduler:
         """Compute when to process a lease next, and add a heap entry for it."""
         when_ns = renewal.give_up_ns()
         slack_ns = 0
-        if renewal.settings.renew is not None and not renewal.paused and not renewal.trying:
+        if renewal.settings.renew is not None and not renewal.paused and not renewal.is_renewing:
             next_ns = renewal.retry_ns if renewal.failures else renewal.due_ns()
-            next_ns = max(next_ns, renewal.gains_from_ns())
+            next_ns = max(next_ns, renewal.extendable_from_ns())
             if next_ns < when_ns:
                 when_ns = next_ns
                 if not renewal.failures:
                     slack_ns = min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
         renewal.slack_ns = slack_ns
-        renewal.entry = number = self._number()
+        renewal.heap_entry_id = number = self._next_id()
         if when_ns < NEVER:
             heappush(self._heap, (when_ns, number, renewal.ref))
 
     def _forget(self, renewal: Renewal) -> None:
-        self._kept.discard(renewal.ref)
+        self._leases.discard(renewal.ref)
 
-    def _take_due(self) -> list[Renewal]:
-        """Remove the leases that are due from the heap, at most `_BATCH`, and return them."""
+    def _pop_due(self) -> list[Renewal]:
+        """Remove the leases that are due from the heap, at most `_MAX_BATCH`, and return them."""
         heap, now = self._heap, now_ns()
         due: list[Renewal] = []
-        while heap and len(due) < _BATCH:
-            renewal = self._counts(heap[0])
+        while heap and len(due) < _MAX_BATCH:
+            renewal = self._lease_of(heap[0])
             if renewal is not None:
                 if heap[0][0] - renewal.slack_ns > now:
                     break
@@ -337,8 +343,8 @@ class RenewalScheduler:
 
     def _renew_due(self) -> None:
         """Process the leases that are due."""
-        self._crowded = False
-        due = self._take_due()
+        self._is_throttled = False
+        due = self._pop_due()
         if not due:
             return
         if any(conn_set.is_unfinished() for conn_set in self._pool.idle.copy()):
@@ -351,25 +357,25 @@ class RenewalScheduler:
         ):
             self._connect(now, due[0].node_timeout_ns)
         for renewal in due:
-            if not self._take(renewal):
+            if not self._begin_processing(renewal):
                 self._forget(renewal)
                 continue
             now = now_ns()
             if now >= renewal.give_up_ns():
-                self._lose(renewal, self._reason(renewal))
-            elif renewal.settings.renew is not None and not renewal.paused and not renewal.trying:
-                self._try(renewal, PREPARED[renewal.settings.renew.index], now)
+                self._lose(renewal, self._loss_reason(renewal))
+            elif renewal.settings.renew is not None and not renewal.paused and not renewal.is_renewing:
+                self._begin_renewal(renewal, PREPARED[renewal.settings.renew.index], now)
             else:
                 self._schedule(renewal)
-        self._put_down()
+        self._end_processing()
 
-    def _reason(self, renewal: Renewal) -> int:
+    def _loss_reason(self, renewal: Renewal) -> int:
         """Return the loss reason for a lease that was not renewed in time."""
         if renewal.settings.renew is None:
             return RAN_OUT
-        if not renewal.gains(renewal.give_up_ns()):
+        if not renewal.would_extend(renewal.give_up_ns()):
             return HELD_TOO_LONG
-        return UNANSWERED if renewal.failures or renewal.trying else RAN_OUT
+        return UNANSWERED if renewal.failures or renewal.is_renewing else RAN_OUT
 
     def _lose(self, renewal: Renewal, reason: int) -> None:
         renewal.lose(reason)
@@ -387,32 +393,32 @@ class RenewalScheduler:
                 pool.conn_sets.add(conn_set)
         self._used_ns = now
         for node in pool.nodes:
-            node.forget_old(now)
+            node.expire_features(now)
             conn = conn_set.conns[node.index]
-            if node.is_absent(now):
+            if node.is_unavailable(now):
                 continue
             if conn is None:
-                self._follow_up(conn_set, pool.open(conn_set, node, now, node_timeout_ns), now)
+                self._handle_state_change(conn_set, pool.open(conn_set, node, now, node_timeout_ns), now)
             elif conn.state == READY and conn.fresh_until_ns < now:
                 conn.check_health(now, node_timeout_ns)
-                self._follow_up(conn_set, conn, now)
+                self._handle_state_change(conn_set, conn, now)
 
-    def _try(self, renewal: Renewal, prepared: PreparedCommand, now: int) -> None:
+    def _begin_renewal(self, renewal: Renewal, prepared: PreparedCommand, now: int) -> None:
         """Send a renewal, if it would extend the validity."""
         conn_set = self.conn_set
-        if conn_set is None or not renewal.gains(now):
+        if conn_set is None or not renewal.would_extend(now):
             self._schedule(renewal)
             return
         late_ns = renewal.due_ns() + min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
-        if now < late_ns and not renewal.failures and self._is_crowded(conn_set):
-            self._crowded = True
+        if now < late_ns and not renewal.failures and self._has_backlog(conn_set):
+            self._is_throttled = True
             self._schedule(renewal)
             return
         renewal.request = request = RenewalRequest(renewal, prepared, now, len(self._pool.nodes))
-        renewal.trying = True
+        renewal.is_renewing = True
         renewal.open_requests += 1
-        self._open += 1
-        heappush(self._requests, (request.deadline_ns, self._number(), request))
+        self._open_requests += 1
+        heappush(self._requests, (request.deadline_ns, self._next_id(), request))
         for node in self._pool.nodes:
             conn = conn_set.conns[node.index]
             if node.unresponsive:
@@ -420,17 +426,17 @@ class RenewalScheduler:
             elif conn is None or conn.state > READY:
                 request.count_vote(node.index, (FAULT, 0, node.cause))
             elif conn.state != READY:
-                self._for_ready[node.index].append(request)
+                self._awaiting_connection[node.index].append(request)
             else:
                 self._send(conn, request, now)
         self._schedule(renewal)
 
-    def _is_crowded(self, conn_set: ConnectionSet) -> bool:
+    def _has_backlog(self, conn_set: ConnectionSet) -> bool:
         """Return whether some node has so many unanswered bytes that renewals should wait."""
         return any(
             conn is not None
             and conn.state == READY
-            and conn.backlog > _CROWDED
+            and conn.backlog > _BACKLOG_THRESHOLD
             and not conn.node.unresponsive
             for conn in conn_set.conns
         )
@@ -441,33 +447,33 @@ class RenewalScheduler:
         variant = node.variants[request.command.index]
         data = request.command.packers[variant](request.arguments)
         if self._is_written_elsewhere(node.index, request.token):
-            request.count_vote(node.index, _QUEUED)
+            request.count_vote(node.index, _PENDING_WRITE_FAULT)
         elif self._pool.has_late_undo(conn, request):
             request.count_vote(node.index, LATE_UNDO)
-        elif conn.backlog + len(data) > MAX_BACKLOG and conn.unanswered:
+        elif conn.backlog + len(data) > MAX_BACKLOG and conn.pending_replies:
             request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
         else:
             request.sent = True
-            self._hold(conn, request, variant, data, now)
+            self._add_to_batch(conn, request, variant, data, now)
 
-    def _send_to_ready(self, conn: Connection) -> None:
+    def _send_waiting_renewals(self, conn: Connection) -> None:
         """Send the renewals that were waiting for this connection to become ready."""
         index = conn.node.index
-        requests = self._for_ready[index]
-        for request in requests[:_BATCH]:
+        requests = self._awaiting_connection[index]
+        for request in requests[:_MAX_BATCH]:
             renewal = request.ref()
             now = now_ns()
             if (
                 renewal is None
-                or not self._take(renewal)
+                or not self._begin_processing(renewal)
                 or now >= min(request.deadline_ns, renewal.validity[2])
                 or request.verdict not in (WAITING, GRANTED)
             ):
-                request.count_vote(index, DROPPED)
-            elif request.answers[index] is None:
+                request.count_vote(index, CANCELLED_FAULT)
+            elif request.results[index] is None:
                 self._send(conn, request, now)
-        del requests[:_BATCH]
-        self._put_down()
+        del requests[:_MAX_BATCH]
+        self._end_processing()
         if requests:
             self._woken = True
 
@@ -476,43 +482,45 @@ class RenewalScheduler:
     def _count_all_votes(self) -> None:
         """Evaluate the requests that got answers."""
         while self.answered:
-            for _ in range(min(_BATCH, len(self.answered))):
+            for _ in range(min(_MAX_BATCH, len(self.answered))):
                 request = self.answered.popleft()
-                request.listed = False
+                request.has_new_votes = False
                 renewal = request.ref()
-                if renewal is not None and self._take(renewal):
+                if renewal is not None and self._begin_processing(renewal):
                     self._count_votes(request, renewal)
-                if not request.open:
-                    self._close(request, renewal)
-            self._put_down()
+                if not request.pending_votes:
+                    self._finish_request(request, renewal)
+            self._end_processing()
 
     def _count_votes(self, request: RenewalRequest, renewal: Renewal) -> None:
         now = now_ns()
-        for node, answer in zip(self._pool.nodes, request.answers, strict=True):
-            if answer is not None and answer[0] == YES:
+        for node, result in zip(self._pool.nodes, request.results, strict=True):
+            if result is not None and result[0] == YES:
                 renewal.maybe_written |= 1 << node.index
         if request.verdict == WAITING:
-            found = verdict(request.yes, request.no, request.open, len(self._pool.nodes), request.quorum)
-            if found == WAITING:
+            outcome = verdict(
+                request.yes, request.no, request.pending_votes, len(self._pool.nodes), request.quorum
+            )
+            if outcome == WAITING:
                 return
-            request.verdict = found
-            renewal.trying = False
-            if found == GRANTED:
-                self._prolong(renewal, request, now)
-            elif found == REFUSED:
-                self._clear(renewal, request)
+            request.verdict = outcome
+            renewal.is_renewing = False
+            if outcome == GRANTED:
+                self._extend_validity(renewal, request, now)
+            elif outcome == REFUSED:
+                self._delete_token(renewal, request)
                 self._lose(renewal, GONE)
             else:
-                self._fail(renewal, request, now)
-            if found != GRANTED:
-                self._recall(request)
+                self._schedule_retry(renewal, request, now)
+            if outcome != GRANTED:
+                self._cancel_unsent(request)
         if request.verdict == GRANTED and not renewal.lost and renewal.restore is not None:
-            for node, answer in zip(self._pool.nodes, request.answers, strict=True):
-                if answer is not None and answer[0] == NO and not request.restored >> node.index & 1:
+            for node, result in zip(self._pool.nodes, request.results, strict=True):
+                if result is not None and result[0] == NO and not request.restored >> node.index & 1:
                     request.restored |= 1 << node.index
                     self._restore(renewal, renewal.restore, request, node.index)
 
-    def _prolong(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
+    def _extend_validity(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
         """Extend the lease's validity after a quorum has accepted the renewal."""
         started_ns, _, until_ns = renewal.validity
         begun_ns = request.started_ns
@@ -529,12 +537,12 @@ class RenewalScheduler:
         renewal.failures = 0
         self._schedule(renewal)
 
-    def _fail(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
+    def _schedule_retry(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
         """Schedule a retry of a renewal that too few nodes answered."""
         if request.sent:  # a node may still execute this renewal, even after later ones
             renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
-        for node, answer in zip(self._pool.nodes, request.answers, strict=True):
-            if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
+        for node, result in zip(self._pool.nodes, request.results, strict=True):
+            if result is not None and result[2].startswith("ASK ") and node.config.discovery is not None:
                 node.resolver.refresh()  # this makes `Cluster` take over renewing the migrating key
         renewal.failed += 1
         backoff_ns = renewal_backoff_ns(renewal.failures, renewal.lease_ms)
@@ -550,20 +558,20 @@ class RenewalScheduler:
         unreachable = [node.next_connect_ns for node in nodes if node.is_backing_off(when_ns)]
         return min(unreachable) if unreachable and len(nodes) - len(unreachable) < quorum else when_ns
 
-    def _recall(self, request: RenewalRequest) -> None:
+    def _cancel_unsent(self, request: RenewalRequest) -> None:
         """Cancel a failed renewal on the nodes that it has not been sent to yet."""
-        for index, requests in enumerate(self._for_ready):
+        for index, requests in enumerate(self._awaiting_connection):
             if request in requests:
                 requests.remove(request)
-                request.count_vote(index, DROPPED)
+                request.count_vote(index, CANCELLED_FAULT)
 
-    def _clear(self, renewal: Renewal, request: RenewalRequest) -> None:
+    def _delete_token(self, renewal: Renewal, request: RenewalRequest) -> None:
         """Delete the token from the remaining nodes, after too many nodes have lost it to form a quorum."""
         if renewal.restore is None:
             return
         left = renewal.maybe_written
-        for index, answer in enumerate(request.answers):
-            if answer is not None and answer[0] == NO:
+        for index, result in enumerate(request.results):
+            if result is not None and result[0] == NO:
                 left &= ~(1 << index)
         if left:
             pending_undo = undo_for(renewal.restore, (renewal.key, renewal.token))
@@ -588,29 +596,29 @@ class RenewalScheduler:
         if conn.backlog + len(data) > MAX_BACKLOG or self._is_written_elsewhere(index, renewal.token):
             return
         renewal.maybe_written |= 1 << index
-        self._hold(conn, restoring, variant, data, now)
+        self._add_to_batch(conn, restoring, variant, data, now)
 
-    def _end_requests(self) -> None:
+    def _time_out_requests(self) -> None:
         """Count a fault for each node that has not answered a request in time."""
         requests, now = self._requests, now_ns()
         while requests and (requests[0][2].closed or requests[0][0] <= now):
             _, _, request = heappop(requests)
             if request.closed:
                 continue
-            for index, answer in enumerate(request.answers):
-                if answer is None:
+            for index, result in enumerate(request.results):
+                if result is None:
                     request.count_vote(
                         index, (FAULT, 0, f"no answer within {request.node_timeout_ns // _MS} ms")
                     )
-                    if request in self._for_ready[index]:
-                        self._for_ready[index].remove(request)
+                    if request in self._awaiting_connection[index]:
+                        self._awaiting_connection[index].remove(request)
         self._count_all_votes()
 
-    def _close(self, request: RenewalRequest, renewal: Renewal | None) -> None:
+    def _finish_request(self, request: RenewalRequest, renewal: Renewal | None) -> None:
         """Finish a request once all nodes have answered or timed out."""
         if not request.closed:
             request.closed = True
-            self._open -= 1
+            self._open_requests -= 1
             if renewal is not None:
                 renewal.open_requests -= 1
 
@@ -621,44 +629,44 @@ class RenewalScheduler:
         conn_set = self.conn_set
         assert conn_set is not None
         for _ in range(_MAX_READS):
-            happened = conn_set.poll.poll(0)
+            ready = conn_set.poll.poll(0)
             now = now_ns()
-            for fd, events in happened:
+            for fd, events in ready:
                 conn = conn_set.by_fd.get(fd)
                 if conn is not None:
-                    conn.proceed(now, events)
-                    if events & ~select.POLLOUT and conn.open():
+                    conn.advance(now, events)
+                    if events & ~select.POLLOUT and conn.is_open():
                         conn.receive(None)
-                    self._follow_up(conn_set, conn, now)
-            if not happened:
+                    self._handle_state_change(conn_set, conn, now)
+            if not ready:
                 break
             self._count_all_votes()
         now = now_ns()
         for conn in list(conn_set.conns):
             if conn is not None and conn.state < HANDSHAKE:
-                conn.keep_opening(now)
-                self._follow_up(conn_set, conn, now)
+                conn.continue_connecting(now)
+                self._handle_state_change(conn_set, conn, now)
 
-    def _follow_up(self, conn_set: ConnectionSet, conn: Connection, now: int) -> None:
+    def _handle_state_change(self, conn_set: ConnectionSet, conn: Connection, now: int) -> None:
         """Clean up a failed connection, or send the waiting requests on a ready one."""
         index = conn.node.index
         if conn.state > READY:
-            cause: Answer = (FAULT, 0, conn.cause)
-            for request, _, _ in snapshot(conn.unanswered):
-                if request.kept:
+            cause: NodeResult = (FAULT, 0, conn.cause)
+            for request, _, _ in snapshot(conn.pending_replies):
+                if request.accepts_votes:
                     request.count_vote(index, cause)
             self._pool.clean_up_after(conn)
-            if conn.degraded and not conn.useless and self._for_ready[index]:
+            if conn.should_reconnect and not conn.lacks_tracking and self._awaiting_connection[index]:
                 # Reconnect immediately, because a new connection is not expected to fail in the same way.
-                self._follow_up(
+                self._handle_state_change(
                     conn_set, self._pool.open(conn_set, conn.node, now, conn.node_timeout_ns), now
                 )
                 return
-            for request in self._for_ready[index]:
+            for request in self._awaiting_connection[index]:
                 request.count_vote(index, cause)
-            self._for_ready[index].clear()
-        elif conn.state == READY and self._for_ready[index]:
-            self._send_to_ready(conn)
+            self._awaiting_connection[index].clear()
+        elif conn.state == READY and self._awaiting_connection[index]:
+            self._send_waiting_renewals(conn)
         conn_set.register(conn)
 
     def _service_set(self) -> None:
@@ -667,22 +675,22 @@ class RenewalScheduler:
         if conn_set is None:
             return
         for conn in list(conn_set.conns):
-            if conn is not None and conn.state == READY and self._for_ready[conn.node.index]:
-                self._send_to_ready(conn)
+            if conn is not None and conn.state == READY and self._awaiting_connection[conn.node.index]:
+                self._send_waiting_renewals(conn)
         self._check_reply_timeout()
         now = now_ns()
         for node in self._pool.nodes:
-            if node.sharing.full_ns and not self._for_ready[node.index]:
+            if node.sharing.full_since_ns and not self._awaiting_connection[node.index]:
                 self._pool.lend(conn_set, node, now)
         conn_set.unfinished = conn_set.is_unfinished()
         end_ns = now if self._closing else self._used_ns + _IDLE_TIMEOUT_NS
-        if self._open:
+        if self._open_requests:
             return
         if now < end_ns:
-            self._run_by(end_ns)
+            self._schedule_run(end_ns)
             return
         with self._pool.lock:
-            self._pool.dismiss(conn_set)
+            self._pool.close_set(conn_set)
             self.conn_set = None
         self._closing = False
 
@@ -692,34 +700,34 @@ class RenewalScheduler:
         if conn_set is None:
             return
         for conn in list(conn_set.conns):
-            if conn is None or conn.state > READY or not conn.awaits():
+            if conn is None or conn.state > READY or not conn.is_waiting():
                 continue
             was_unresponsive = conn.node.unresponsive
             due_ns = conn.check_reply_timeout(now)
             if conn.node.unresponsive and not was_unresponsive:
                 self._pool.wake()  # maintenance reconnects, and checks whether the node answers again
             if conn.state > READY:
-                self._follow_up(conn_set, conn, now)
+                self._handle_state_change(conn_set, conn, now)
             else:
-                self._run_by(due_ns)
+                self._schedule_run(due_ns)
 
     # ---- time ----
 
-    def _run_by(self, when_ns: int) -> None:
+    def _schedule_run(self, when_ns: int) -> None:
         if when_ns < self._due_ns:
             self._due_ns = when_ns
 
-    def _plan_next(self) -> None:
+    def _schedule_next_run(self) -> None:
         """Set the time at which `do_work` has to run next."""
         heap, requests, now = self._heap, self._requests, now_ns()
-        while heap and self._counts(heap[0]) is None:
+        while heap and self._lease_of(heap[0]) is None:
             heappop(heap)
         while requests and requests[0][2].closed:
             heappop(requests)
         if requests:
-            self._run_by(requests[0][0])
+            self._schedule_run(requests[0][0])
         if heap:
             when_ns = heap[0][0]
-            self._run_by(max(when_ns, now + _MS) if self._crowded else when_ns)
-        if self._kept:
-            self._run_by(now + _CHECK_AGAIN_NS)
+            self._schedule_run(max(when_ns, now + _MS) if self._is_throttled else when_ns)
+        if self._leases:
+            self._schedule_run(now + _CHECK_AGAIN_NS)

@@ -14,19 +14,19 @@ class WakeEvent:
     """Implements `redbolt._engine.WakeEvent` with a mutex that stays locked until `wake` releases it."""
 
     def __init__(self) -> None:
-        self._closed = threading.Lock()
-        self._closed.acquire()
+        self._mutex = threading.Lock()
+        self._mutex.acquire()
 
     def wait(self, until_ns: int) -> bool:
         """Block until the event is woken (True), or until the clock reads ``until_ns`` (False)."""
         while (left := until_ns - now_ns()) > 0:
-            if self._closed.acquire(timeout=min(left / 1e9, LONGEST_WAIT)):
+            if self._mutex.acquire(timeout=min(left / 1e9, LONGEST_WAIT)):
                 return True
-        return self._closed.acquire(blocking=False)
+        return self._mutex.acquire(blocking=False)
 
     def wake(self) -> None:
         """End the current wait, or the next one if no thread is waiting."""
         try:
-            self._closed.release()
+            self._mutex.release()
         except RuntimeError:
             pass  # another thread has already called `wake`

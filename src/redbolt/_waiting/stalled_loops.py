@@ -86,7 +86,7 @@ class LoopMonitors:
                 loop = cast("LoopEngine", other).loop
                 # Do not probe the current thread's own event loop, because this very call is blocking it.
                 if loop.ref() is not running_loop():
-                    loop.soon(monitor.probe.run)
+                    loop.call_in_loop(monitor.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)
             return now

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Sender, Wait
 from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._waiting.queue import Method, Queue, Waiting
@@ -257,7 +257,7 @@ class Watch:
             node.losses += 1
             node.ask_ns = node.free_ns = now + exponential_backoff_ns(node.losses)
         else:
-            self._note_unsupported(ticket, index, value == HUNG_UP, now)
+            self._note_unsupported(ticket, index, value == CLOSED_IN_HANDSHAKE, now)
 
     def _note_change(self, node: _NodeState, now: int) -> None:
         """Record a change of the key. If the change looks like a renewal or this process's own hand-off,

@@ -60,15 +60,15 @@ def test_of_two_threads_that_want_to_connect_at_the_same_time_only_one_may(
     """The interpreter may switch to the other thread at any call."""
     state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None)
     now = 10**15
-    state.ended("the connection was reset", now, True)
+    state.note_disconnect("the connection was reset", now, True)
     pause, allowed = node_state._backoff_end_ns, []
 
     def switch(*arguments: int) -> int:
         if not allowed:
             allowed.append(False)
-            allowed[0] = state.lets_connect(now)
+            allowed[0] = state.try_claim_connect(now)
         return pause(*arguments)
 
     monkeypatch.setattr(node_state, "_backoff_end_ns", switch)
-    allowed.append(state.lets_connect(now))
+    allowed.append(state.try_claim_connect(now))
     assert sorted(allowed) == [False, True]

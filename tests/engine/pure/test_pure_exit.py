@@ -16,7 +16,7 @@ lock = redbolt.Lock(sys.argv[1], "name", 5, engine="pure")
 lock.locked()
 redbolt.close()
 lock.locked()
-redbolt._pure.watchdog.WATCHDOG.hurry()
+redbolt._pure.watchdog.WATCHDOG.request_exit()
 for thread in set(threading.enumerate()) - {threading.current_thread()}:
     thread.join(20)
 """

@@ -92,13 +92,13 @@ def test_an_undo_that_turns_out_to_be_unnecessary_is_no_error(
     engine = engine_of(valkey.url)
     votes = attempt(engine)
     care, [node] = engine._pool.maintenance, engine._pool.nodes
-    idle_ready = care._idle_ready
+    idle_ready = care._find_idle_connection
 
     def read_reply(node: node_state.NodeState) -> Any:
         node.pending_undos.clear()
         return idle_ready(node)
 
-    monkeypatch.setattr(type(care), "_idle_ready", lambda _, node: read_reply(node))
+    monkeypatch.setattr(type(care), "_find_idle_connection", lambda _, node: read_reply(node))
     with engine._pool.lock:
         node.add_undo((RELEASE.index, (KEY, votes.token)), votes.ended_ns + 10**10)
         care.do_work()
@@ -138,7 +138,7 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     valkeys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     go = threading.Event()
-    real = resolve._ask_for
+    real = resolve._getaddrinfo
 
     def hanging(host: str, port: int, flags: int) -> Any:
         if host == "slow.invalid":
@@ -147,7 +147,7 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
             go.wait(10 * SLACK)
         return real("127.0.0.1", port, flags)
 
-    monkeypatch.setattr(resolve, "_ask_for", hanging)
+    monkeypatch.setattr(resolve, "_getaddrinfo", hanging)
     urls = [valkeys[0].url, valkeys[1].url, f"redis://slow.invalid:{valkeys[2].port}"]
     engine = engine_of(*urls)
     started = time.monotonic()
@@ -165,7 +165,7 @@ def test_a_name_without_an_address_is_a_fault(monkeypatch: pytest.MonkeyPatch) -
     def unknown(*_: object) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(resolve, "_ask_for", unknown)
+    monkeypatch.setattr(resolve, "_getaddrinfo", unknown)
     votes = attempt(engine_of("redis://no.invalid:1"))
     assert causes(votes) == ["cannot resolve its name: Name or service not known"]
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))
@@ -184,7 +184,7 @@ def test_all_addresses_of_a_name_are_tried_in_one_request(
         refusing = (socket.AF_INET6, ("::1", port, 0, 0)), (socket.AF_INET, ("127.0.0.1", closed_port))
         return [*refusing, (socket.AF_INET, ("127.0.0.1", port))]
 
-    monkeypatch.setattr(resolve, "_ask_for", two)
+    monkeypatch.setattr(resolve, "_getaddrinfo", two)
     engine = engine_of(f"redis://localhost:{valkey.port}")
     assert said(attempt(engine)) == [YES]
     engine.close()
@@ -205,15 +205,15 @@ def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, mon
     def move_and_pack(arguments):
         acquire.packers = (pack,)
         for conn in old:
-            conn.node._moved()
-        engine._pool._on_news()
+            conn.node._note_address_change()
+        engine._pool._on_helper_done()
         return pack(arguments)
 
     monkeypatch.setattr(acquire, "packers", (move_and_pack,))
     attempt(engine, quorum=count)
 
     assert ask(engine, RELEASE, TOKEN, quorum=count).deleted == count
-    assert [conn.wrong for conn in old] == [True] * count
+    assert [conn.is_wrong_server for conn in old] == [True] * count
 
 
 @needs_full_backlog

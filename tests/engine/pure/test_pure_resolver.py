@@ -2,12 +2,12 @@
 
 import socket
 
-from redbolt._pure.resolve import LookUp, Resolver
+from redbolt._pure.resolve import Lookup, Resolver
 from redbolt.node import Node
 
 
 def found(address):
-    look_up = LookUp()
+    look_up = Lookup()
     look_up.addresses = [(socket.AF_INET, (address, 1))]
     return look_up
 

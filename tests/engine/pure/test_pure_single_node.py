@@ -60,10 +60,10 @@ def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
         (conn,) = engine._pool.connections
 
         ask(engine, RELEASE, TOKEN)
-        assert not conn.proven
+        assert not conn.verified_variants
         ask(engine, RELEASE, TOKEN)
 
-        assert conn.proven & PREPARED[RELEASE.index].proofs[0]
+        assert conn.verified_variants & PREPARED[RELEASE.index].variant_bits[0]
         engine.close()
 
 
@@ -129,13 +129,15 @@ def test_no_wait_goes_beyond_the_timeout(limit_ms, longest_ms):
 def test_a_command_that_is_queued_meanwhile_stays_in_the_backlog():
     with scripted(b"") as node:
         engine, conn = connected(node.url)
-        later = Request(PREPARED[ACQUIRE.index], (b"other", b"odd", b"1000"), 10**9, 0, 1).unwaited(now())
-        while_sending(conn, lambda: conn.put_safely(later))
+        later = Request(PREPARED[ACQUIRE.index], (b"other", b"odd", b"1000"), 10**9, 0, 1).unawaited_copy(
+            now()
+        )
+        while_sending(conn, lambda: conn.send_unawaited(later))
 
         assert attempt(engine).verdict == GRANTED
 
-        assert [request for request, _, _ in conn.unanswered] == [later]
-        assert conn.backlog == conn.unanswered[0][2]
+        assert [request for request, _, _ in conn.pending_replies] == [later]
+        assert conn.backlog == conn.pending_replies[0][2]
         engine.close()
 
 

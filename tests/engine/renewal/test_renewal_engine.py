@@ -338,7 +338,7 @@ def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, 
 def test_a_close_in_the_middle_of_the_watchdogs_work(
     one: Engine, monkeypatch, engine_kind: str, step: str
 ) -> None:
-    scheduler = type(one._pool.renewals)
+    scheduler = type(one._pool.scheduler)
     original = getattr(scheduler, step)
     reached, go, done = threading.Event(), threading.Event(), threading.Event()
 
@@ -357,7 +357,7 @@ def test_a_close_in_the_middle_of_the_watchdogs_work(
     assert kept.lost() == UNANSWERED
     assert not one.in_use
     eventually(lambda: not one._pool.connections, what="all connections are closed")
-    eventually(lambda: not one._pool.renewals.keeps(), what="the watchdog may end")
+    eventually(lambda: not one._pool.scheduler.has_leases(), what="the watchdog may end")
 
 
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
@@ -436,8 +436,8 @@ def test_many_leases_share_connections_threads_and_packets(
 
     eventually(lambda: kept_ones() == 0)
     if engine_kind == "pure":
-        keeper = engine._pool.renewals  # type: ignore[attr-defined]
-        eventually(lambda: len(keeper._heap) + len(keeper._requests) + len(keeper._kept) < 100)
+        keeper = engine._pool.scheduler  # type: ignore[attr-defined]
+        eventually(lambda: len(keeper._heap) + len(keeper._requests) + len(keeper._leases) < 100)
 
 
 class Interrupt(Exception):

@@ -363,7 +363,7 @@ def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
     with rival.client:
         for at in places:
             if not (
-                dispatcher.tracker._sound and dispatcher.replied_ns[0]
+                dispatcher.tracker._is_usable and dispatcher.replied_ns[0]
             ):  # an interrupt has cost the subscription
                 usual_turn()
             rival.hold()

@@ -269,7 +269,7 @@ class Cell:
         loop = event_loop.current()
         assert not loop._sleepers
         waiting = {
-            type(getattr(alarm.callback, "__self__", None)) for _, _, alarm in loop._alarms if alarm.callback
+            type(getattr(alarm.callback, "__self__", None)) for _, _, alarm in loop._timers if alarm.callback
         }
         assert waiting <= {LoopAdapter}, f"alarms that are left: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}

@@ -431,7 +431,7 @@ def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, 
             watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
             watchdog._IDLE_TIMEOUT_NS *= 600
             with lock:
-                eventually(watchdog.WATCHDOG._only_one.locked)
+                eventually(watchdog.WATCHDOG._run_lock.locked)
             greenlets.now(MADE)
         try:
             if when == MADE:

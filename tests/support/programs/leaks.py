@@ -72,7 +72,7 @@ def everything() -> None:
 def forgotten() -> bool:
     """Whether all engines are freed. The sanitizer reports one that lives until the end as a leak."""
     gc.collect()
-    return not list(registry._all)
+    return not list(registry._all_engines)
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ from redbolt._redis.keys import related_key, tagged
 from redbolt._redis.quorum import FAULT, GRANTED
 from redbolt._redis.server_errors import REDIRECTION
 
-__all__ = ["needs_parts", "parts_of"]
+__all__ = ["needs_split", "split_request"]
 
 
 def _renew_reader(request: Request) -> Iterator[Request]:
@@ -70,7 +70,7 @@ def _release_each(request: Request) -> Iterator[Request]:
     yield from lost[:1]
 
 
-_PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
+_SPLITTERS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
     IN_CLUSTER.get(command.index, command).index: parts
     for command, parts in (
         (READ_RENEW, _renew_reader),
@@ -82,19 +82,19 @@ _PARTS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
 }
 
 
-def needs_parts(request: Request) -> bool:
+def needs_split(request: Request) -> bool:
     """Return whether a request failed because its keys are on two servers, and can be sent in parts."""
-    if request.command.index not in _PARTS:
+    if request.command.index not in _SPLITTERS:
         return False
     [(vote, text)] = request.votes.outcomes()
     found = re.search(REDIRECTION, text) if vote == FAULT else None
     return found is not None and found[1] in ("TRYAGAIN", "ASK") and found[3] is None
 
 
-def parts_of(request: Request) -> Iterator[Request]:
+def split_request(request: Request) -> Iterator[Request]:
     """Yield a request's single-key commands until one fails. They all store their result in its ``votes``."""
-    for part in _PARTS[request.command.index](request):
-        request.votes.asking = False  # type: ignore[attr-defined]
+    for part in _SPLITTERS[request.command.index](request):
+        request.votes.sends_asking = False  # type: ignore[attr-defined]
         yield part
         if request.votes.verdict != GRANTED:
             return

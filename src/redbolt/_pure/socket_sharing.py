@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
 from redbolt._engine.contract import (
-    CLIENT_LIMIT,
+    MAX_CLIENTS_ERROR,
     MAX_REJECTION_BACKOFF_NS,
     MIN_REJECTION_BACKOFF_NS,
     STALLED_WAITER_NS,
@@ -19,16 +19,16 @@ from redbolt._engine.contract import (
 
 if TYPE_CHECKING:
     from redbolt._pure.connection import Connection
-    from redbolt._pure.opening import Opening
+    from redbolt._pure.connection_opener import ConnectionOpener
 
-__all__ = ["Sharing"]
+__all__ = ["SocketSharing"]
 
 
-class Sharing:
+class SocketSharing:
     """Tracks the sockets to one node that requests share, and the connections that are waiting for a socket.
 
     Attributes:
-        full_ns: when the node started rejecting all new connections; 0 if it accepts them.
+        full_since_ns: when the node started rejecting all new connections; 0 if it accepts them.
         retry_ns: when the next connect may be tried.
         refused_ns: when the node last rejected a connection; 0 if it never has.
         refusal: the error message of that rejection.
@@ -38,20 +38,20 @@ class Sharing:
     """
 
     def __init__(self) -> None:
-        self.full_ns = self.retry_ns = self.refused_ns = 0
+        self.full_since_ns = self.retry_ns = self.refused_ns = 0
         self.refusal = ""
-        self.users: set[Opening] = set()
+        self.users: set[ConnectionOpener] = set()
         self.spares: deque[tuple[Connection, int]] = deque()
-        self.waiters: dict[Opening, int] = {}
+        self.waiters: dict[ConnectionOpener, int] = {}
 
     def note_refusal(self, cause: str, now: int) -> None:
         self.refusal = cause
         self.refused_ns = now
-        self.full_ns = self.full_ns or now
+        self.full_since_ns = self.full_since_ns or now
         backoff_ns = (
             MAX_REJECTION_BACKOFF_NS
-            if CLIENT_LIMIT in cause
-            else MIN_REJECTION_BACKOFF_NS + now - self.full_ns
+            if MAX_CLIENTS_ERROR in cause
+            else MIN_REJECTION_BACKOFF_NS + now - self.full_since_ns
         )
         self.retry_ns = now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS)
 
@@ -62,20 +62,20 @@ class Sharing:
         """Return whether the node rejected a connection so recently that a key tracker should not
         connect yet.
         """
-        return self.full_ns != 0 and self.has_sockets() and now < self.retry_ns
+        return self.full_since_ns != 0 and self.has_sockets() and now < self.retry_ns
 
-    def waiters_ahead(self, conn: Opening | None, now: int) -> int:
+    def waiters_ahead(self, conn: ConnectionOpener | None, now: int) -> int:
         """Count the active waiters ahead of ``conn``, or all active waiters if ``conn`` is None."""
         ahead = 0
-        for other, looked_ns in self.waiters.copy().items():
+        for other, last_polled_ns in self.waiters.copy().items():
             if other is conn:
                 break
-            ahead += now - looked_ns < STALLED_WAITER_NS
+            ahead += now - last_polled_ns < STALLED_WAITER_NS
         return ahead
 
-    def must_wait(self, conn: Opening, now: int) -> bool:
+    def must_wait(self, conn: ConnectionOpener, now: int) -> bool:
         """Return whether a connection that found no spare socket must wait instead of opening its own."""
-        if not self.full_ns or not self.has_sockets():
+        if not self.full_since_ns or not self.has_sockets():
             return False
         if conn not in self.waiters and now >= self.retry_ns:
             self.retry_ns = now + MAX_REJECTION_BACKOFF_NS
@@ -83,7 +83,7 @@ class Sharing:
         self.waiters[conn] = now
         return True
 
-    def take(self, conn: Opening, ahead: int) -> Connection | None:
+    def take(self, conn: ConnectionOpener, ahead: int) -> Connection | None:
         """Return a working spare socket for ``conn``, or None if the ``ahead`` earlier waiters
         need them all.
         """
@@ -100,7 +100,7 @@ class Sharing:
         self.users.discard(conn)
         return None
 
-    def forget(self, conn: Opening) -> None:
+    def forget(self, conn: ConnectionOpener) -> None:
         self.users.discard(conn)
         self.waiters.pop(conn, None)
 

@@ -24,26 +24,27 @@ from redbolt._base.interpreter import current_frames
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._base.weak import copy_members
 from redbolt._clients.dialer import Dialer
-from redbolt._pure.opening import is_to_itself, keep_alive
+from redbolt._pure.connection_opener import enable_keepalive, is_self_connected
 from redbolt._pure.tls import TlsSocket
 from redbolt.node import Node
 
-__all__ = ["Dial", "Dialing"]
+__all__ = ["ClientConnector", "ConnectAttempt"]
 
-_MAX_AT_ONCE = 4  # the maximum number of connecting threads per node
+_MAX_THREADS = 4  # the maximum number of connecting threads per node
 _MAX_TIMEOUT_S = 10.0  # the client's own timeouts are capped at this many seconds
 _MAX_TEXT = 200
-_OPEN = {"OSError", "RedisError", "ValkeyError"}  # exception classes whose messages contain no secrets
+# Exception classes whose messages contain no secrets.
+_SAFE_TO_SHOW_ERRORS = {"OSError", "RedisError", "ValkeyError"}
 # Errors that cannot be caused by HELLO, so retrying without HELLO would not help.
-_ELSEWHERE = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}
+_NON_HELLO_ERRORS = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}
 
-_UNREADABLE = errno.ENOENT, errno.EACCES  # the errors for an unreadable certificate file
+_UNREADABLE_FILE_ERRNOS = errno.ENOENT, errno.EACCES  # the errors for an unreadable certificate file
 
-_all: weakref.WeakSet[Dialing] = weakref.WeakSet()
-_inherited: list[socket.socket] = []
+_connectors: weakref.WeakSet[ClientConnector] = weakref.WeakSet()
+_inherited_sockets: list[socket.socket] = []
 
 
-class Dial:
+class ConnectAttempt:
     """One connection attempt. Once it is ``done``, it has either a ``socket`` or an error text
     in ``cause``.
     """
@@ -55,27 +56,27 @@ class Dial:
         self.connection: Any = None  # the client's connection object, kept alive while its socket is in use
         self.socket: Any = None
         self.thread = 0  # the id of the connecting thread
-        self._unwanted = False
+        self._is_cancelled = False
 
     @property
-    def unwanted(self) -> bool:
+    def is_cancelled(self) -> bool:
         """Whether the connection is no longer needed."""
-        return self._unwanted
+        return self._is_cancelled
 
-    def give(self, sock: Any) -> None:
+    def set_socket(self, sock: Any) -> None:
         """Store the socket. Close it if the connection is no longer needed."""
         self.socket = sock
-        if self._unwanted:
+        if self._is_cancelled:
             self.drop()
 
-    def drop(self, ours: bool = True) -> None:
-        """Close the connection now, or as soon as it is established. If ``ours`` is false, the application
+    def drop(self, owns_fd: bool = True) -> None:
+        """Close the connection now, or as soon as it is established. If ``owns_fd`` is false, the application
         has closed the descriptor, so only detach the socket. The connecting thread and the connection's owner
         may call this concurrently.
         """
-        self._unwanted = True
+        self._is_cancelled = True
         if self.socket is not None:
-            if ours:
+            if owns_fd:
                 self.socket.close()
             else:
                 self.socket.detach()
@@ -84,129 +85,136 @@ class Dial:
     __del__ = drop
 
 
-class Dialing:
-    """Manages the dialer threads and pending connects for one node."""
+class ClientConnector:
+    """Manages the connecting threads and pending connects for one node."""
 
     def __init__(self, node: Node, dialer: Dialer, on_done: Callable[[], None]) -> None:
         self._node = node
         self._dialer = dialer
         self._on_done = on_done
-        self._speaks_3 = False
-        self._says_hello = True
+        self._uses_resp3 = False
+        self._sends_hello = True
         self.after_fork()
-        _all.add(self)
+        _connectors.add(self)
 
     def after_fork(self) -> None:
         """Forget threads that do not exist in the child process."""
-        self._queue: deque[Dial] = deque()
-        self.workers: dict[object, Dial | None] = {}
+        self._queue: deque[ConnectAttempt] = deque()
+        self.workers: dict[object, ConnectAttempt | None] = {}
         """Maps each running thread to its current connection attempt."""
 
-    def begin(self, address: tuple[str, int] | None = None) -> Dial:
+    def begin(self, address: tuple[str, int] | None = None) -> ConnectAttempt:
         """Open a connection as soon as fewer than four others are being opened."""
-        dial, workers = Dial(address), self.workers
-        self._queue.append(dial)
-        if len(workers) < _MAX_AT_ONCE:
-            me = object()
+        attempt, workers = ConnectAttempt(address), self.workers
+        self._queue.append(attempt)
+        if len(workers) < _MAX_THREADS:
+            worker = object()
             try:
-                workers[me] = None
-                start_helper(partial(self._work, me), "redbolt-dialer")
+                workers[worker] = None
+                start_helper(partial(self._run_worker, worker), "redbolt-dialer")
             except BaseException as error:
-                workers.pop(me, None)
+                workers.pop(worker, None)
                 if not isinstance(error, RuntimeError):
                     raise
-                dial.cause, dial.done = str(error), True  # no thread can be started
-        return dial
+                attempt.cause, attempt.done = str(error), True  # no thread can be started
+        return attempt
 
-    def _work(self, me: object) -> None:
+    def _run_worker(self, worker: object) -> None:
         queue, workers = self._queue, self.workers
         while True:
-            workers[me] = None
+            workers[worker] = None
             try:
-                dial = queue.popleft()
+                attempt = queue.popleft()
             except IndexError:
-                workers.pop(me, None)
+                workers.pop(worker, None)
                 # Check again: `begin` may just have queued an attempt, expecting this thread to handle it.
                 if not queue:
                     return
                 continue
-            if not dial.unwanted:
-                dial.thread = threading.get_ident()
-                workers[me] = dial
-                self._make(dial)
+            if not attempt.is_cancelled:
+                attempt.thread = threading.get_ident()
+                workers[worker] = attempt
+                self._run_attempt(attempt)
                 self._on_done()
-            del dial
+            del attempt
 
-    def _make(self, dial: Dial) -> None:
-        hello = self._says_hello
+    def _run_attempt(self, attempt: ConnectAttempt) -> None:
+        hello = self._sends_hello
         try:
             try:
-                self._connect(dial, hello)
+                self._connect(attempt, hello)
             except Exception as error:
-                names = _names(error)
-                maybe = names & {"ConnectionError", "ResponseError"} and not names & _ELSEWHERE
-                if not (maybe and hello and self._speaks_3):
+                names = _class_names(error)
+                may_lack_hello = (
+                    names & {"ConnectionError", "ResponseError"} and not names & _NON_HELLO_ERRORS
+                )
+                if not (may_lack_hello and hello and self._uses_resp3):
                     raise
-                self._connect_without(dial, error)
+                self._connect_without_hello(attempt, error)
         except BaseException as error:
-            dial.cause = self._cause_of(error)
-        dial.done = True
+            attempt.cause = self._cause_of(error)
+        attempt.done = True
 
-    def _connect_without(self, dial: Dial, first: Exception) -> None:
+    def _connect_without_hello(self, attempt: ConnectAttempt, first: Exception) -> None:
         """Try again without HELLO, which some servers and proxies do not know."""
         try:
-            self._connect(dial, False)
-            self._says_hello = False
+            self._connect(attempt, False)
+            self._sends_hello = False
         except Exception as second:
-            raise second if "ResponseError" in _names(first) else first from None
+            raise second if "ResponseError" in _class_names(first) else first from None
 
-    def _connect(self, dial: Dial, hello: bool) -> None:
+    def _connect(self, attempt: ConnectAttempt, hello: bool) -> None:
         connection: Any = None
         try:
-            connection = dial.connection = self._dialer.make(dial.address)
-            self._speaks_3 = str(getattr(connection, "protocol", None)) == "3"
-            if self._speaks_3 and not hello:
+            connection = attempt.connection = self._dialer.make(attempt.address)
+            self._uses_resp3 = str(getattr(connection, "protocol", None)) == "3"
+            if self._uses_resp3 and not hello:
                 connection.protocol = 2
             for name in ("socket_timeout", "socket_connect_timeout"):
-                own = getattr(connection, name, None)
-                if own is None or own > _MAX_TIMEOUT_S:
+                timeout = getattr(connection, name, None)
+                if timeout is None or timeout > _MAX_TIMEOUT_S:
                     setattr(connection, name, _MAX_TIMEOUT_S)
             connection.connect()
-            if self._speaks_3 and str(connection.protocol) == "2":
-                self._says_hello = False  # redis-py itself has tried again without HELLO
+            if self._uses_resp3 and str(connection.protocol) == "2":
+                self._sends_hello = False  # redis-py itself has tried again without HELLO
             sock = getattr(connection, "_sock", None)
             if not _is_socket(sock):
-                raise _Unfit(f"{self._dialer.name} has no socket that a lock can use")
+                raise _UnusableConnectionError(f"{self._dialer.name} has no socket that a lock can use")
             if _has_unread(connection):
-                raise _Unfit(f"{self._dialer.name} left unread data on the socket after connecting")
+                raise _UnusableConnectionError(
+                    f"{self._dialer.name} left unread data on the socket after connecting"
+                )
             if sock.family != AF_UNIX:
-                if is_to_itself(sock):
+                if is_self_connected(sock):
                     raise ConnectionRefusedError(errno.ECONNREFUSED, strerror(errno.ECONNREFUSED))
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 # If the client has set keepalive, its settings are kept.
                 if not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
-                    keep_alive(sock)
+                    enable_keepalive(sock)
             sock.setblocking(False)
-            dial.give(TlsSocket(sock) if isinstance(sock, ssl.SSLSocket) else sock)
+            attempt.set_socket(TlsSocket(sock) if isinstance(sock, ssl.SSLSocket) else sock)
         except BaseException:
-            dial.connection = None
-            _hang_up(connection)
+            attempt.connection = None
+            _disconnect(connection)
             raise
 
     def _cause_of(self, error: BaseException) -> str:
         """Describe an error. Its message is included only for exception classes that do not leak secrets."""
         name, module = type(error).__name__, type(error).__module__.split(".")[0]
-        if isinstance(error, (_Unfit, LookupError)):
+        if isinstance(error, (_UnusableConnectionError, LookupError)):
             return str(error)
-        if module not in ("builtins", "redis", "socket", "ssl", "valkey") or not _names(error) & _OPEN:
+        if (
+            module not in ("builtins", "redis", "socket", "ssl", "valkey")
+            or not _class_names(error) & _SAFE_TO_SHOW_ERRORS
+        ):
             return f"{name} was raised by {self._dialer.name} while connecting"
         text = " ".join(self._node.scrubbed(str(error)).split())
-        if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE):
+        if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE_FILE_ERRNOS):
             return f"[SSL: SETTINGS] {text[:_MAX_TEXT]}"
         return f"{name}: {text[:_MAX_TEXT]}"
 
 
-class _Unfit(Exception):
+class _UnusableConnectionError(Exception):
     """The connection class does not create a usable connection."""
 
 
@@ -215,7 +223,7 @@ def _is_socket(value: object) -> TypeGuard[socket.socket]:
     return isinstance(value, (socket.socket, ssl.SSLSocket))
 
 
-def _names(error: BaseException) -> set[str]:
+def _class_names(error: BaseException) -> set[str]:
     return {base.__name__ for base in type(error).__mro__}
 
 
@@ -227,7 +235,7 @@ def _has_unread(connection: Any) -> bool:
     return bool((has_data is not None and has_data()) or (unread_bytes is not None and unread_bytes()))
 
 
-def _hang_up(connection: Any) -> None:
+def _disconnect(connection: Any) -> None:
     try:
         if connection is not None:
             connection.disconnect()
@@ -242,21 +250,26 @@ def _before_fork() -> None:
     """Collect the sockets that helper threads are still connecting, so that a forked child can close them.
     They are reachable only through those threads' stack frames.
     """
-    dialings = copy_members(_all)
-    dials = [dial for dialing in dialings for dial in list(dialing.workers.values()) if dial is not None]
-    frames = current_frames() if dials else {}
-    for dial in dials:
-        frame: FrameType | None = frames.get(dial.thread)
+    connectors = copy_members(_connectors)
+    attempts = [
+        attempt
+        for connector in connectors
+        for attempt in list(connector.workers.values())
+        if attempt is not None
+    ]
+    frames = current_frames() if attempts else {}
+    for attempt in attempts:
+        frame: FrameType | None = frames.get(attempt.thread)
         while frame is not None:
-            _inherited.extend(value for value in frame.f_locals.values() if _is_socket(value))
+            _inherited_sockets.extend(value for value in frame.f_locals.values() if _is_socket(value))
             frame = frame.f_back
 
 
-def _in_child() -> None:
-    for sock in _inherited:
+def _after_fork() -> None:
+    for sock in _inherited_sockets:
         sock.close()
-    _inherited.clear()
+    _inherited_sockets.clear()
 
 
-register_at_fork(before=_before_fork, after_in_parent=_inherited.clear)
-process.on_fork(_in_child)
+register_at_fork(before=_before_fork, after_in_parent=_inherited_sockets.clear)
+process.on_fork(_after_fork)

@@ -12,21 +12,31 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, WINDOWS, select, strerror
-from redbolt._engine.contract import CLIENT_LIMIT
+from redbolt._engine.contract import MAX_CLIENTS_ERROR
 from redbolt._pure import descriptors
-from redbolt._pure.descriptors import NOBODY
-from redbolt._pure.resolve import Address, LookUp
+from redbolt._pure.descriptors import NO_IDENTITY
+from redbolt._pure.resolve import Address, Lookup
 from redbolt._redis.timeouts import EncodedTimeout, health_check_timeout_ns
 
 if TYPE_CHECKING:
+    from redbolt._pure.client_connector import ClientConnector, ConnectAttempt
     from redbolt._pure.connection_set import ConnectionSet
-    from redbolt._pure.dial import Dial, Dialing
     from redbolt._pure.node_state import NodeState
     from redbolt._pure.request import Request
 
 __all__ = [
-    "BROKEN", "CLOSED", "CONNECTING", "DEAD", "HANDSHAKE", "READY", "RESOLVING", "RETIRED",
-    "Opening", "is_to_itself", "keep_alive", "reason",
+    "BROKEN",
+    "CLOSED",
+    "CONNECTING",
+    "DEAD",
+    "HANDSHAKE",
+    "READY",
+    "RESOLVING",
+    "RETIRED",
+    "ConnectionOpener",
+    "enable_keepalive",
+    "error_message",
+    "is_self_connected",
 ]  # fmt: skip
 
 RESOLVING: Final = 0
@@ -39,8 +49,8 @@ RETIRED: Final = 6
 CLOSED: Final = 7
 
 _CONNECT_RETRY_NS = 1_000_000
-_HUNG_UP: Final = "EOF", strerror(errno.ECONNRESET), strerror(errno.EPIPE)
-_LATER = frozenset((errno.EAGAIN, errno.EWOULDBLOCK))
+_DISCONNECT_MESSAGES: Final = "EOF", strerror(errno.ECONNRESET), strerror(errno.EPIPE)
+_WOULD_BLOCK_ERRNOS = frozenset((errno.EAGAIN, errno.EWOULDBLOCK))
 _KEEP_ALIVE: Final = tuple(
     (getattr(socket, name), value)
     for names, value in (
@@ -70,7 +80,7 @@ def _leave_sockets_to_system() -> None:
         _PooledSocket.__del__ = _socket.socket.detach  # type: ignore[assignment]
 
 
-class Opening:
+class ConnectionOpener:
     """The part of a connection that opens the socket. `Connection` adds the protocol."""
 
     def __init__(
@@ -83,8 +93,8 @@ class Opening:
         self.cause = ""
         self.opened_ns = now
         self.node_timeout_ns = node_timeout_ns
-        self.sane = True  # whether replies can still be matched reliably to the commands that were sent
-        self.box: list[socket.SocketType] = []
+        self.is_in_sync = True  # whether replies can still be matched reliably to the commands that were sent
+        self.owned_sockets: list[socket.SocketType] = []
         self.sock: socket.SocketType | None = None
         self.fd = -1
         self.polled = (-1, 0)  # descriptor and events that are registered with the connection set's poll
@@ -93,61 +103,62 @@ class Opening:
         self.connect_deadline_ns = now + node.connect_timeout_ns if node.connect_timeout_ns else 0
         # The index of the address in use among the resolved addresses; initially, the first one to try.
         self.address_index = node.first_address
-        self._identity = NOBODY  # the socket's device and inode
+        self._identity = NO_IDENTITY  # the socket's device and inode
         # This connection is probing the node, and other connections wait for the result.
         self._tests_reachability = False
         self._addresses: list[Address] = []
-        self._next = 0  # how many addresses were tried
-        self._switch_ns = 0  # when to move on to the next address, or 0
+        self._addresses_tried = 0  # how many addresses were tried
+        self._next_address_ns = 0  # when to move on to the next address, or 0
         # The helper thread's connect, if the client's own connection class is used.
-        self._dial: Dial | None = None
+        self._connect_attempt: ConnectAttempt | None = None
         # The address lookup, which starts when an address is first needed.
-        self._look_up: LookUp | None = None
+        self._lookup: Lookup | None = None
         self._lookup_deadline_ns = 0  # when to stop waiting for DNS and use the cached addresses, or 0
         self.reply_deadline_ns = 0  # the reply deadline while the connection is being checked, or 0
         # Whether the connection may take a spare socket. This is cleared once it opens its own.
         self.may_borrow = conn_set.tracking is None
-        self.tests_limit = False  # this connect tests whether the node is still at its connection limit
-        self.is_blameless = False  # a failure of this connection does not count against the node
+        # This connect tests whether the node is still at its connection limit.
+        self.tests_connection_limit = False
+        self.ignores_failure = False  # a failure of this connection does not count against the node
 
-    def open_up(self, now: int, events: int) -> None:
+    def advance_connect(self, now: int, events: int) -> None:
         """Continue connecting, as far as possible without blocking."""
         if self.may_borrow and self._borrow(now):
             return
         if self.state == RESOLVING:
-            look_up = self._resolve(now)
-            if not look_up.done:
+            lookup = self._resolve(now)
+            if not lookup.done:
                 return
-            if not look_up.addresses:
-                self.end(f"cannot resolve its name: {look_up.error}")
-            elif self.node.dialing is not None:
-                self._take_over(self.node.dialing, look_up.addresses[0])
+            if not lookup.addresses:
+                self.end(f"cannot resolve its name: {lookup.error}")
+            elif self.node.connector is not None:
+                self._connect_with_client(self.node.connector, lookup.addresses[0])
             else:
-                self._addresses = look_up.addresses
-                self._begin(now)
+                self._addresses = lookup.addresses
+                self._start_connect(now)
         elif self.connect_retry_ns:
             if now >= self.connect_retry_ns:
-                self._begin(now)
+                self._start_connect(now)
         elif events:
             self._finish_connect(now)
-        elif self._switch_ns and now >= self._switch_ns:
+        elif self._next_address_ns and now >= self._next_address_ns:
             self._next_address(now, "the connection attempt timed out")
 
-    def _resolve(self, now: int) -> LookUp:
+    def _resolve(self, now: int) -> Lookup:
         """Return the address lookup for this connection, which may still be in progress."""
         resolver = self.node.resolver
-        look_up = self._look_up or resolver.addresses(self.node.has_live_socket)
+        lookup = self._lookup or resolver.addresses(self.node.has_live_socket)
         self._lookup_deadline_ns = 0
 
-        last = resolver.last_of_name()
-        if last is not None and not look_up.addresses:
-            due_ns = look_up.begun_ns + health_check_timeout_ns(self.node_timeout_ns)
-            if look_up.done or now >= due_ns:
-                look_up = last
+        last = resolver.cached_dns_result()
+        if last is not None and not lookup.addresses:
+            due_ns = lookup.begun_ns + health_check_timeout_ns(self.node_timeout_ns)
+            if lookup.done or now >= due_ns:
+                lookup = last
             else:
                 self._lookup_deadline_ns = due_ns
-        self._look_up = look_up
-        return look_up
+        self._lookup = lookup
+        return lookup
 
     def _borrow(self, now: int) -> bool:
         """Take a spare socket or wait for one. Return False if the connection has to open its own."""
@@ -156,8 +167,8 @@ class Opening:
         self.connect_retry_ns = 0
         if self.take_spare(now, ahead):
             return True
-        self.is_blameless = sharing.must_wait(self, now)
-        if self.is_blameless:
+        self.ignores_failure = sharing.must_wait(self, now)
+        if self.ignores_failure:
             self.state = CONNECTING
             self.connect_retry_ns = now + _CONNECT_RETRY_NS * min(1 + ahead // 4, 20)
             self.node.run_watchdog_by(now + _CONNECT_RETRY_NS)
@@ -166,8 +177,8 @@ class Opening:
         sharing.forget(self)
         sharing.users.add(self)
         self.may_borrow = False
-        self.tests_limit = sharing.full_ns != 0
-        if self.tests_limit and self.node.has_working_socket():
+        self.tests_connection_limit = sharing.full_since_ns != 0
+        if self.tests_connection_limit and self.node.has_working_socket():
             # Allow this connect only half of the timeout. If it fails, the other half is left for waiting to
             # borrow the working socket.
             self.reply_deadline_ns = now + self.node_timeout_ns // 2
@@ -175,11 +186,11 @@ class Opening:
         self.state = RESOLVING
         return False
 
-    def is_tentative(self) -> bool:
+    def is_optional_connect(self) -> bool:
         """Return whether this connection only tests if the node accepts connections again, while another
         connection to it works.
         """
-        return self.tests_limit and self.reply_deadline_ns > 0
+        return self.tests_connection_limit and self.reply_deadline_ns > 0
 
     def take_spare(self, now: int, ahead: int) -> bool:
         """Take over a spare socket, unless the ``ahead`` earlier waiters need them all. Return True
@@ -187,7 +198,7 @@ class Opening:
         """
         raise NotImplementedError
 
-    def refused(self, cause: str, current: Request | None = None) -> None:
+    def handle_refusal(self, cause: str, current: Request | None = None) -> None:
         """Handle a connection that the node rejected without executing any of its commands."""
         raise NotImplementedError
 
@@ -197,14 +208,16 @@ class Opening:
         """
         sharing = self.node.sharing
         has_others = bool(sharing.users - {self} or sharing.spares)
-        return CLIENT_LIMIT in cause or (has_others and any(words in cause for words in _HUNG_UP))
+        return MAX_CLIENTS_ERROR in cause or (
+            has_others and any(text in cause for text in _DISCONNECT_MESSAGES)
+        )
 
-    def can_proceed(self) -> bool:
+    def can_advance(self) -> bool:
         """Return whether the current connect step has finished, so that the next one can start."""
         if self.state == RESOLVING:
-            step = self._dial or self._look_up
+            step = self._connect_attempt or self._lookup
             return step is None or step.done
-        return bool(self._ready_events(self.interest()))
+        return bool(self._ready_events(self.poll_events()))
 
     def _ready_events(self, wanted: int) -> int:
         if (fd := self.fd) == -1:
@@ -213,25 +226,30 @@ class Opening:
         poll.register(fd, wanted)
         return dict(poll.poll(0)).get(fd, 0)
 
-    def due_again_ns(self) -> int:
+    def next_timer_ns(self) -> int:
         """Return when to continue even without a poll event, or NEVER if no timer is set."""
         if self.state >= HANDSHAKE:
             return NEVER
-        times_ns = self.connect_deadline_ns, self.connect_retry_ns, self._switch_ns, self._lookup_deadline_ns
+        times_ns = (
+            self.connect_deadline_ns,
+            self.connect_retry_ns,
+            self._next_address_ns,
+            self._lookup_deadline_ns,
+        )
         return min(filter(None, times_ns), default=NEVER)
 
-    def _begin(self, now: int) -> None:
+    def _start_connect(self, now: int) -> None:
         """Start connecting, unless another connection is already probing the node. In that
         case, wait for it.
         """
         node = self.node
-        if self._tests_reachability or node.lets_connect(now):
+        if self._tests_reachability or node.try_claim_connect(now):
             self._tests_reachability = True
-            self._next = 0
+            self._addresses_tried = 0
             self._next_address(now, "the server has no address")
         elif node.is_backing_off(now):
             # The probing connection has failed. Do not count the same failure against the node twice.
-            self.is_blameless = True
+            self.ignores_failure = True
             self.end(node.cause)
         else:
             self.state = CONNECTING
@@ -240,39 +258,39 @@ class Opening:
     def _next_address(self, now: int, cause: str) -> None:
         """Connect to the next resolved address. If none is left, fail with the last address's error."""
         self.state = CONNECTING
-        self.connect_retry_ns = self._switch_ns = 0
+        self.connect_retry_ns = self._next_address_ns = 0
         count = len(self._addresses)
         is_patched = socket.SocketType is not _socket.socket  # gevent replaces the socket type
         socket_type = socket.SocketType if is_patched else _PooledSocket
-        while self._next < count:
-            family, address = self._addresses[(self.address_index + self._next) % count]
-            self._next += 1
-            self.shut_box()
+        while self._addresses_tried < count:
+            family, address = self._addresses[(self.address_index + self._addresses_tried) % count]
+            self._addresses_tried += 1
+            self.close_socket()
             try:
-                self.box.extend(map(socket_type, (family,), (socket.SOCK_STREAM,)))
-                sock = self.sock = self.box[0]
+                self.owned_sockets.extend(map(socket_type, (family,), (socket.SOCK_STREAM,)))
+                sock = self.sock = self.owned_sockets[0]
                 self._identity = descriptors.identity(sock.fileno())
                 self.fd = sock.fileno()
                 sock.setblocking(False)
                 if family != AF_UNIX:
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    keep_alive(sock)
+                    enable_keepalive(sock)
                 error = sock.connect_ex(address)
-            except (OSError, ValueError) as problem:
-                cause = reason(problem)
+            except (OSError, ValueError) as exception:
+                cause = error_message(exception)
                 continue
             if error == 0:
                 self._finish_connect(now)
                 return
             if error in CONNECTING_ERRORS:
-                left = count - self._next
+                left = count - self._addresses_tried
                 # Split the remaining time among the addresses, so that an unresponsive one cannot use it all.
                 if left:
                     end_ns = min(self.opened_ns + self.node_timeout_ns, self.connect_deadline_ns or NEVER)
-                    self._switch_ns = now + max(0, end_ns - now) // (left + 1)
+                    self._next_address_ns = now + max(0, end_ns - now) // (left + 1)
                 return
-            if error in _LATER and family == AF_UNIX:  # the server's listen backlog is full
-                self.shut_box()
+            if error in _WOULD_BLOCK_ERRNOS and family == AF_UNIX:  # the server's listen backlog is full
+                self.close_socket()
                 self.connect_retry_ns = now + _CONNECT_RETRY_NS
                 return
             cause = strerror(error)
@@ -283,43 +301,43 @@ class Opening:
         error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if not error and self.sock.family != AF_UNIX:
             try:
-                if is_to_itself(self.sock):
+                if is_self_connected(self.sock):
                     error = errno.ECONNREFUSED
-            except OSError as problem:  # the connection was accepted, and reset at once
-                error = problem.errno or errno.ECONNRESET
+            except OSError as exception:  # the connection was accepted, and reset at once
+                error = exception.errno or errno.ECONNRESET
         if error:
             self._next_address(now, strerror(error))
         else:
-            self._switch_ns = 0
-            self.address_index = self.node.first_address = (self.address_index + self._next - 1) % len(
-                self._addresses
-            )
-            self.greet()
+            self._next_address_ns = 0
+            self.address_index = self.node.first_address = (
+                self.address_index + self._addresses_tried - 1
+            ) % len(self._addresses)
+            self.start_handshake()
 
-    def _take_over(self, dialing: Dialing, address: Address) -> None:
+    def _connect_with_client(self, connector: ClientConnector, address: Address) -> None:
         """Connect with the client's own connection class, which does the handshake, and take
         over its socket.
         """
-        dial = self._dial
-        if dial is None:
-            dial = self._dial = dialing.begin(address[1])
-        if dial.done and self._is_refusal(dial.cause):
-            self.refused(dial.cause)
-        elif dial.done and dial.socket is None:
-            self.end(dial.cause)
-        elif dial.done:
+        attempt = self._connect_attempt
+        if attempt is None:
+            attempt = self._connect_attempt = connector.begin(address[1])
+        if attempt.done and self._is_refusal(attempt.cause):
+            self.handle_refusal(attempt.cause)
+        elif attempt.done and attempt.socket is None:
+            self.end(attempt.cause)
+        elif attempt.done:
             # Restart the clock, so that a slow connect does not make later replies look overdue.
             self.opened_ns = now_ns()
-            self.sock = dial.socket
-            self._identity = descriptors.identity(dial.socket.fileno())
-            self.fd = dial.socket.fileno()
-            self.greet()
+            self.sock = attempt.socket
+            self._identity = descriptors.identity(attempt.socket.fileno())
+            self.fd = attempt.socket.fileno()
+            self.start_handshake()
 
-    def greet(self) -> None:
+    def start_handshake(self) -> None:
         """Start the handshake once the socket is open."""
         raise NotImplementedError
 
-    def interest(self) -> int:
+    def poll_events(self) -> int:
         """Return the poll events to wait for while connecting."""
         return 0 if self.state != CONNECTING or self.connect_retry_ns else select.POLLOUT
 
@@ -328,11 +346,11 @@ class Opening:
     def end(self, cause: str, state: int = DEAD) -> None:
         """Record that the connection has ended, and why. The pool cleans it up."""
         self.cause = cause
-        self.sane = False
+        self.is_in_sync = False
         self.state = state
         self.node.sharing.forget(self)
 
-    def has_lost_its_socket(self) -> bool:
+    def was_closed_by_application(self) -> bool:
         """Return whether the application has closed the descriptor, whose number may since have been
         reused.
         """
@@ -348,35 +366,35 @@ class Opening:
 
     def reset_on_close(self) -> None:
         """Make closing the socket send a TCP reset, which discards any undelivered data."""
-        if self.sock is not None and not self.has_lost_its_socket():
+        if self.sock is not None and not self.was_closed_by_application():
             with suppress(OSError):
                 self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
 
-    def shut_box(self) -> None:
+    def close_socket(self) -> None:
         """Close the socket, or only detach it if the application has already closed its descriptor."""
         if self.polled[0] != -1:
             self.conn_set.unregister(self)  # type: ignore[arg-type]
-        ours = not self.has_lost_its_socket()
-        if self._dial is not None:
-            self._dial.drop(ours)
-        for sock in self.box:
-            if ours:
+        owns_fd = not self.was_closed_by_application()
+        if self._connect_attempt is not None:
+            self._connect_attempt.drop(owns_fd)
+        for sock in self.owned_sockets:
+            if owns_fd:
                 sock.close()
             else:
                 sock.detach()
-        self.box.clear()
+        self.owned_sockets.clear()
         self.sock = None
         self.fd = -1
 
 
-def keep_alive(sock: socket.SocketType) -> None:
+def enable_keepalive(sock: socket.SocketType) -> None:
     """Enable TCP keepalive, to detect a dead peer or a connection that a firewall or NAT has dropped."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEP_ALIVE:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-def is_to_itself(sock: socket.SocketType) -> bool:
+def is_self_connected(sock: socket.SocketType) -> bool:
     """Return whether the socket is connected to itself. This happens if no server listens and the socket's
     local port equals the target port. Such a socket is set to close with a reset, so that a server can use
     the port at once.
@@ -387,8 +405,8 @@ def is_to_itself(sock: socket.SocketType) -> bool:
     return True
 
 
-def reason(problem: Exception) -> str:
+def error_message(exception: Exception) -> str:
     """Return the operating system's error message for a failed socket call."""
-    if isinstance(problem, OSError) and problem.errno:
-        return strerror(problem.errno, problem.strerror)
-    return str(problem)
+    if isinstance(exception, OSError) and exception.errno:
+        return strerror(exception.errno, exception.strerror)
+    return str(exception)

@@ -7,10 +7,10 @@ cdef int64_t MAX_REJECTION_BACKOFF_NS = contract.MAX_REJECTION_BACKOFF_NS
 cdef int64_t MIN_REJECTION_BACKOFF_NS = contract.MIN_REJECTION_BACKOFF_NS
 cdef int64_t SPARE_TIMEOUT_NS = contract.SPARE_TIMEOUT_NS
 cdef int64_t STALLED_WAITER_NS = contract.STALLED_WAITER_NS
-cdef bytes _client_limit = contract.CLIENT_LIMIT.encode()
-cdef const char* CLIENT_LIMIT = _client_limit
-cdef bytes _all_in_use = contract.ALL_IN_USE.encode()
-cdef const char* ALL_IN_USE = _all_in_use
+cdef bytes _max_clients_error = contract.MAX_CLIENTS_ERROR.encode()
+cdef const char* MAX_CLIENTS_ERROR = _max_clients_error
+cdef bytes _no_free_connection_error = contract.NO_FREE_CONNECTION_ERROR.encode()
+cdef const char* NO_FREE_CONNECTION_ERROR = _no_free_connection_error
 
 
 # ---- refused connections; callers hold the connection's mutex ----
@@ -22,7 +22,7 @@ cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noex
 cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
     """Return whether the node refused a connection so recently that a key tracker should not try to connect.
     """
-    return node.full_ns and node.sockets and now < node.retry_ns
+    return node.full_since_ns and node.sockets and now < node.retry_ns
 
 
 cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil:
@@ -30,59 +30,59 @@ cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil
     if not conn.was_accepted:
         conn.was_accepted = 1
         conn.has_refusal = 0
-        rb_add(&node.working_sockets, conn.is_counted)
+        rb_atomic_add(&node.working_sockets, conn.is_counted)
         rb_set_node(conn.fd, node if conn.is_counted else NULL)
 
 
 cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogil:
-    rb_add(&node.sockets, -conn.is_counted)
+    rb_atomic_add(&node.sockets, -conn.is_counted)
     if conn.was_accepted:
-        rb_add(&node.working_sockets, -conn.is_counted)
+        rb_atomic_add(&node.working_sockets, -conn.is_counted)
     conn.is_counted = 0
 
 
-cdef const char* refusal_of(NodeState* node, const char* head, char* text) noexcept nogil:
-    """Write ``head`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return
+cdef const char* format_refusal(NodeState* node, const char* prefix, char* text) noexcept nogil:
+    """Write ``prefix`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return
     it.
     """
-    cdef char[2 * CAUSE] whole
+    cdef char[2 * CAUSE_SIZE] whole
     pthread_mutex_lock(&node.mutex)
-    snprintf(whole, sizeof(whole), b"%s%s", head, node.refusal)
+    snprintf(whole, sizeof(whole), b"%s%s", prefix, node.refusal)
     pthread_mutex_unlock(&node.mutex)
     copy_cause(text, whole, strlen(whole))
     return text
 
 
-cdef void note_refusal(Engine_* e, NodeState* node, const char* cause) noexcept nogil:
+cdef void note_refusal(EngineState* e, NodeState* node, const char* cause) noexcept nogil:
     """Record that the node refused a connection.
 
     This wakes the watchdog to lend idle sockets and close spare ones. The caller holds the node's mutex.
     """
     cdef int64_t now = rb_now_ns()
-    cdef int64_t full_ns = rb_load64(&node.full_ns) or now
-    cdef int64_t backoff_ns = MAX_REJECTION_BACKOFF_NS if strstr(cause, CLIENT_LIMIT) != NULL else MIN_REJECTION_BACKOFF_NS + now - full_ns
+    cdef int64_t full_since_ns = rb_load64(&node.full_since_ns) or now
+    cdef int64_t backoff_ns = MAX_REJECTION_BACKOFF_NS if strstr(cause, MAX_CLIENTS_ERROR) != NULL else MIN_REJECTION_BACKOFF_NS + now - full_since_ns
     copy_cause(node.refusal, cause, strlen(cause))
     rb_store64(&node.retry_ns, now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS))
-    rb_store64(&node.full_ns, full_ns)
+    rb_store64(&node.full_since_ns, full_since_ns)
     rb_store64(&e.refused_ns, now)
-    watchdog_due(now)
+    watchdog_schedule(now)
 
 
-cdef bint note_if_turned_away(Engine_* e, Connection* conn, const char* cause) noexcept nogil:
+cdef bint note_if_rejected(EngineState* e, Connection* conn, const char* cause) noexcept nogil:
     """Mark the node as full if this connection got no valid reply while another connection works.
 
     Return whether the node was marked. The connection's commands may still have been executed. The caller
     holds the node's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    if conn.was_accepted or conn.degraded or conn.unneeded or conn.kind or not rb_load(&node.working_sockets):
+    if conn.was_accepted or conn.should_reconnect or conn.ignores_failure or conn.kind or not rb_load(&node.working_sockets):
         return False
     note_refusal(e, node, cause)
-    rb_add(&node.faults, 1)
+    rb_atomic_add(&node.faults, 1)
     return True
 
 
-cdef void note_first_reply(Engine_* e, Connection* conn, const char* text) noexcept nogil:
+cdef void note_first_reply(EngineState* e, Connection* conn, const char* text) noexcept nogil:
     """Record whether the node accepted or refused a ready connection, judging by this reply."""
     cdef NodeState* node = e.node[conn.node]
     if not turns_away(&conn.reply):
@@ -91,7 +91,7 @@ cdef void note_first_reply(Engine_* e, Connection* conn, const char* text) noexc
         conn.has_refusal = 1
         pthread_mutex_lock(&node.mutex)
         copy_cause(node.refusal, text, strlen(text))
-        note_if_turned_away(e, conn, text)
+        note_if_rejected(e, conn, text)
         pthread_mutex_unlock(&node.mutex)
 
 
@@ -102,52 +102,52 @@ cdef inline bint turns_away(const rb_reply* reply) noexcept nogil:
     """
     if not is_error(reply):
         return False
-    return error_meaning(reply) == UNKNOWN or (reply.length >= 6 and memcmp(reply.text, b"NOAUTH", 6) == 0)
+    return error_category(reply) == UNKNOWN or (reply.length >= 6 and memcmp(reply.text, b"NOAUTH", 6) == 0)
 
 
-cdef void conn_refused(Engine_* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
+cdef void conn_handle_refusal(EngineState* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
     """Handle a new connection that the node refused without executing any of its commands."""
     cdef NodeState* node = e.node[conn.node]
-    cdef PendingReply* reply_slot
+    cdef PendingReply* pending
     cdef Request* r
     cdef uint32_t i
-    for i in range(conn.slots):
-        reply_slot = slot_at(conn, i)
-        r = request_of(cs, reply_slot)
+    for i in range(conn.pending_count):
+        pending = pending_at(conn, i)
+        r = request_of(cs, pending)
         if r != NULL:
             r.sent &= ~bit_of(conn.node)
-            packed_free(reply_slot.undo)
-            reply_slot.undo = NULL
+            packed_decref(pending.undo)
+            pending.undo = NULL
 
     pthread_mutex_lock(&node.mutex)
     note_refusal(e, node, cause)
     pthread_mutex_unlock(&node.mutex)
     conn.was_refused = 1
-    conn.trusted = 0
-    conn.unneeded = has_other_sockets(node, conn)
-    conn.degraded = conn.unneeded and not conn.kind
-    conn.alone = conn.kind != 0
+    conn.node_was_reachable = 0
+    conn.ignores_failure = has_other_sockets(node, conn)
+    conn.should_reconnect = conn.ignores_failure and not conn.kind
+    conn.has_transient_error = conn.kind != 0
     conn_fail(e, cs, conn, cause, True)
     conn.was_refused = 0
 
 
 # ---- waiting for a socket; the connection's mutex is held ----
 
-cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
+cdef bint conn_borrow(EngineState* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
     """Take a spare socket or wait for one. Return False if the connection must open its own."""
     cdef NodeState* node = e.node[conn.node]
-    cdef int64_t full_ns = rb_load64(&node.full_ns)
+    cdef int64_t full_since_ns = rb_load64(&node.full_since_ns)
     cdef int ahead = waiters_ahead(node, conn, now)
-    # Do not take a spare socket while `conn_refused` is still handling this connection.
+    # Do not take a spare socket while `conn_handle_refusal` is still handling this connection.
     if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
-    cdef bint retries = not conn.looked_ns and now >= retry_ns and rb_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
-    if not full_ns or not has_other_sockets(node, conn) or retries:
+    cdef bint retries = not conn.last_polled_ns and now >= retry_ns and rb_compare_and_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
+    if not full_since_ns or not has_other_sockets(node, conn) or retries:
         stop_waiting(node, conn)
-        conn.tests_limit = full_ns != 0
-        if conn.tests_limit and rb_load(&node.working_sockets):
+        conn.tests_connection_limit = full_since_ns != 0
+        if conn.tests_connection_limit and rb_load(&node.working_sockets):
             # Use only half of the timeout, leaving the other half to wait for a shared socket.
             conn.limit_test_deadline_ns = now + conn.node_timeout_ns // 2
         return False
@@ -155,7 +155,7 @@ cdef bint conn_borrow(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t n
     note_waiting(node, conn, now)
     conn.state = CONNECTING
     conn.connect_retry_ns = now
-    watchdog_due(now + MS)
+    watchdog_schedule(now + MS)
     return True
 
 
@@ -166,7 +166,7 @@ cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noe
     pthread_mutex_lock(&node.mutex)
     other = node.first_waiter
     while other != NULL and other != conn:
-        ahead += now - other.looked_ns < STALLED_WAITER_NS
+        ahead += now - other.last_polled_ns < STALLED_WAITER_NS
         other = other.next
     pthread_mutex_unlock(&node.mutex)
     return ahead
@@ -175,28 +175,28 @@ cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noe
 cdef void note_waiting(NodeState* node, Connection* conn, int64_t now) noexcept nogil:
     cdef Connection** link = &node.first_waiter
     pthread_mutex_lock(&node.mutex)
-    if not conn.looked_ns:
+    if not conn.last_polled_ns:
         while link[0] != NULL:
             link = &link[0].next
         link[0] = conn
         conn.next = NULL
-    conn.looked_ns = now
+    conn.last_polled_ns = now
     pthread_mutex_unlock(&node.mutex)
 
 
 cdef void stop_waiting(NodeState* node, Connection* conn) noexcept nogil:
     cdef Connection** link = &node.first_waiter
-    if not conn.looked_ns:
+    if not conn.last_polled_ns:
         return
     pthread_mutex_lock(&node.mutex)
     while link[0] != conn:
         link = &link[0].next
     link[0] = conn.next
-    conn.looked_ns = 0
+    conn.last_polled_ns = 0
     pthread_mutex_unlock(&node.mutex)
 
 
-cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int ahead) noexcept nogil:
+cdef bint conn_take_spare(EngineState* e, ConnectionSet* cs, Connection* conn, int ahead) noexcept nogil:
     """Take a spare socket, unless the ``ahead`` earlier waiters need all the spares."""
     cdef NodeState* node = e.node[conn.node]
     cdef Connection* spare = pop_spare(node, ahead)
@@ -218,14 +218,14 @@ cdef bint conn_take_spare(Engine_* e, ConnectionSet* cs, Connection* conn, int a
         return True
     conn_check_health(e, cs, conn, rb_now_ns(), conn.node_timeout_ns)
     if conn.state == READY:
-        conn_ready(e, cs, conn)
+        conn_mark_ready(e, cs, conn)
     return conn.state != CLOSED
 
 
 cdef bint is_usable(NodeState* node, const Connection* spare) noexcept nogil:
     """Return whether a spare socket is still open, and leads to the right server."""
-    cdef pollfd one = pollfd(fd=spare.fd, events=POLLIN, revents=0)
-    return not is_doubtful(node, spare) and rb_is_ours(spare.fd) and poll(&one, 1, 0) == 0
+    cdef pollfd poll_entry = pollfd(fd=spare.fd, events=POLLIN, revents=0)
+    return not may_be_wrong_server(node, spare) and rb_owns_fd(spare.fd) and poll(&poll_entry, 1, 0) == 0
 
 
 # ---- spare sockets ----
@@ -237,26 +237,26 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
     target.is_counted = source.is_counted
     target.was_accepted = source.was_accepted
     target.address_index = source.address_index
-    target.born_ns = source.born_ns
+    target.created_ns = source.created_ns
     target.replied_ns = source.replied_ns
-    target.grants_ns = source.grants_ns
-    target.run = source.run
-    target.age = source.age
+    target.restart_grace_end_ns = source.restart_grace_end_ns
+    target.server_run = source.server_run
+    target.address_version = source.address_version
     target.faults = source.faults
-    memcpy(target.proven, source.proven, sizeof(source.proven))
-    memcpy(target.loaded, source.loaded, sizeof(source.loaded))
+    memcpy(target.verified_variants, source.verified_variants, sizeof(source.verified_variants))
+    memcpy(target.loaded_scripts, source.loaded_scripts, sizeof(source.loaded_scripts))
     source.tls = NULL
     source.is_counted = 0
 
 
-cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
+cdef bint conn_lend(EngineState* e, Connection* conn) noexcept nogil:
     """Move the connection's socket to the spare pool, unless it is in use.
 
     A socket that the node never accepted is closed instead. Return whether the connection is now closed. The
     caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    if conn.state != READY or not conn.has_replied or conn.slots or conn.out.length or conn.fed or conn.drains:
+    if conn.state != READY or not conn.has_replied or conn.pending_count or conn.out.length or conn.partial_reply_size or conn.is_draining:
         return False
     if not conn.was_accepted:
         conn_close(e, conn)
@@ -265,7 +265,7 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     if spare == NULL:
         return False
     # Duplicate a descriptor that an event loop watches, because the loop closes the original later.
-    cdef int fd = rb_duplicate(conn.fd) if conn.listened else conn.fd
+    cdef int fd = rb_duplicate(conn.fd) if conn.watched_events else conn.fd
     if fd < 0:
         free(spare)
         return False
@@ -273,8 +273,8 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     move_socket(conn, spare)
     spare.fd = fd
     rb_set_node(fd, node)
-    if conn.listened:
-        conn_leave(conn, NULL)
+    if conn.watched_events:
+        conn_release_fd(conn, NULL)
     conn_reset(conn)
     pthread_mutex_lock(&node.mutex)
     spare.next = node.last_spare
@@ -282,28 +282,28 @@ cdef bint conn_lend(Engine_* e, Connection* conn) noexcept nogil:
     node.spares += 1
     pthread_mutex_unlock(&node.mutex)
     if node.spares > 1:
-        watchdog_due(rb_now_ns() + SPARE_TIMEOUT_NS)
+        watchdog_schedule(rb_now_ns() + SPARE_TIMEOUT_NS)
     return True
 
 
-cdef inline void lend_sockets(Engine_* e, ConnectionSet* cs, uint64_t nodes) noexcept nogil:
+cdef inline void lend_sockets(EngineState* e, ConnectionSet* cs, uint64_t nodes) noexcept nogil:
     """Move a set's idle sockets to the spare pool, for each node in ``nodes`` that is at its connection
     limit.
     """
     cdef int i
     for i in range(e.nodes):
-        if e.node[i].full_ns and nodes >> i & 1:
+        if e.node[i].full_since_ns and nodes >> i & 1:
             pthread_mutex_lock(&cs.conn[i].mutex)
             conn_lend(e, &cs.conn[i])
             pthread_mutex_unlock(&cs.conn[i].mutex)
 
 
-cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
+cdef void lend_loop_sockets(EngineState* e, int64_t now, int64_t* due) noexcept nogil:
     """Lend the idle sockets of event loops to waiting connections, since a blocked loop cannot do so itself.
 
     The caller holds the engine's mutex.
     """
-    cdef ConnectionSet* cs = e.all
+    cdef ConnectionSet* cs = e.all_sets
     cdef uint64_t wanted = 0
     cdef int i
     for i in range(e.nodes):
@@ -312,15 +312,15 @@ cdef void serve_waiters(Engine_* e, int64_t now, int64_t* due) noexcept nogil:
             due[0] = min(due[0], now + MS)
 
     while wanted and cs != NULL:
-        if cs.of_loop and not cs.kind and rb_swap64(&cs.claimed, 0, 1):
+        if cs.belongs_to_loop and not cs.kind and rb_compare_and_swap64(&cs.claimed, 0, 1):
             lend_sockets(e, cs, wanted)
             rb_store64(&cs.claimed, 0)
         cs = cs.next
 
 
-cdef inline void claim(ConnectionSet* cs) noexcept nogil:
-    """Lock an event loop's connection set, so that `serve_waiters` cannot take its sockets."""
-    while not rb_swap64(&cs.claimed, 0, 1):
+cdef inline void lock_loop_set(ConnectionSet* cs) noexcept nogil:
+    """Lock an event loop's connection set, so that `lend_loop_sockets` cannot take its sockets."""
+    while not rb_compare_and_swap64(&cs.claimed, 0, 1):
         usleep(1)
 
 

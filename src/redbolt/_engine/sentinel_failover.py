@@ -9,10 +9,10 @@ from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_find
 from redbolt._engine.registry import engines, is_in_use, on_close, on_freed
 from redbolt.node import Node
 
-__all__ = ["expect_switches"]
+__all__ = ["watch_failovers"]
 
 
-def expect_switches(nodes: tuple[Node, ...]) -> None:
+def watch_failovers(nodes: tuple[Node, ...]) -> None:
     """Subscribe to failover events as soon as these nodes' sentinels are first queried. This call
     itself sends nothing.
     """
@@ -30,7 +30,7 @@ def _watch(node: Node) -> None:
 def _look_up(primary: SentinelPrimary) -> None:
     for engine in engines():
         if any(node.discovery == primary for node in engine.nodes):
-            engine.look_up()
+            engine.refresh_addresses()
 
 
 def _forget_unused() -> None:
