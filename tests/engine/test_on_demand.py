@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from redbolt._base.background import OnDemand
+from redbolt._base.background import OnDemandThread
 from tests.support.clients import eventually
 
 
@@ -21,14 +21,14 @@ def test_work_that_comes_while_the_thread_ends_is_done():
             loop.start()
         return answer
 
-    loop = OnDemand("loop", "the loop", work.pop, has_work)
+    loop = OnDemandThread("loop", "the loop", work.pop, has_work)
     loop.start()
     eventually(lambda: not (late or work or loop.is_running))
 
 
 def test_the_loop_goes_on_after_an_error(caplog):
     divisors = [1, 0]
-    loop = OnDemand("loop", "the loop", lambda: 1 / divisors.pop(), lambda: divisors)
+    loop = OnDemandThread("loop", "the loop", lambda: 1 / divisors.pop(), lambda: divisors)
     loop.start()
     eventually(lambda: not loop.is_running)
     assert not divisors
@@ -39,7 +39,7 @@ def test_the_loop_goes_on_after_an_error(caplog):
 @pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
 def test_a_failed_start_can_be_repeated(error):
     work = ["first"]
-    loop = OnDemand("loop", "the loop", work.pop, lambda: work)
+    loop = OnDemandThread("loop", "the loop", work.pop, lambda: work)
     with mock.patch.object(threading.Thread, "start", side_effect=error), pytest.raises(error):
         loop.start()
     loop.start()
@@ -51,7 +51,7 @@ def test_one_thread_runs_until_it_is_ended():
         return sum(thread.name == "endless" for thread in threading.enumerate())
 
     woken = threading.Event()
-    loop = OnDemand("endless", "the loop", woken.wait, lambda: True)
+    loop = OnDemandThread("endless", "the loop", woken.wait, lambda: True)
     loop.start()
     loop.start()
     assert threads() == 1

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from redbolt._base.background import Background, Foreground
+from redbolt._base.background import BackgroundThread, ForegroundThread
 
 STARTER = "_start_joinable_thread" if hasattr(threading, "_start_joinable_thread") else "_start_new_thread"
 
@@ -14,7 +14,7 @@ class Limit(Exception):
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("kind", [Background, Foreground])
+@pytest.mark.parametrize("kind", [BackgroundThread, ForegroundThread])
 @pytest.mark.parametrize("first", ["the caller", "the new thread"])
 def test_the_caller_gets_the_exception_and_nothing_else_is_raised(kind, first, monkeypatch):
     start = getattr(threading, STARTER)

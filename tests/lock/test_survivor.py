@@ -7,7 +7,7 @@ from redbolt._base import log
 
 def test_each_cause_is_logged_once(caplog, monkeypatch):
     monkeypatch.setattr(log, "_ERROR_BACKOFF_S", 0)
-    survivor = log.Survivor("the thread")
+    survivor = log.ErrorGuard("the thread")
     for kind in (KeyError, KeyError, OSError, KeyError):
         with survivor:
             raise kind
@@ -17,5 +17,5 @@ def test_each_cause_is_logged_once(caplog, monkeypatch):
 
 
 def test_the_exit_of_a_thread_is_no_error():
-    with pytest.raises(SystemExit), log.Survivor("the thread"):
+    with pytest.raises(SystemExit), log.ErrorGuard("the thread"):
         raise SystemExit

@@ -11,7 +11,7 @@ from unittest import mock
 
 import redbolt
 import redbolt.asyncio
-from redbolt._base.background import Foreground
+from redbolt._base.background import ForegroundThread
 from redbolt._base.redirects import redirects
 from redbolt._jobs.leader import LeaderBase
 from redbolt._lock.base import LockBase
@@ -140,7 +140,7 @@ class Made:
         with ExitStack() as stack:
             stack.callback(redirects.remove, self.locks.append)
             stack.enter_context(mock.patch.object(SessionBase, "_init_holder_state", set_up))
-            stack.enter_context(mock.patch.object(Foreground, "start", _do_nothing))
+            stack.enter_context(mock.patch.object(ForegroundThread, "start", _do_nothing))
             stack.enter_context(mock.patch("redbolt.election.atexit", _NO_EXIT_HANDLERS))
             for api in (redbolt, redbolt.asyncio):
                 stack.enter_context(mock.patch.object(api.Lock, "transaction", _stop))

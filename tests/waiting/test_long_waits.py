@@ -37,7 +37,7 @@ def warnings_in(caplog):
 def advance(clock, monkeypatch):
     """Move the clock by at least some seconds, until a waiter has checked the holders."""
     times = [0]
-    check = long_waits.LongWait.check
+    check = long_waits.LongWaitMonitor.check
 
     def record(self, holders, now):
         next_ns = check(self, holders, now)
@@ -49,7 +49,7 @@ def advance(clock, monkeypatch):
         clock(seconds)
         eventually(lambda: max(times) >= until_ns or clock(0.1))
 
-    monkeypatch.setattr(long_waits.LongWait, "check", record)
+    monkeypatch.setattr(long_waits.LongWaitMonitor, "check", record)
     return move
 
 
@@ -91,7 +91,7 @@ def test_a_wait_behind_another_process_does_not_warn(actors, valkeys, advance, c
 
 @pytest.mark.parametrize("steady", [[], ["one of two permits"]])
 def test_a_wait_behind_changing_holders_does_not_warn(actors, caplog, steady):
-    wait = long_waits.LongWait("item", 1 + len(steady))
+    wait = long_waits.LongWaitMonitor("item", 1 + len(steady))
     for second in range(0, 200, 5):
         wait.check([*steady, second // 25], second * 10**9)
     assert not warnings_in(caplog)

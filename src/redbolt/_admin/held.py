@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, TypedDict
 
-from redbolt._base.arguments import seconds_text
+from redbolt._base.arguments import format_seconds
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
@@ -110,7 +110,7 @@ class Held:
         parts += [f"{self.others} more"] if self.others else []
         parts += [f"since {self.since}"] if self.since else []
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
-        parts += ["never expires" if self.left is None else f"{seconds_text(self.left)} left"]
+        parts += ["never expires" if self.left is None else f"{format_seconds(self.left)} left"]
         parts += [f"{self.waiting} waiting"] if self.waiting else []
         parts += ["a guess: it may be data, not a lock"] if self.guess else []
         return ", ".join(parts)
@@ -118,10 +118,10 @@ class Held:
 
 def _usage_text(usage: Usage) -> str:
     calls = "1 booking" if usage["bookings"] == 1 else f"{usage['bookings']} bookings"
-    parts = [f"{usage['used']} used by {calls} in a period of {seconds_text(usage['period'])}"]
+    parts = [f"{usage['used']} used by {calls} in a period of {format_seconds(usage['period'])}"]
     if usage["ahead"]:
-        parts.append(f"{usage['ahead']} waiting for up to {seconds_text(usage['booked_for'])}")
-    parts.append("never expires" if usage["left"] is None else f"ends in {seconds_text(usage['left'])}")
+        parts.append(f"{usage['ahead']} waiting for up to {format_seconds(usage['booked_for'])}")
+    parts.append("never expires" if usage["left"] is None else f"ends in {format_seconds(usage['left'])}")
     return ", ".join(parts)
 
 

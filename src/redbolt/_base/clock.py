@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process, system
-from redbolt._base.background import Signal, is_side_thread
+from redbolt._base.background import AutoResetEvent, is_side_thread
 
 __all__ = [
     "NEVER",
@@ -26,8 +26,8 @@ _CLOCK_ID = system.CLOCK_ID
 _gettime_ns = system.clock_gettime_ns
 _POLL_S = 0.05
 _offset_ns = 0
-_moved = threading.Condition()
-_hooks: list[Callable[[int], None]] = []
+_condition = threading.Condition()
+_offset_hooks: list[Callable[[int], None]] = []
 _wake_hooks: list[Callable[[], object]] = []
 
 
@@ -41,11 +41,11 @@ def set_offset_ns(offset_ns: int) -> None:
     threads and tasks that sleep by this clock.
     """
     global _offset_ns
-    with _moved:
+    with _condition:
         _offset_ns = offset_ns
-        for hook in _hooks:
+        for hook in _offset_hooks:
             hook(offset_ns)
-        _moved.notify_all()
+        _condition.notify_all()
     # Wake the sleepers only after all offset hooks have run, because these callbacks may use an engine.
     for wake in _wake_hooks:
         wake()
@@ -57,8 +57,8 @@ def on_offset(hook: Callable[[int], None], first: bool = False) -> None:
     This is for engines that read the clock themselves or have timers. Pass ``first=True`` for a hook that
     adjusts another clock, so that it runs before any thread is woken.
     """
-    with _moved:
-        _hooks.insert(0 if first else len(_hooks), hook)
+    with _condition:
+        _offset_hooks.insert(0 if first else len(_offset_hooks), hook)
         hook(_offset_ns)
 
 
@@ -66,25 +66,25 @@ def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> N
     """Sleep until ``deadline_ns``. Return early if ``unless()`` is true; `wake_sleepers` triggers
     a recheck.
     """
-    # Under gevent or eventlet, `_moved` works only for the program's greenlets, so our OS threads poll.
+    # Under gevent or eventlet, `_condition` works only for the program's greenlets, so our OS threads poll.
     if is_side_thread():
-        _sleep(deadline_ns, unless, Signal().wait, _POLL_S)
+        _sleep(deadline_ns, unless, AutoResetEvent().wait, _POLL_S)
         return
-    with (moved := _moved):
-        _sleep(deadline_ns, unless, moved.wait, system.LONGEST_WAIT)
+    with (condition := _condition):
+        _sleep(deadline_ns, unless, condition.wait, system.MAX_WAIT_S)
 
 
 def _sleep(
-    deadline_ns: int, unless: Callable[[], bool] | None, wait: Callable[[float], object], longest: float
+    deadline_ns: int, unless: Callable[[], bool] | None, wait: Callable[[float], object], max_wait: float
 ) -> None:
     while (left := deadline_ns - now_ns()) > 0 and not (unless is not None and unless()):
-        wait(min(left / 1e9, longest))
+        wait(min(left / 1e9, max_wait))
 
 
 def wake_sleepers() -> None:
     """Wake all sleeping threads and tasks, so that they check their conditions again."""
-    with _moved:
-        _moved.notify_all()
+    with _condition:
+        _condition.notify_all()
     for hook in _wake_hooks:
         hook()
 
@@ -100,8 +100,8 @@ def _new_condition() -> None:
     """Replace the condition. After a fork, a thread that no longer exists may hold the old one; after
     monkey-patching, the old one may not work with greenlets.
     """
-    global _moved
-    _moved = threading.Condition()
+    global _condition
+    _condition = threading.Condition()
 
 
 process.on_fork(_new_condition)

@@ -9,11 +9,17 @@ from redbolt._base.log import warn_once
 from redbolt._base.signatures import library_class, options_of
 
 __all__ = [
-    "Connected", "one_server", "prefix_for", "schema_for", "warn_of_lacking", "warn_of_unused",
+    "Connected",
+    "one_server",
+    "prefix_for",
+    "schema_for",
+    "warn_of_ignored_defaults",
+    "warn_of_unsupported_defaults",
     "without_defaults",
 ]  # fmt: skip
 
-_OF_KEYS: Final = "prefix", "schema"  # the only options inherited from a `Connected` passed as the server
+# The only options inherited from a `Connected` passed as the server.
+_INHERITED_OPTIONS: Final = "prefix", "schema"
 
 
 class Connected:
@@ -47,15 +53,17 @@ def schema_for(client: Any, schema: str | None) -> str | None:
     return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema
 
 
-def without_defaults(client: Connected, kept: Container[str] = ()) -> Connected:
-    """Copy a `Connected`, dropping all defaults except prefix, schema and those in ``kept``. Used for objects
-    whose other options are already resolved.
+def without_defaults(client: Connected, retain: Container[str] = ()) -> Connected:
+    """Copy a `Connected`, dropping all defaults except prefix, schema and those in ``retain``. Used for
+    objects whose other options are already resolved.
     """
-    options = {name: value for name, value in client._options.items() if name in _OF_KEYS or name in kept}
+    options = {
+        name: value for name, value in client._options.items() if name in _INHERITED_OPTIONS or name in retain
+    }
     return Connected(client._nodes, options)
 
 
-def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
+def warn_of_ignored_defaults(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
     """Warn about each `Connected` default that is ignored because the factory was only passed as a server.
 
     Args:
@@ -65,7 +73,7 @@ def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> N
     """
     options = options_of(kind)
     for name, wanted in client._options.items():
-        if name in _OF_KEYS or name not in options:
+        if name in _INHERITED_OPTIONS or name not in options:
             continue
         if name == "blocking_timeout" and not given.get("blocking", True):
             continue
@@ -75,10 +83,10 @@ def warn_of_unused(client: Connected, kind: type, given: Mapping[str, Any]) -> N
                 f"the {name}= of connect() has no effect when the factory is passed as the server argument:"
                 f" pass the same value to the object, or use a factory without {name}="
             )
-    warn_of_lacking(client, kind)
+    warn_of_unsupported_defaults(client, kind)
 
 
-def warn_of_lacking(client: Connected, kind: type) -> None:
+def warn_of_unsupported_defaults(client: Connected, kind: type) -> None:
     """Warn about each safety-related default that the class does not support (see ``_lacks_options``)."""
     for name in getattr(kind, "_lacks_options", ()):
         if client._options.get(name):

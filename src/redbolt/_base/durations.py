@@ -14,23 +14,23 @@ _UNITS: Final = {
     "h": 3600, "hr": 3600, "hour": 3600, "d": 86_400, "day": 86_400, "w": 604_800, "week": 604_800,
 }  # fmt: skip
 _NUMBER = r"\d+(?:\.\d+)?"
-_PART = re.compile(rf"({_NUMBER})\s*([a-z]+)[\s,]*(?:and\s+)?")
+_NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER})\s*([a-z]+)[\s,]*(?:and\s+)?")
 _ISO = re.compile(
     rf"P(?:({_NUMBER})W)?(?:({_NUMBER})D)?(?:T(?:({_NUMBER})H)?(?:({_NUMBER})M)?(?:({_NUMBER})S)?)?",
     re.IGNORECASE,
 )
-_LONGEST = 100  # the maximum length of a duration string
-_BEGINNING = re.compile(r"\s*(?:[-+.]|PT?)?\d", re.IGNORECASE)
+_MAX_LENGTH = 100  # the maximum length of a duration string
+_DURATION_PREFIX = re.compile(r"\s*(?:[-+.]|PT?)?\d", re.IGNORECASE)
 
 
 def begins_like_a_duration(text: str) -> bool:
     """Return whether a text seems to be meant as a duration, even if it is not a valid one."""
-    return _BEGINNING.match(text) is not None
+    return _DURATION_PREFIX.match(text) is not None
 
 
 def parse_duration(value: str, what: str) -> float:
     """Parse numbers with units, or an ISO 8601 duration, into seconds. ``what`` names the argument."""
-    found = None if len(value) > _LONGEST else _parsed(value.strip().lower())
+    found = None if len(value) > _MAX_LENGTH else _parse(value.strip().lower())
     if found is None:
         raise ValueError(f"{what} must be a duration such as '24h', '1h 30m' or '90s', not {value[:50]!r}")
     if "M" in value and re.fullmatch(rf"{_NUMBER}\s*M", value.strip()):
@@ -41,7 +41,7 @@ def parse_duration(value: str, what: str) -> float:
 
 
 @lru_cache(maxsize=64)
-def _parsed(text: str) -> float | None:
+def _parse(text: str) -> float | None:
     if re.fullmatch(_NUMBER, text):
         return float(text)
     if text.startswith("p"):
@@ -50,14 +50,14 @@ def _parsed(text: str) -> float | None:
             return None
         sizes = (604_800, 86_400, 3600, 60, 1)
         return sum(float(number or 0) * size for number, size in zip(iso.groups(), sizes, strict=True))
-    total, at = 0.0, 0
-    while at < len(text):
-        part = _PART.match(text, at)
+    total, offset = 0.0, 0
+    while offset < len(text):
+        part = _NUMBER_WITH_UNIT.match(text, offset)
         if part is None:
             return None
         unit = part[2] if part[2] in _UNITS else part[2].removesuffix("s")
         if unit not in _UNITS:
             return None
         total += float(part[1]) * _UNITS[unit]
-        at = part.end()
+        offset = part.end()
     return total if text else None

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 __all__ = ["with_former_names", "without_former_names"]
 
-_ADDED: Final = "_added_former_names"
+_ADDED_NAMES_KEY: Final = "_added_former_names"
 
 
 def with_former_names(owner: object, state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
@@ -19,7 +19,7 @@ def with_former_names(owner: object, state: dict[str, Any], former: Mapping[str,
         former: maps current names to former names.
     """
     added = {old: state[new] for new, old in former.items() if new in state and not hasattr(owner, old)}
-    return {**state, **added, _ADDED: tuple(added)}
+    return {**state, **added, _ADDED_NAMES_KEY: tuple(added)}
 
 
 def without_former_names(state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
@@ -28,5 +28,5 @@ def without_former_names(state: dict[str, Any], former: Mapping[str, str]) -> di
         current = {old: new for new, old in former.items()}
         return {current.get(name, name): value for name, value in state.items()}
 
-    added = {_ADDED, *state.get(_ADDED, ())}
+    added = {_ADDED_NAMES_KEY, *state.get(_ADDED_NAMES_KEY, ())}
     return {name: value for name, value in state.items() if name not in added}

@@ -8,7 +8,7 @@ from functools import cache
 from traceback import walk_tb
 from types import TracebackType
 
-__all__ = ["Survivor", "warn_once"]
+__all__ = ["ErrorGuard", "warn_once"]
 
 _ERROR_BACKOFF_S = 0.1
 
@@ -19,7 +19,7 @@ def warn_once(message: str) -> None:
     logging.getLogger("redbolt").warning(message)
 
 
-class Survivor:
+class ErrorGuard:
     """A context manager that keeps a background loop running after an exception. It logs the exception once
     per source line, and sleeps briefly before the next iteration.
     """
@@ -34,11 +34,11 @@ class Survivor:
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> bool:
         if not isinstance(error, Exception):
             return False
-        self.note(error)
+        self.log(error)
         time.sleep(_ERROR_BACKOFF_S)
         return True
 
-    def note(self, error: BaseException) -> None:
+    def log(self, error: BaseException) -> None:
         """Log an exception that the thread has caught itself."""
         origin = type(error), *[(frame.f_code, line) for frame, line in walk_tb(error.__traceback__)][-1:]
         if origin not in self._seen:

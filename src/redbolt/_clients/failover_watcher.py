@@ -14,10 +14,10 @@ import redis
 from redis.exceptions import NoPermissionError, RedisError
 
 from redbolt._base import process
-from redbolt._base.background import Background, in_foreground
+from redbolt._base.background import BackgroundThread, call_in_foreground
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
-from redbolt._base.log import Survivor
+from redbolt._base.log import ErrorGuard
 from redbolt._clients.sentinel import SentinelPrimary
 from redbolt._clients.tls_session_tickets import ignore_tls_tickets
 
@@ -38,14 +38,14 @@ class _FailoverWatcher:
         self._on_failover = on_failover
         self._is_stopped = False
         self._pubsub: Any = None
-        self._thread = Background(self._run, "redbolt-sentinel")
+        self._thread = BackgroundThread(self._run, "redbolt-sentinel")
 
     def start(self) -> None:
         """Start the thread."""
         self._thread.start()
 
     def _run(self) -> None:
-        survivor = Survivor(f"the thread that listens to {self._primary.label}")
+        survivor = ErrorGuard(f"the thread that listens to {self._primary.label}")
         while not self._is_stopped:
             for address in self._primary.in_order():
                 # On an error, try the next sentinel.
@@ -88,7 +88,7 @@ class _FailoverWatcher:
     def stop(self) -> None:
         """Stop the thread, interrupting any blocked read."""
         self._is_stopped = True
-        in_foreground(wake_sleepers)
+        call_in_foreground(wake_sleepers)
         connection = getattr(self._pubsub, "connection", None)
         sock = getattr(connection, "_sock", None)
         if sock is not None:

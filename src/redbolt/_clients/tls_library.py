@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
-from redbolt._base.interpreter import extension_of_ssl
+from redbolt._base.interpreter import ssl_extension_path
 
 __all__ = ["TlsRules", "load_openssl", "python_rules"]
 
@@ -54,7 +54,7 @@ def load_openssl(load: Callable[[bytes, bool], str]) -> str:
     """
     # A built-in `_ssl` module has no file to load. Do not look up the symbols process-wide in that case,
     # because that could mix functions from two OpenSSL libraries.
-    module = extension_of_ssl()
+    module = ssl_extension_path()
     if module and not load(os.fsencode(module), False):
         return ""
 

@@ -96,7 +96,7 @@ class ThreadTracker:
                     raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
                 for fd, events in ready:
                     index, wanted = self._watched.get(fd, (_PIPE_INDEX, 0))
-                    if index == _PIPE_INDEX and wanted and self._pipe.is_ours():
+                    if index == _PIPE_INDEX and wanted and self._pipe.is_intact():
                         self._pipe.drain()
                     elif index == _PIPE_INDEX:
                         self._open_pipe()

@@ -15,7 +15,7 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER
-from redbolt._base.long_waits import STUCK_NS
+from redbolt._base.long_waits import DEADLOCK_WARNING_NS
 from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.callers import Caller
 from redbolt._holders.requests import all_transaction_leases, current_request
@@ -68,7 +68,7 @@ class DeadlockCheck:
     def __init__(self, key: bytes, caller: Caller, started_ns: int) -> None:
         self._key = key
         self._caller = caller
-        self._due_ns = started_ns + STUCK_NS
+        self._due_ns = started_ns + DEADLOCK_WARNING_NS
         self._number = process.number()
 
     def poll(self, now: int) -> int:

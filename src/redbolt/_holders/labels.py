@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
 
-from redbolt._base.arguments import seconds_text
+from redbolt._base.arguments import format_seconds
 from redbolt._base.interpreter import get_frame
-from redbolt._base.tokens import clean
+from redbolt._base.tokens import sanitize
 from redbolt._holders.open_transaction import warn_if_in_transaction
 
 __all__ = ["Holder", "call_site_label", "is_library", "label_for"]
@@ -49,7 +49,7 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
 
 
 def _label(caller: str, file: str, line: int | None) -> bytes:
-    return b":%b:%b" % (clean(caller, 24), _file_and_line(file, line))
+    return b":%b:%b" % (sanitize(caller, 24), _file_and_line(file, line))
 
 
 @lru_cache(1024)
@@ -57,7 +57,7 @@ def _file_and_line(file: str, line: int | None) -> bytes:
     """Format a file and a line for a label. This has its own cache, since a web server has a task with a new
     name for each request.
     """
-    return b"%b:%d" % (clean(os.path.basename(file), 40), line or 0)
+    return b"%b:%d" % (sanitize(os.path.basename(file), 40), line or 0)
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class Holder:
         if self.left is None:
             ends = "never expires"
         else:
-            ends = f"for {seconds_text(self.left)} more unless it is renewed"
+            ends = f"for {format_seconds(self.left)} more unless it is renewed"
 
         if not self.token:
             return f"a key of another type, {ends}"

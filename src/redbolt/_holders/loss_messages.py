@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
-from redbolt._base.arguments import seconds_text
+from redbolt._base.arguments import format_seconds
 from redbolt._base.clock import now_ns
 from redbolt.errors import quoted
 
@@ -56,6 +56,6 @@ def _overrun(lease: Lease) -> str:
 
     timeout = "a timeout of" if lease.started_ns == began_ns else "a timeout that was extended to"
     return (
-        f"It was held for {seconds_text(held_ns / 1e9)}, with {timeout} {seconds_text(allowed_ns / 1e9)}:"
+        f"It was held for {format_seconds(held_ns / 1e9)}, with {timeout} {format_seconds(allowed_ns / 1e9)}:"
         " pass renew=True, or a longer timeout"
     )

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process
-from redbolt._base.background import OnDemand
+from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
 from redbolt._engine import Engine, WakeEvent
 from redbolt._holders.loss_messages import explain_loss
@@ -41,7 +41,7 @@ class Losses:
         self.wake_event = wake_event
         # The callbacks of each lease, and the lease itself if it must stay alive until its loss is reported.
         self._known: dict[weakref.ref[Lease], tuple[tuple[OnLost, ...], Lease | None]] = {}
-        self._thread = OnDemand(
+        self._thread = OnDemandThread(
             "redbolt-lost",
             "the thread that reports lost locks",
             step=self._wait_and_notify,

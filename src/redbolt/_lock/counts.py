@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbolt._base.arguments import Seconds, whole
-from redbolt._base.assignments import GuardsOptions
+from redbolt._base.arguments import Seconds, as_int
+from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.clock import now_ns
-from redbolt._base.connected import Connected, warn_of_unused, without_defaults
+from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
 from redbolt._base.signatures import constructor_of
 from redbolt._engine.drivers import Operation, Sender
 from redbolt._lock.base import LockBase
@@ -34,11 +34,11 @@ _LEASE = 30.0
 """Counters have no holder, so this lease only limits how long a waiter tolerates a server outage."""
 
 
-class CounterBase(GuardsOptions):
+class CounterBase(OptionGuardMixin):
     """Base class for server-side counters. An internal lock object implements the waiting."""
 
     _lock_type: type[LockBase]
-    _set_up_mark = "_lock"
+    _init_marker_attribute = "_lock"
     _lacks_options = "replicas", "restart_grace"
 
     @constructor_of("PlainSemaphore/CountDownLatch")
@@ -58,7 +58,7 @@ class CounterBase(GuardsOptions):
             "waiting": waiting,
         }  # fmt: skip
         if isinstance(client, Connected):
-            warn_of_unused(client, type(self), options)
+            warn_of_ignored_defaults(client, type(self), options)
             client = without_defaults(client)
         self._lock = self._lock_type(client, name, _LEASE, **options)
 
@@ -85,7 +85,7 @@ def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) ->
 
 def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
     """Set the count unless it is already set. Return whether this call set it."""
-    count = whole(count, "count")
+    count = as_int(count, "count")
     if not 0 < count < 1 << 63:
         raise ValueError(f"count must be above 0 and below 2**63, not {count}")
     return bool((yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"set", b"%d" % count)))

@@ -7,7 +7,7 @@ import re
 from functools import lru_cache
 from typing import Any, Unpack
 
-from redbolt._base.arguments import Seconds, check_bool, whole
+from redbolt._base.arguments import Seconds, as_int, check_bool
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Sender
@@ -37,7 +37,7 @@ _log = logging.getLogger("redbolt")
 
 def check_permits(permits: int) -> int:
     """Validate and return a number of permits."""
-    permits = whole(permits, "permits")
+    permits = as_int(permits, "permits")
     if not 1 <= permits < _PERMITS_LIMIT:
         raise ValueError(f"permits must be from 1 to {_PERMITS_LIMIT - 1}, not {permits}")
     return permits
@@ -93,7 +93,7 @@ class PermitLock(LockBase):
     permits: int
     _expire_idle: bool
     _layout_type = PermitLayout
-    _shown_options = ("permits",)
+    _read_only_options = ("permits",)
 
     @lists_options(LockBase)
     @constructor_of("Semaphore")

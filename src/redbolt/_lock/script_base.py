@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Any, ClassVar
 
-from redbolt._base.assignments import GuardsOptions
+from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.signatures import options_of
 from redbolt._lock.attributes import misspelt
 from redbolt._lock.base import LockBase
@@ -14,7 +14,7 @@ from redbolt._lock.base import LockBase
 __all__ = ["ScriptBase"]
 
 
-class ScriptBase(GuardsOptions):
+class ScriptBase(OptionGuardMixin):
     """Stores the server and options in an internal lock that is never acquired.
 
     This reuses the lock's validation, pickling and redirection to test servers.
@@ -24,9 +24,9 @@ class ScriptBase(GuardsOptions):
     # True if the name may contain private data; see `redbolt._base.events.Span`.
     _is_name_private: ClassVar[bool] = False
     _lock: LockBase
-    _set_up_mark = "_lock"
+    _init_marker_attribute = "_lock"
 
-    def _follow_option(self, name: str, value: Any) -> bool:
+    def _apply_option_change(self, name: str, value: Any) -> bool:
         is_changeable = name in ("blocking", "blocking_timeout") and name in options_of(type(self))
         if is_changeable:
             # Copy the lock before changing it, because shallow copies of this object share the same lock.

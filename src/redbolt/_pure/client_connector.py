@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, TypeGuard
 
 from redbolt._base import process
-from redbolt._base.background import start_helper
+from redbolt._base.background import start_helper_thread
 from redbolt._base.interpreter import current_frames
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._base.weak import copy_members
@@ -111,7 +111,7 @@ class ClientConnector:
             worker = object()
             try:
                 workers[worker] = None
-                start_helper(partial(self._run_worker, worker), "redbolt-dialer")
+                start_helper_thread(partial(self._run_worker, worker), "redbolt-dialer")
             except BaseException as error:
                 workers.pop(worker, None)
                 if not isinstance(error, RuntimeError):

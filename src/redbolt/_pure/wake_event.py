@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from redbolt._base.clock import now_ns
-from redbolt._base.system import LONGEST_WAIT
+from redbolt._base.system import MAX_WAIT_S
 
 __all__ = ["WakeEvent"]
 
@@ -20,7 +20,7 @@ class WakeEvent:
     def wait(self, until_ns: int) -> bool:
         """Block until the event is woken (True), or until the clock reads ``until_ns`` (False)."""
         while (left := until_ns - now_ns()) > 0:
-            if self._mutex.acquire(timeout=min(left / 1e9, LONGEST_WAIT)):
+            if self._mutex.acquire(timeout=min(left / 1e9, MAX_WAIT_S)):
                 return True
         return self._mutex.acquire(blocking=False)
 

@@ -14,9 +14,9 @@ import time
 from typing import Final, Protocol
 
 from redbolt._base import clock, greenlets, process
-from redbolt._base.background import Background, RealThread, real_lock, usable_wait
+from redbolt._base.background import BackgroundThread, RealThread, max_blocking_time, real_lock
 from redbolt._base.clock import NEVER
-from redbolt._base.log import Survivor
+from redbolt._base.log import ErrorGuard
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import register_at_fork, select
 
@@ -65,7 +65,7 @@ class Watchdog:
         self.wake_ns = NEVER  # the thread's next scheduled wake-up; 0 while it is working
         self.start_error = ""  # the error message if the watchdog thread could not be started
         self._pipe = Pipe()
-        self._survivor = Survivor("the watchdog")
+        self._error_guard = ErrorGuard("the watchdog")
         self._run_lock = real_lock()  # held by the thread as long as it runs
         self._jobs: dict[Job, None] = {}
         self.ident = 0  # the watchdog thread's id, or 0 while it is not running
@@ -132,7 +132,7 @@ class Watchdog:
             if is_patched and not self._run_lock.acquire(blocking=False):
                 return True
             self._exits_when_idle = False  # `request_exit` may have been called while no thread was running
-            background = Background(self._run_loop if is_patched else self._run, "redbolt-agent")
+            background = BackgroundThread(self._run_loop if is_patched else self._run, "redbolt-agent")
             background.start()
         except RuntimeError as error:  # the interpreter is shutting down, or the thread limit is reached
             if is_patched:
@@ -213,7 +213,7 @@ class Watchdog:
 
     def _run_loop(self) -> None:
         """Run the thread's main loop. The caller holds `_run_lock`."""
-        self._survivor = Survivor("the watchdog")
+        self._error_guard = ErrorGuard("the watchdog")
         self.ident = threading.get_ident()
         self._has_new_work = True
         generation = process.generation
@@ -225,14 +225,14 @@ class Watchdog:
                     return
                 self._sleep(reader)
             except BaseException as error:
-                self._survivor.note(error)
+                self._error_guard.log(error)
                 time.sleep(_ERROR_BACKOFF_S)
 
     def _check_pipe(self) -> int:
         """Return the wake-up pipe's descriptor. If the application has closed the pipe, also check the
         connections' descriptors.
         """
-        if self._pipe and not self._pipe.is_ours():
+        if self._pipe and not self._pipe.is_intact():
             self._ready.clear()
             for job in list(self._jobs):
                 job.drop_closed_sockets()
@@ -248,7 +248,7 @@ class Watchdog:
                 try:
                     job.do_work()
                 except BaseException as error:
-                    self._survivor.note(error)
+                    self._error_guard.log(error)
                     job.due_ns = min(job.due_ns, clock.now_ns() + int(_ERROR_BACKOFF_S * 1e9))
             # Drop a job that has nothing scheduled, even if it has never run.
             if _is_unscheduled(job):
@@ -277,9 +277,9 @@ class Watchdog:
         # Recompute, because `schedule` did not wake the thread while `wake_ns` was 0.
         next_ns = min(self._next_due(), self._idle_deadline_ns)
         timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
-        timeout = round(1000 * usable_wait(min(timeout, _IDLE_TIMEOUT_NS // 1_000_000) / 1000))
+        timeout = round(1000 * max_blocking_time(min(timeout, _IDLE_TIMEOUT_NS // 1_000_000) / 1000))
         self._ready = {fd for fd, _ in poll.poll(timeout)}
-        if reader in self._ready and self._pipe.is_ours():
+        if reader in self._ready and self._pipe.is_intact():
             self._pipe.drain()
 
     def _next_due(self) -> int:

@@ -11,7 +11,7 @@ from typing import Any
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._base.long_waits import FIRST_CHECK_NS, LongWait
+from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
 from redbolt._holders import dropped
 from redbolt._holders.blocks import (
     Block,
@@ -386,7 +386,7 @@ def _monitor_wait(lock: SessionLock, caller: Caller, steps: BlockingSteps, check
             if waiting is None and events.wait_observers:
                 waiting = events.CountedWait.for_lock(lock)
             if (now := now_ns()) >= check_ns:
-                long_wait = long_wait or LongWait(quoted(lock.name), getattr(lock, "permits", 1))
+                long_wait = long_wait or LongWaitMonitor(quoted(lock.name), getattr(lock, "permits", 1))
                 check_ns = min(long_wait.check(_holders_of(lock), now), deadlock.poll(now))
             yield seconds
     finally:

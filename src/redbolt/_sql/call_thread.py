@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from redbolt._base.background import start_helper
+from redbolt._base.background import start_helper_thread
 
 __all__ = ["call_in_thread", "dispose_later"]
 
@@ -23,7 +23,7 @@ def call_in_thread(call: Callable[[], T]) -> Future[T]:
         except BaseException as error:
             future.set_exception(error)
 
-    start_helper(work, "redbolt sql")
+    start_helper_thread(work, "redbolt sql")
     return future
 
 

@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Final, TypeAlias, TypeVar
 from uuid import UUID
 
-from redbolt._base.arguments import _encoded, whole
+from redbolt._base.arguments import _encoded, as_int
 
 __all__ = [
     "MAX_NAME_BYTES",
@@ -39,7 +39,7 @@ def checked_name(value: object, label: str) -> bytes:
         value = str(value)
     elif not isinstance(value, str):
         try:
-            return b"%d" % whole(value, label)
+            return b"%d" % as_int(value, label)
         except TypeError:
             raise TypeError(f"{label} must be a str, an int or a UUID, not {type(value).__name__}") from None
 
@@ -51,7 +51,7 @@ def checked_name(value: object, label: str) -> bytes:
 
 def checked_quantity(value: object, label: str, minimum: int = 1) -> int:
     """Validate that a quantity is an integer from ``minimum`` to `MAX_QUANTITY`, and return it as an int."""
-    number = _check_integral(value, label) if isinstance(value, Decimal) else whole(value, label)
+    number = _check_integral(value, label) if isinstance(value, Decimal) else as_int(value, label)
     if not minimum <= number <= MAX_QUANTITY:
         given = f", not {number}" if -MAX_QUANTITY <= number < minimum else ""
         lowest = "-10**15" if minimum < 0 else minimum

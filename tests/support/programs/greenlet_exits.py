@@ -109,12 +109,12 @@ def locks_in_last_handler(url: str) -> None:
 
 def leaves_beside_stuck_thread() -> None:
     """Exit while a greenlet of a background thread is blocked in C. Write the delay, in seconds."""
-    from redbolt._base.background import Background, real_lock, start_helper
+    from redbolt._base.background import BackgroundThread, real_lock, start_helper_thread
 
     stuck = real_lock()
 
     def work() -> None:
-        start_helper(lambda: stuck.acquire() and stuck.acquire(), "stuck")
+        start_helper_thread(lambda: stuck.acquire() and stuck.acquire(), "stuck")
         threading.Event().wait(3600)
 
     class Stopwatch:
@@ -123,7 +123,7 @@ def leaves_beside_stuck_thread() -> None:
 
         began = 0.0
 
-    Background(work, "background").start()
+    BackgroundThread(work, "background").start()
     eventually(stuck.locked)
     Stopwatch.began = time.monotonic()
     sys.modules["application"] = Stopwatch()  # type: ignore[assignment]

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import redbolt
-from redbolt._base.background import Background, Foreground, shared_rlock
+from redbolt._base.background import BackgroundThread, ForegroundThread, shared_rlock
 from redbolt._base.pipe import Pipe
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
@@ -50,10 +50,12 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
 
 
 def starts_from_background() -> bool:
-    """Whether a `Foreground` runs in the application's thread, though a `Background` has started it."""
+    """Whether a `ForegroundThread` runs in the application's thread, though a `BackgroundThread` has started
+    it.
+    """
     threads: list[int] = []
-    foreground = Foreground(lambda: threads.append(threading.get_native_id()), "foreground")
-    Background(foreground.start, "background").start()
+    foreground = ForegroundThread(lambda: threads.append(threading.get_native_id()), "foreground")
+    BackgroundThread(foreground.start, "background").start()
     eventually(lambda: threads)
     return threads == [threading.get_native_id()]
 
@@ -62,7 +64,7 @@ def wakes_without_switching() -> bool:
     """Whether other greenlets stand still while a pipe is used."""
     pipe, has_run = Pipe(), threading.Event()
     pipe.open()
-    Foreground(has_run.set, "other").start()
+    ForegroundThread(has_run.set, "other").start()
     for _ in range(5):
         pipe.wake()
         pipe.drain()
@@ -82,7 +84,7 @@ def shares_a_mutex() -> bool:
                 time.sleep(0.001)
                 count = before + 1
 
-    threads = [kind(add, "adder") for kind in (Background, Foreground) * 2]
+    threads = [kind(add, "adder") for kind in (BackgroundThread, ForegroundThread) * 2]
     for thread in threads:
         thread.start()
     for thread in threads:

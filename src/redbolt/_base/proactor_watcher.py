@@ -10,7 +10,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
-from redbolt._base.background import Foreground
+from redbolt._base.background import ForegroundThread
 from redbolt._base.system import POLL_ERROR, POLL_IN, POLL_INVALID, POLL_OUT, SelectPoll, socket_pair
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 __all__ = ["watcher_for"]
 
 
-class _Watcher:
+class _SocketWatcher:
     """Provides `add_reader` and `add_writer` for a proactor loop. Call them only from the loop's thread.
 
     While there are sockets to watch, a helper thread waits until one is ready, and schedules its callback on
@@ -67,17 +67,19 @@ class _Watcher:
         reader, self._writer = socket_pair()
         self._poll = SelectPoll()
         self._poll.register(reader.fileno(), POLL_IN)
-        served: SimpleQueue[None] = SimpleQueue()
-        Foreground(partial(_watch, weakref.ref(self), self._poll, reader, served), "redbolt-watcher").start()
-        self._stop = weakref.finalize(self, _end_watch, self._writer, served)
+        callbacks_done: SimpleQueue[None] = SimpleQueue()
+        ForegroundThread(
+            partial(_watch, weakref.ref(self), self._poll, reader, callbacks_done), "redbolt-watcher"
+        ).start()
+        self._stop = weakref.finalize(self, _end_watch, self._writer, callbacks_done)
 
-    def ask_loop(self, served: SimpleQueue[None]) -> None:
+    def schedule_callbacks(self, callbacks_done: SimpleQueue[None]) -> None:
         """Schedule the callbacks on the event loop. Called by the watcher thread."""
         if (loop := self._loop()) is not None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._serve, served)
+                loop.call_soon_threadsafe(self._run_callbacks, callbacks_done)
 
-    def _serve(self, served: SimpleQueue[None]) -> None:
+    def _run_callbacks(self, callbacks_done: SimpleQueue[None]) -> None:
         # Poll again and recheck each callback, because a descriptor may have been reused for another socket.
         callbacks = self._callbacks.copy()
         try:
@@ -88,11 +90,14 @@ class _Watcher:
                     if is_due and callback and callback is self._callbacks.get((fd, event)):
                         callback()
         finally:
-            served.put(None)
+            callbacks_done.put(None)
 
 
 def _watch(
-    known: weakref.ref[_Watcher], poll: SelectPoll, reader: socket.socket, served: SimpleQueue[None]
+    watcher_ref: weakref.ref[_SocketWatcher],
+    poll: SelectPoll,
+    reader: socket.socket,
+    callbacks_done: SimpleQueue[None],
 ) -> None:
     with reader, suppress(ConnectionError):
         while True:
@@ -100,20 +105,20 @@ def _watch(
             if ready.pop(reader.fileno(), 0):
                 if not reader.recv(65_536):
                     return
-            elif (watcher := known()) is not None:
-                watcher.ask_loop(served)
+            elif (watcher := watcher_ref()) is not None:
+                watcher.schedule_callbacks(callbacks_done)
                 del watcher
-                served.get()  # wait for the callbacks; the sockets stay ready until they have run
+                callbacks_done.get()  # wait for the callbacks; the sockets stay ready until they have run
 
 
-def _end_watch(writer: socket.socket, served: SimpleQueue[None]) -> None:
+def _end_watch(writer: socket.socket, callbacks_done: SimpleQueue[None]) -> None:
     writer.close()
-    served.put(None)
+    callbacks_done.put(None)
 
 
-def watcher_for(loop: AbstractEventLoop) -> _Watcher | None:
+def watcher_for(loop: AbstractEventLoop) -> _SocketWatcher | None:
     """Return a socket watcher for an event loop, or None if the loop can watch sockets itself."""
     # Import lazily, because only asyncio programs need this module.
     from asyncio.proactor_events import BaseProactorEventLoop
 
-    return _Watcher(loop) if isinstance(loop, BaseProactorEventLoop) else None
+    return _SocketWatcher(loop) if isinstance(loop, BaseProactorEventLoop) else None

@@ -31,9 +31,9 @@ __all__ = ["run_haltable"]
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _POLL_INTERVAL_S: Final = 0.0005
 
-_threads: set[_Thread] = set()  # threads that have neither ended nor halted
+_threads: set[_HaltableThread] = set()  # threads that have neither ended nor halted
 _is_exiting = False
-_alarm = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
+_wake_pipe = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
 
 
 def run_haltable(target: Callable[[], object]) -> None:
@@ -44,7 +44,7 @@ def run_haltable(target: Callable[[], object]) -> None:
         target()
         return
 
-    thread = _Thread(greenlet.getcurrent())
+    thread = _HaltableThread(greenlet.getcurrent())
     _threads.add(thread)
     greenlet.settrace(thread.on_switch)  # the trace function applies only to this thread
     try:
@@ -54,7 +54,7 @@ def run_haltable(target: Callable[[], object]) -> None:
         _threads.discard(thread)
 
 
-class _Thread:
+class _HaltableThread:
     """Tracks one of redbolt's OS threads, so that it can be halted at exit.
 
     Attributes:
@@ -78,9 +78,9 @@ class _Thread:
                 self.wake = _waker(greenlets[1])
 
     def _halt(self) -> None:
-        never = _taken_lock()
+        held_lock = _held_lock()
         # Do both steps in one C call: a thread that lost the GIL between them would try to reacquire it.
-        list(map(operator.call, (partial(_threads.discard, self), never.acquire)))
+        list(map(operator.call, (partial(_threads.discard, self), held_lock.acquire)))
 
 
 def _waker(entered: Any) -> Callable[[], object] | None:
@@ -91,17 +91,17 @@ def _waker(entered: Any) -> Callable[[], object] | None:
 
     hubs: Any = sys.modules.get("eventlet.hubs")
     if hubs is not None and entered is hubs.get_hub().greenlet:
-        import_module("eventlet").spawn_n(_wait_for_alarm, hubs, _alarm.open())
-        return _alarm.wake
+        import_module("eventlet").spawn_n(_wait_for_wake_up, hubs, _wake_pipe.open())
+        return _wake_pipe.wake
     return None
 
 
-def _wait_for_alarm(hubs: Any, reader: int) -> None:
+def _wait_for_wake_up(hubs: Any, reader: int) -> None:
     with suppress(OSError):  # the program has closed the descriptor
         hubs.trampoline(reader, read=True)
 
 
-def _taken_lock() -> Any:
+def _held_lock() -> Any:
     """Return an unpatched lock that is already held, so acquiring it blocks the whole thread."""
     lock = original("_thread", "allocate_lock")()
     lock.acquire()
@@ -116,10 +116,10 @@ def _halt_all() -> None:
         for thread in unsafe:
             if thread.wake is not None:
                 thread.wake()
-        _taken_lock().acquire(timeout=_POLL_INTERVAL_S)
+        _held_lock().acquire(timeout=_POLL_INTERVAL_S)
 
 
-class _LastHandler:
+class _FinalExitHandler:
     """Halts the threads from its finalizer. `atexit` frees this object only after all handlers have run."""
 
     def __call__(self) -> None:
@@ -135,8 +135,8 @@ class _LastHandler:
 
 def _after_fork() -> None:
     _threads.clear()
-    _alarm.close()
+    _wake_pipe.close()
 
 
-atexit.register(_LastHandler())
+atexit.register(_FinalExitHandler())
 process.on_fork(_after_fork)
