@@ -16,7 +16,7 @@ from typing import ClassVar
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import QuorumLock
 from redbolt._lock.sync import SyncLock
-from redbolt._operations.eviction import force_unlock
+from redbolt._operations.force_unlock import force_unlock
 from redbolt._operations.reenter import hold_count
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout

@@ -90,12 +90,12 @@ def test_a_snapshot_shows_one_moment():
 def test_an_acquire_finds_an_unconfirmed_release_while_others_are_sent(monkeypatch):
     state = unconfirmed._State()
     monkeypatch.setattr(unconfirmed, "_state", state)
-    release = SimpleNamespace(lease=SimpleNamespace(key=b"key"), is_over=False, is_unanswered=True)
+    release = SimpleNamespace(lease=SimpleNamespace(key=b"key"), has_timed_out=False, is_unanswered=True)
 
     def look():
-        unconfirmed._settle(state)
+        unconfirmed._prune_answered(state)
         assert list(unconfirmed.wait_for_releases(b"other")) == []
-        return unconfirmed.may_have_met(b"key", NEVER)
+        return unconfirmed.may_have_overtaken_release(b"key", NEVER)
 
     assert answers_beside(crowd(state.pending, release), look) == {True}
 

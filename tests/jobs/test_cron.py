@@ -121,7 +121,7 @@ def test_a_fixed_offset_of_pytz_is_not_utc():
     ],
 )
 def test_a_call_far_from_each_scheduled_time_is_logged(caplog, called, latest):
-    Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_far("report", ms(f"{called[4:]}+08"))
+    Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_off_schedule("report", ms(f"{called[4:]}+08"))
     both = f"called at {called}, but its latest scheduled time was {latest}"
     assert [both in message for message in caplog.messages] == ([True] if latest else [])
 

@@ -34,7 +34,7 @@ def no_writer_remains():
 
 
 def writers():
-    return sum(map(len, write_order._lists))
+    return sum(map(len, write_order._writer_lists))
 
 
 def together(*calls):

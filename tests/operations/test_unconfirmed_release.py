@@ -95,7 +95,7 @@ def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, capl
     def process_reply_first(state, start=unconfirmed._start_thread):
         if actors.api == "threads":  # a task's reply is read only after it has returned to the event loop
             eventually(lambda: not state.pending[0].is_unanswered)
-            unconfirmed._look_at_replies(state)
+            unconfirmed._poll_replies(state)
         start(state)
 
     losses, events = [], []

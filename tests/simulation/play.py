@@ -375,7 +375,7 @@ def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
         world.at(world.now + 50 * MS, look_at_replies)
 
     def look_at_replies() -> None:
-        unconfirmed._settle(state)
+        unconfirmed._prune_answered(state)
         scene.seen["lost, by a late reply"] += len(state.lost)
         state.lost.clear()
         if state.pending:
@@ -384,7 +384,7 @@ def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
             state.reader.is_running = False
 
     state.reader = mock.Mock(is_running=False, start=start)
-    with mock.patch.multiple(unconfirmed, _state=state, was_used=False):
+    with mock.patch.multiple(unconfirmed, _state=state, has_sent_release=False):
         yield
 
 

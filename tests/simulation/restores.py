@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from redbolt import LockError, LockNotOwned, Node, NodesUnavailable
-from redbolt._operations import eviction
+from redbolt._operations import force_unlock
 from redbolt.asyncio import RedLock, ReentrantRedLock
 
 from .play import NAME
@@ -137,7 +137,7 @@ class Restores(Simulation):
             await RedLock([node], engine="pure").unlock(NAME, token)
             await asyncio.sleep(self.rng.uniform(0, 0.5))
         await lock._run_operation(
-            lambda lock, engine, _: eviction.confirm_eviction(engine, lock._lock_spec, token)
+            lambda lock, engine, _: force_unlock.confirm_force_unlock(engine, lock._lock_spec, token)
         )
 
     async def operate(self) -> None:

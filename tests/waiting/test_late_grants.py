@@ -6,7 +6,7 @@ import pytest
 
 import redbolt.asyncio
 from redbolt._operations import acquire, by_key
-from redbolt._operations.late_grants import is_late
+from redbolt._operations.late_grants import is_expired_grant
 from tests.support.clients import PATIENT, eventually, raw
 
 BEYOND_A_LEASE = 31  # seconds
@@ -107,15 +107,15 @@ def test_a_lease_that_expires_during_the_second_request_of_a_fence_is_replaced(
     )
     for number, node in enumerate(nodes):  # counters that differ, and are ahead of the servers' time
         raw(node, "SET", lock._lock_spec.fence, 8 * 10**15 + 1000 * number)
-    agree, numbers = acquire.agree, []
+    store_fence_on_quorum, numbers = acquire.store_fence_on_quorum, []
 
     def agree_and_stall(engine, spec, number):
-        yield from agree(engine, spec, number)
+        yield from store_fence_on_quorum(engine, spec, number)
         numbers.append(number)
         if len(numbers) == 1:
             clock(BEYOND_A_LEASE)
 
-    monkeypatch.setattr(acquire, "agree", agree_and_stall)
+    monkeypatch.setattr(acquire, "store_fence_on_quorum", agree_and_stall)
 
     async def story():
         async with lock:
@@ -132,7 +132,7 @@ def test_a_thread_that_was_stopped_after_its_first_attempt_does_not_take_the_gra
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     steps = lock._lock_steps
     lease = steps.new_lease(lock)
-    assert lock._lock_engine.attempt(*steps.first_attempt(lock, lease, lock._lock_engine))
+    assert lock._lock_engine.attempt(*steps.prepare_first_attempt(lock, lease, lock._lock_engine))
 
     clock(BEYOND_A_LEASE)
 
@@ -148,9 +148,9 @@ def test_a_locker_acquires_again_if_its_grant_has_expired(engine_kind, valkey, c
         grants.append(votes.token)
         if len(grants) == 1:
             clock(BEYOND_A_LEASE)
-        return is_late(votes)
+        return is_expired_grant(votes)
 
-    monkeypatch.setattr(by_key, "is_late", stop_after_the_first)
+    monkeypatch.setattr(by_key, "is_expired_grant", stop_after_the_first)
     locker = redbolt.Locker(valkey.url, engine=engine_kind)
 
     token = locker.acquire("name", 30)

@@ -15,7 +15,7 @@ from redbolt._base.weak import SideTable
 from redbolt._holders.callers import Caller, lease_of
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_object import RedisLock
+    from redbolt._operations.lock_protocols import RedisLock
 
 __all__ = ["acquire_numbers", "helped_holder", "number_acquire"]
 

@@ -15,7 +15,7 @@ from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import add_to_streak, forget, new_lease, undo
-from redbolt._operations.queries import ask_number
+from redbolt._operations.queries import query_number
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
@@ -88,17 +88,17 @@ def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
     count = as_int(count, "count")
     if not 0 < count < 1 << 63:
         raise ValueError(f"count must be above 0 and below 2**63, not {count}")
-    return bool((yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"set", b"%d" % count)))
+    return bool((yield from query_number(engine, latch._lock_spec, LATCH_COUNT, b"set", b"%d" % count)))
 
 
 def count_down(latch: LockBase, engine: Sender) -> Operation[int]:
     """Decrement the count, and return the new value."""
-    return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"down", b""))
+    return (yield from query_number(engine, latch._lock_spec, LATCH_COUNT, b"down", b""))
 
 
 def read_count(latch: LockBase, engine: Sender) -> Operation[int]:
     """Return the current count."""
-    return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"get", b""))
+    return (yield from query_number(engine, latch._lock_spec, LATCH_COUNT, b"get", b""))
 
 
 def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, count: int) -> Operation[bool]:
@@ -124,13 +124,13 @@ def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, c
 def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Operation[bool]:
     """Set the number of permits unless it is already set. Return whether this call set it."""
     number = b"%d" % check_permits(permits)
-    return bool((yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"set", number)))
+    return bool((yield from query_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"set", number)))
 
 
 def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[int]:
     """Release or add permits, and return the number of available permits."""
     number = b"%d" % check_permits(count)
-    free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
+    free = yield from query_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
     if free == count:
         # No permits were available before this call, so other processes may be waiting. The hold time is
         # unknown, so estimate it from the time since the previous release.
@@ -146,4 +146,4 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
 
 def read_permits(semaphore: LockBase, engine: Sender) -> Operation[int]:
     """Return the number of available permits."""
-    return (yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"get", b""))
+    return (yield from query_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"get", b""))

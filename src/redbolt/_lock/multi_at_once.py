@@ -26,9 +26,9 @@ from redbolt._holders.reports import ReleaseReport, report_acquire
 from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._lock.base import LockBase
 from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
-from redbolt._operations.lock_steps import AttemptArguments
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.release import is_only_queued, release
+from redbolt._operations.steps_protocol import AttemptArguments
 from redbolt._profile.profile import Profile
 from redbolt._redis.commands import MAX_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED

@@ -13,7 +13,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.callers import Caller
 from redbolt._lock.base import LockBase
-from redbolt._operations.queries import ask_number
+from redbolt._operations.queries import query_number
 from redbolt._profile.keywords import UnfencedKeywords
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
@@ -126,4 +126,4 @@ def count_permits(
 ) -> Operation[int]:
     """Return the number of available permits, after setting the total to ``permits`` if given."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
-    return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))
+    return (yield from query_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))

@@ -17,7 +17,7 @@ from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.resumed import resume_options
-from redbolt._operations.in_task import acquire_lease
+from redbolt._operations.async_steps import acquire_lease
 from redbolt._operations.leases import hold_in_generator, undo
 from redbolt._operations.resume import raise_not_resumed
 

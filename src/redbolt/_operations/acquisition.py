@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt._profile.options import AcquireOptions
 from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.lease import Lease

@@ -25,7 +25,7 @@ from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.late_grants import hold_if_valid
 from redbolt._operations.leases import label_of
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.pipelined_acquire import PipelinedAcquire, pipelined_acquire_for
 from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
@@ -71,10 +71,10 @@ class TicketCache:
     def __init__(self, lock: RedisLock, queue: Queue) -> None:
         profile = self.profile = lock._lock_profile
         spec = lock._lock_spec
-        joins = (
+        uses_server_queue = (
             spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
         )
-        can_use_fast_path = joins and not why_no_queue(queue.engine, spec.key)
+        can_use_fast_path = uses_server_queue and not why_no_queue(queue.engine, spec.key)
         template = self.template = TicketTemplate(queue, spec) if can_use_fast_path else None
         self.pipelined_acquire = None
         if template is not None and template.is_reservable:
@@ -97,7 +97,7 @@ def acquire_contended(acquisition: Acquisition, general_path: GeneralPath) -> Op
     now = now_ns()
     if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + HAND_OFF_WAIT_NS:
         return None
-    if lease.value or lease._caller.may_wait is not None or _may_be_held_here(lock, lease):
+    if lease.value or lease._caller.may_wait is not None or _may_be_held_in_process(lock, lease):
         return None
 
     options = acquisition.options
@@ -120,7 +120,7 @@ def acquire_contended(acquisition: Acquisition, general_path: GeneralPath) -> Op
     return _wait_in_queues(acquisition, general_path, queue, cache, now, until_ns)
 
 
-def _may_be_held_here(lock: RedisLock, lease: Lease) -> bool:
+def _may_be_held_in_process(lock: RedisLock, lease: Lease) -> bool:
     """Return whether this process may already hold the lock, in which case the caller could wait
     for itself.
     """
@@ -156,7 +156,7 @@ def _wait_in_queues(
     if waiter.engine_ref not in queue.loop_monitors.senders:
         queue.loop_monitors.note_sender(engine)
 
-    ticket = listener = failed = None
+    ticket = listener = failed_votes = None
     try:
         queue.waiters.append(waiter)
         if queue.note_if_first(waiter, now):
@@ -167,12 +167,14 @@ def _wait_in_queues(
             waiter.listener = weakref.ref(listener)
             if len(queue.loop_monitors.senders) > 1:
                 until_ns = min(until_ns, queue.loop_monitors.check(queue, waiter, engine, now))
-            failed = yield from _join_and_try(
+            failed_votes = yield from _join_and_attempt(
                 acquisition, queue, waiter, ticket, listener, cache.pipelined_acquire, until_ns
             )
 
         if not lease.value:
-            return (yield from general_path(acquisition, QueueEntries(waiter, ticket, listener, failed)))
+            return (
+                yield from general_path(acquisition, QueueEntries(waiter, ticket, listener, failed_votes))
+            )
     finally:
         try:
             leave_queues(engine, queue, waiter, ticket, listener)
@@ -185,7 +187,7 @@ def _wait_in_queues(
     return (yield from general_path(acquisition, None))
 
 
-def _join_and_try(
+def _join_and_attempt(
     acquisition: Acquisition,
     queue: Queue,
     waiter: Waiter,
@@ -244,10 +246,10 @@ def _join_and_try(
         attempt = Attempt(votes, waiter.spec.arguments(waiter.new_token()))
     elif time() >= label_expires:
         attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
-    return (yield from _try(acquisition, queue, waiter, ticket, attempt, pipelined_acquire))
+    return (yield from _send_attempt(acquisition, queue, waiter, ticket, attempt, pipelined_acquire))
 
 
-def _try(
+def _send_attempt(
     acquisition: Acquisition,
     queue: Queue,
     waiter: Waiter,
@@ -255,7 +257,7 @@ def _try(
     attempt: Attempt,
     pipelined_acquire: PipelinedAcquire | None,
 ) -> Operation[Votes | None]:
-    """Send the attempt for `_join_and_try`. If ``pipelined_acquire`` is given, the attempt is a pipelined
+    """Send the attempt for `_join_and_attempt`. If ``pipelined_acquire`` is given, the attempt is a pipelined
     acquire.
     """
     engine = acquisition.engine
@@ -294,10 +296,10 @@ def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
     """
     events = listener.events
     key_number = b""
-    while events and events[0][0] == MESSAGE and len(words := events.pop(0)[3].split(b" ")) > 2:
-        if words[1] != NEXT:
-            is_reserved = words[1] == b"reserved"  # a reservation can be handled without reading the clock
-            ticket.apply_status(queue, words[1], words[2], 0 if is_reserved else now_ns())
+    while events and events[0][0] == MESSAGE and len(parts := events.pop(0)[3].split(b" ")) > 2:
+        if parts[1] != NEXT:
+            is_reserved = parts[1] == b"reserved"  # a reservation can be handled without reading the clock
+            ticket.apply_status(queue, parts[1], parts[2], 0 if is_reserved else now_ns())
             return b""
-        key_number = b"1" if words[2] == b"1" else b"0"
+        key_number = b"1" if parts[2] == b"1" else b"0"
     return key_number

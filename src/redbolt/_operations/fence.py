@@ -31,52 +31,61 @@ from redbolt._redis.quorum import GRANTED, UNDECIDED, YES
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
-__all__ = ["agree", "count_again", "counting", "number_of"]
+__all__ = ["fencing_number_of", "increment_fence_again", "pack_fence_increment", "store_fence_on_quorum"]
 
 # The minimum initial value of a counter. It ensures 16 digits even if the client's clock is not set.
-_LEAST: Final = 10**15
-_LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # a counter's TTL, reset on each use
+_MIN_COUNTER: Final = 10**15
+_COUNTER_TTL_MS: Final = b"%d" % (30 * 86_400_000)  # a counter's TTL, reset on each use
 # Use EVAL, because a command that is pipelined with an attempt cannot be retried after NOSCRIPT.
-_ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
-_KEY: Final = b"<key>"
-_TIME: Final = b"<time>"
+_ADVANCE_SCRIPT: Final = cast("bytes", script("advance_fence")[-1][1])
+_KEY_PLACEHOLDER: Final = b"<key>"
+_TIME_PLACEHOLDER: Final = b"<time>"
 
 
-def _format_of(last: tuple[bytes, ...]) -> bytes:
-    """Return the encoded commands for `counting` as a template, with ``%b`` placeholders for the key and the
-    time.
+def _build_template(last_command: tuple[bytes, ...]) -> bytes:
+    """Return the encoded commands for `pack_fence_increment` as a template, with ``%b`` placeholders for the
+    key and the time.
     """
     packed = pack_command(
-        (b"EVAL", _ADVANCE, b"1", _KEY), (b"SET", _KEY, _TIME, b"NX"), (b"INCR", _KEY), last
+        (b"EVAL", _ADVANCE_SCRIPT, b"1", _KEY_PLACEHOLDER),
+        (b"SET", _KEY_PLACEHOLDER, _TIME_PLACEHOLDER, b"NX"),
+        (b"INCR", _KEY_PLACEHOLDER),
+        last_command,
     )
     packed = packed.replace(b"%", b"%%")
-    for word in (_KEY, _TIME):
-        packed = packed.replace(b"$%d\r\n%b\r\n" % (len(word), word), b"%b")
+    for placeholder in (_KEY_PLACEHOLDER, _TIME_PLACEHOLDER):
+        packed = packed.replace(b"$%d\r\n%b\r\n" % (len(placeholder), placeholder), b"%b")
     return packed
 
 
 # Encode the commands once. Encoding them on each call would account for a sixth of the instructions in the
 # "Lock, fence" benchmark.
-_EXPIRING: Final = _format_of((b"PEXPIRE", _KEY, _LIFE_MS))
-_LASTING: Final = _format_of((b"PERSIST", _KEY))
+_EXPIRING_TEMPLATE: Final = _build_template((b"PEXPIRE", _KEY_PLACEHOLDER, _COUNTER_TTL_MS))
+_PERSISTENT_TEMPLATE: Final = _build_template((b"PERSIST", _KEY_PLACEHOLDER))
 
 
-def counting(key: bytes, forever: bool) -> bytes:
+def pack_fence_increment(key: bytes, is_persistent: bool) -> bytes:
     """Encode the pipelined commands that increment a fencing counter; `FENCE_COMMAND_COUNT` is their number.
     The first reply is 1 if the server's time was used. The third reply is the new value.
 
     Args:
         key: the counter's key.
-        forever: whether the counter never expires, as in Redisson.
+        is_persistent: whether the counter never expires, as in Redisson.
     """
     now_us = time.time_ns() // 1_000
-    digits = b"%d" % (now_us if now_us > _LEAST else _LEAST)
+    digits = b"%d" % (now_us if now_us > _MIN_COUNTER else _MIN_COUNTER)
     start = b"$%d\r\n%b\r\n" % (len(digits), digits)
     counter = b"$%d\r\n%b\r\n" % (len(key), key)
-    return (_LASTING if forever else _EXPIRING) % (counter, counter, start, counter, counter)
+    return (_PERSISTENT_TEMPLATE if is_persistent else _EXPIRING_TEMPLATE) % (
+        counter,
+        counter,
+        start,
+        counter,
+        counter,
+    )
 
 
-def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
+def fencing_number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     """Return the fencing number of a granted attempt, and whether a quorum has it. The number is 0 if no
     server has incremented its counter.
     """
@@ -101,7 +110,7 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     return highest, numbers.count(highest) >= quorum
 
 
-def count_again(
+def increment_fence_again(
     engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
 ) -> Operation[None]:
     """Get a fencing number for a cluster lease whose counter and lock key were on different servers during
@@ -119,10 +128,10 @@ def count_again(
         message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it got a fencing number")
         raise spec.errors.LockLost(message, spec.key)
 
-    lease._note_fence(*number_of(votes, 1))
+    lease._note_fence(*fencing_number_of(votes, 1))
 
 
-def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
+def store_fence_on_quorum(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
     """Write a fencing number back to the nodes, so that the counters of a quorum are at least that high.
 
     Raises:
@@ -136,7 +145,7 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
         )
 
     votes = engine.votes()
-    arguments = b"%d" % number, _LIFE_MS
+    arguments = b"%d" % number, _COUNTER_TTL_MS
     yield Request(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot store the fencing number of")

@@ -9,22 +9,22 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._operations import leases
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt._redis.quorum import GRANTED
 from redbolt.lease import Lease
 
-__all__ = ["give_up", "hold_if_valid", "is_late"]
+__all__ = ["discard_expired_grant", "hold_if_valid", "is_expired_grant"]
 
 
-def is_late(votes: Votes) -> bool:
+def is_expired_grant(votes: Votes) -> bool:
     """Return whether an attempt was granted but has since expired."""
     return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
 
 
 def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
     """Register a granted lock as held, using `leases.hold`. If the grant has already expired, only store it
-    in the lease, so that `give_up` can delete its token. An expired grant is not renewed or reported as lost,
-    and does not displace a later holder in this process.
+    in the lease, so that `discard_expired_grant` can delete its token. An expired grant is not renewed or
+    reported as lost, and does not displace a later holder in this process.
     """
     if now_ns() < grant.valid_until_ns:
         lock._lock_steps.hold(lock, lease, grant)
@@ -32,7 +32,7 @@ def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
         lease._note_grant(grant, lock._lease_terms.lease_ms)
 
 
-def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None) -> None:
+def discard_expired_grant(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None) -> None:
     """Delete the token of a lease that was never returned to its caller, and reset the lease for reuse."""
     leases.end_lease(lease)
     leases.undo(lock, lease, sender, spec)

@@ -7,17 +7,17 @@ from typing import TypeVar
 
 from redbolt._engine.drivers import Operation, RunNested, Sender
 from redbolt._holders.callers import Caller, lease_of
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt.lease import Lease
 
 __all__ = [
-    "is_foreign",
     "is_held_by",
     "is_held_by_anybody",
     "lease_of_caller",
-    "lease_of_others",
-    "required",
-    "through_engine_of",
+    "lease_of_other_caller",
+    "require_lease",
+    "run_on_lease_engine",
+    "uses_other_engine",
 ]
 
 T = TypeVar("T")
@@ -31,14 +31,14 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
     lease = lock._lock_steps.lease_of(lock, caller)
     if not lock._is_per_caller:
         return (
-            _permit_of(lock, caller)
+            _permit_to_release(lock, caller)
             if lock._lock_layout.is_shared
             else lock._own_leases.get(caller.owner, lease)
         )
     return None if lease is not None and lease.blocks and not caller.is_inside(lease) else lease
 
 
-def _permit_of(lock: RedisLock, caller: Caller) -> Lease | None:
+def _permit_to_release(lock: RedisLock, caller: Caller) -> Lease | None:
     """Return the permit to release when ``thread_local=False``: the caller's latest permit, or else the
     oldest permit that no ``with`` block owns.
     """
@@ -53,15 +53,15 @@ def is_held_by(caller: Caller, lease: Lease) -> bool:
     return lease.owner == caller.owner and (not lease.blocks or caller.is_inside(lease)) and lease.held
 
 
-def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
+def lease_of_other_caller(lock: RedisLock, caller: Caller) -> Lease | None:
     """Return an unreleased lease that another thread or task acquired through this object. Always return None
     for a shared lock.
     """
     if lock._lock_layout.is_shared:
         return None
 
-    listed = lock._lock_profile.registry.leases_of(lock._server_key)
-    for lease in (*listed, *lock._own_leases.copy().values()):
+    registered = lock._lock_profile.registry.leases_of(lock._server_key)
+    for lease in (*registered, *lock._own_leases.copy().values()):
         if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
             return lease
     return None
@@ -70,12 +70,14 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
 def is_held_by_anybody(lock: RedisLock) -> bool:
     """Return whether this object has a lease that was not released."""
     caller = lock._current_caller()
-    mine = lease_of(lock, caller)
-    return (mine is not None and mine.is_claimed()) or lease_of_others(lock, caller) is not None
+    own_lease = lease_of(lock, caller)
+    return (own_lease is not None and own_lease.is_claimed()) or lease_of_other_caller(
+        lock, caller
+    ) is not None
 
 
-def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
-    """Check that the caller has a lease, and return it. ``what`` names the operation for error messages.
+def require_lease(lock: RedisLock, lease: Lease | None, verb: str) -> Lease:
+    """Check that the caller has a lease, and return it. ``verb`` names the operation for error messages.
 
     Raises:
         LockNotOwned: the caller has no lease, or a parent process holds it.
@@ -83,20 +85,20 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
     key = lock._server_key
     errors = lock._lock_errors
     if lease is None:
-        raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
-    if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):
+        raise errors.LockNotOwned(f"cannot {verb} lock {key!r}: {_not_held_reason(lock)}", key)
+    if lease.in_transaction and lease.count == 1 and verb in ("release", "hand over"):
         raise errors.LockError(
-            f"cannot {what} lock {key!r}: its transaction is still open, and releases the lock when it ends",
+            f"cannot {verb} lock {key!r}: its transaction is still open, and releases the lock when it ends",
             key,
         )
     if lease.inherited:
         raise errors.LockNotOwned(
-            f"cannot {what} lock {key!r}: it is held by the parent of this process", key
+            f"cannot {verb} lock {key!r}: it is held by the parent of this process", key
         )
     return lease
 
 
-def _why_not_held(lock: RedisLock) -> str:
+def _not_held_reason(lock: RedisLock) -> str:
     caller = lock._current_caller()
     layout = lock._lock_layout
     is_always_per_caller = layout.is_reentrant or layout.side  # these refuse thread_local=False
@@ -105,7 +107,7 @@ def _why_not_held(lock: RedisLock) -> str:
             f"it is not held by this caller; if another {caller.noun} acquires the permits, share one"
             " semaphore object that has thread_local=False"
         )
-    if lease_of_others(lock, caller) is None:
+    if lease_of_other_caller(lock, caller) is None:
         return "it is not held by this caller"
     option = "" if is_always_per_caller else "create the lock with thread_local=False, or "
     return (
@@ -114,14 +116,14 @@ def _why_not_held(lock: RedisLock) -> str:
     )
 
 
-def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
+def uses_other_engine(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
     """Return whether the holder has acquired this reentrant lock through another engine for the
     same servers.
     """
     return lease._engine is not lock._lock_engine and sender is not lease._caller.sender(lease._engine)
 
 
-def through_engine_of(
+def run_on_lease_engine(
     lock: RedisLock, lease: Lease, operation: Callable[..., Operation[T]], *arguments: object
 ) -> Operation[T]:
     """Run ``operation(lock, sender, lease, *arguments)`` on the engine that acquired the lease. A token's

@@ -1,12 +1,12 @@
 """`acquire_lease` and `release_lease`, which begin and end every lease of a thread.
 
 The first acquire attempt and the delete are sent directly. If such a request is refused or fails, the
-generator `acquire` or `release` continues with the same lease and votes. `redbolt._operations.in_task` has
-the asyncio versions.
+generator `acquire` or `release` continues with the same lease and votes. `redbolt._operations.async_steps`
+has the asyncio versions.
 
 A lock calls these functions through its ``_lock_steps``, which is this module or its Cython implementation,
-``_core/steps.pxi``. Both implement `redbolt._operations.lock_steps.LockSteps` and work on the same objects,
-so calls to the two implementations can be mixed.
+``_core/steps.pxi``. Both implement `redbolt._operations.steps_protocol.LockSteps` and work on the same
+objects, so calls to the two implementations can be mixed.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from redbolt._operations.leases import (
     begin_release,
     end_lease,
     end_sole_block,
-    first_attempt,
     forget,
     hold,
     interrupt_release,
     new_block,
     new_lease,
     note_release,
+    prepare_first_attempt,
     queue_of,
 )  # fmt: skip
-from redbolt._operations.lock_object import BlockingLock, RedisLock
+from redbolt._operations.lock_protocols import BlockingLock, RedisLock
 from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
@@ -62,7 +62,6 @@ __all__ = [
     "end_sole_block",
     "enter",
     "exit_of_statement",
-    "first_attempt",
     "forget",
     "forget_block",
     "hold",
@@ -75,9 +74,10 @@ __all__ = [
     "new_token",
     "note_release",
     "pack_arguments",
+    "prepare_first_attempt",
     "queue_of",
     "release_lease",
-    "try_first",
+    "send_first_attempt",
     "watch_block",
 ]  # fmt: skip
 
@@ -107,7 +107,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     elif events.observers:
         acquired = acquire_lease(lock, lease)
     else:
-        acquired = try_first(lock, lease) or continue_acquire(lock, lease, None, None)
+        acquired = send_first_attempt(lock, lease) or continue_acquire(lock, lease, None, None)
     if not acquired:
         return False
     begin_block(lock, block, lease)
@@ -148,7 +148,7 @@ def acquire_lease(
     began_ns = now_ns() if events.observers else 0
     try:
         has_own_token = options is not None and options.token is not None
-        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, pipelined)
+        acquired = not has_own_token and lock._lock_steps.send_first_attempt(lock, lease, pipelined)
         if not acquired:
             acquired = continue_acquire(lock, lease, options, pipelined)
     except BaseException as error:
@@ -160,10 +160,10 @@ def acquire_lease(
     return acquired
 
 
-# Cython implementation: `try_first` in _core/steps.pxi.
-def try_first(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
+# Cython implementation: `send_first_attempt` in _core/steps.pxi.
+def send_first_attempt(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
     """Send the first acquire attempt. Return False if the general `acquire` has to take over."""
-    arguments = first_attempt(lock, lease, lock._lock_engine, pipelined)
+    arguments = prepare_first_attempt(lock, lease, lock._lock_engine, pipelined)
     if arguments is None:
         return False
     # Unpacking the tuple here is faster than calling with *arguments.

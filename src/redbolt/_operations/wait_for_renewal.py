@@ -13,7 +13,7 @@ from redbolt.lease import Lease
 
 __all__ = ["wait_for_renewal"]
 
-_PAUSE_NS: Final = 100_000
+_POLL_INTERVAL_NS: Final = 100_000
 
 
 def wait_for_renewal(lease: Lease, until_ns: int) -> Operation[None]:
@@ -22,4 +22,4 @@ def wait_for_renewal(lease: Lease, until_ns: int) -> Operation[None]:
     """
     renewal = lease.renewal
     while renewal is not None and renewal.awaits_quorum and (now := now_ns()) < until_ns:
-        yield Sleep(now + _PAUSE_NS)
+        yield Sleep(now + _POLL_INTERVAL_NS)

@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 
     from redbolt.lease import Lease
 
-__all__ = ["BEHIND", "Writer", "backoff_before_retry", "in_order", "is_being_written"]
+__all__ = ["QUEUED_BEHIND", "Writer", "backoff_before_retry", "is_being_written", "run_in_order"]
 
 T = TypeVar("T")
 
-BEHIND: Final = "queued behind"
+QUEUED_BEHIND: Final = "queued behind"
 """The engine's failure text for a request that is queued behind a write whose reply another thread reads."""
 
 _MIN_BACKOFF_NS: Final = 1_000_000
 _GRACE_NS: Final = 1_000_000_000  # how long a writer may exceed its timeouts before it is skipped
-_LOOP_CHECK_NS: Final = 100_000_000  # nothing signals that another event loop has stopped
+_LOOP_CHECK_INTERVAL_NS: Final = 100_000_000  # nothing signals that another event loop has stopped
 
 # The writers, by the hash of their token. The lists are permanent, so that no thread joins a discarded one.
-_lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
+_writer_lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
 
 
 class Writer:
@@ -53,20 +53,20 @@ class Writer:
     __slots__ = (
         "_first_since_ns",
         "_key",
-        "_list",
         "_loop",
         "_thread",
         "_timeout_ns",
         "_token",
         "_wake_event",
         "_write",
+        "_writers",
         "is_nested",
     )  # fmt: skip
 
     def __init__(self, sender: Sender, key: bytes, token: bytes, node_timeout_ns: EncodedTimeout) -> None:
         self._key = key
         self._token = token
-        self._list = _lists[hash(token) % len(_lists)]
+        self._writers = _writer_lists[hash(token) % len(_writer_lists)]
         # A writer waits for a renewal and then for its own reply.
         self._timeout_ns = 2 * max_timeout_ns(node_timeout_ns) + _GRACE_NS
         self._thread = threading.get_ident()  # looked up now, because gevent may have patched it
@@ -81,12 +81,12 @@ class Writer:
     @property
     def is_skipped(self) -> bool:
         """Whether another writer has gone ahead since the last `wait`."""
-        return self not in self._list
+        return self not in self._writers
 
     def join(self) -> bool:
         """Join the list. Return False if `wait` has to be called."""
-        self._list.append(self)
-        return self._list[0] is self
+        self._writers.append(self)
+        return self._writers[0] is self
 
     def wait(self, sender: Sender, until_ns: int = NEVER) -> Operation[None]:
         """Wait until the earlier writers have left. At ``until_ns``, skip those that remain."""
@@ -94,9 +94,9 @@ class Writer:
             process.check_process()
             if self.is_skipped:
                 self._first_since_ns = 0
-                self._list.append(self)
+                self._writers.append(self)
 
-            ahead = self._ahead()
+            ahead = self._writers_ahead()
             if not ahead:
                 if not self.is_skipped:
                     return
@@ -105,9 +105,9 @@ class Writer:
             elif check_ns := self._skip_stuck(ahead, until_ns):
                 yield Wait(self._wake_event, check_ns)
 
-    def _ahead(self) -> list[Writer]:
+    def _writers_ahead(self) -> list[Writer]:
         ahead = []
-        for other in self._list.copy():
+        for other in self._writers.copy():
             if other is self:
                 break
             if other._token == self._token and other._key == self._key:
@@ -130,7 +130,7 @@ class Writer:
                 stuck = other
                 self.is_nested |= other is first
             elif other._loop is not None:
-                check_ns = min(check_ns, now + _LOOP_CHECK_NS)
+                check_ns = min(check_ns, now + _LOOP_CHECK_INTERVAL_NS)
         if stuck is None:
             return check_ns
         stuck._skip()
@@ -169,17 +169,17 @@ class Writer:
             return None
         spent_ns = now_ns() - began_ns
         left_ns = max_timeout_ns(node_timeout_ns) - spent_ns
-        is_queued = any(vote == FAULT and text.startswith(BEHIND) for vote, text in votes.outcomes())
+        is_queued = any(vote == FAULT and text.startswith(QUEUED_BEHIND) for vote, text in votes.outcomes())
         return backoff_before_retry(spent_ns, left_ns) if is_queued and left_ns > 0 else None
 
     def leave(self) -> None:
         """Leave the list, and wake the next writer. Idempotent."""
-        if self in self._list:
+        if self in self._writers:
             try:
-                self._list.remove(self)
+                self._writers.remove(self)
             except ValueError:
                 pass  # another thread has just skipped this writer
-        for other in self._list.copy():
+        for other in self._writers.copy():
             if other._token == self._token and other._key == self._key:
                 if other._wake_event is not None:
                     other._wake_event.wake()
@@ -190,7 +190,7 @@ def _is_running(loop: AbstractEventLoop | None) -> bool:
     return loop is not None and loop.is_running()
 
 
-def in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
+def run_in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
     """Run an operation that calls ``writer.wait``, and let the next writer continue however it ends."""
     try:
         try:
@@ -205,7 +205,7 @@ def in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
 def is_being_written(lease: Lease) -> bool:
     """Return whether a call is writing the lease's token, or is waiting to."""
     token = lease.value
-    writers = _lists[hash(token) % len(_lists)]
+    writers = _writer_lists[hash(token) % len(_writer_lists)]
     return bool(writers) and any(writer._token == token for writer in writers.copy())
 
 
@@ -215,7 +215,7 @@ def backoff_before_retry(spent_ns: int, left_ns: int) -> Sleep:
 
 
 def _forget_writers() -> None:
-    for writers in _lists:
+    for writers in _writer_lists:
         writers.clear()
 
 

@@ -10,7 +10,7 @@ from redbolt._profile.layout import Layout
 from redbolt._profile.profile import Profile
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_steps import LockSteps
+    from redbolt._operations.steps_protocol import LockSteps
 
 __all__ = ["set_up_known", "steps_for"]
 

@@ -55,14 +55,14 @@ class OnceLock(SessionLock):
             return
 
         record, self._began_ms = grant.last_run()
-        self._schedule.warn_if_far(self.name, self._began_ms - waited_ns // 1_000_000)
+        self._schedule.warn_if_off_schedule(self.name, self._began_ms - waited_ns // 1_000_000)
         self._period = self._schedule.period_at(self._began_ms)
 
         match = re.match(rb"(\d+) (\d+) ?(\d+)?", record)
         earliest_ms, self._due_ms, self._last_ms = map(int, match.groups(b"0")) if match else (0, 0, 0)
 
         remaining_ms = earliest_ms - self._began_ms
-        if remaining_ms > max(self._period.every, self._period.least):  # the clock was set back
+        if remaining_ms > max(self._period.every, self._period.min_interval):  # the clock was set back
             self._due_ms = 0
         elif remaining_ms > 0:
             pending.granted = None
@@ -91,16 +91,20 @@ class OnceLock(SessionLock):
         began_ms = self._began_ms
         due_ms = self._due_ms
 
-        earliest_ms = began_ms + period.least
+        earliest_ms = began_ms + period.min_interval
         if self._succeeded and period.due:
             due_ms = period.due
-            earliest_ms = max(earliest_ms, due_ms - period.early)
+            earliest_ms = max(earliest_ms, due_ms - period.early_tolerance)
         elif self._succeeded:
-            is_on_time = began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early
+            is_on_time = (
+                began_ms + 2 * period.early_tolerance - period.every
+                < due_ms
+                <= began_ms + period.early_tolerance
+            )
             if not is_on_time:
                 due_ms = began_ms
             due_ms += period.every
-            earliest_ms = max(earliest_ms, due_ms - period.early, began_ms + period.every // 3)
+            earliest_ms = max(earliest_ms, due_ms - period.early_tolerance, began_ms + period.every // 3)
 
         if self._succeeded:
             grant.record_until_ns = grant.valid_until_ns()

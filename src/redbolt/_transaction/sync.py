@@ -97,7 +97,7 @@ def update(function: Callable[[Transaction], T], call: TransactionCall) -> T:
         if call.acquire_all is not None:
             call.acquire_all()
             locks.take_over()
-        is_held = call.acquire_all is not None or locks.lock._lock_steps.try_first(
+        is_held = call.acquire_all is not None or locks.lock._lock_steps.send_first_attempt(
             locks.lock, locks.lease, pending.entry
         )
         run(pending.operation(engine, is_held), engine)

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import QuorumLock
-from redbolt._operations.eviction import force_unlock
+from redbolt._operations.force_unlock import force_unlock
 from redbolt._operations.reenter import hold_count
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout

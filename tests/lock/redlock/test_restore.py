@@ -8,7 +8,7 @@ from click.testing import CliRunner
 import redbolt
 from redbolt._admin import redis_locks
 from redbolt._cli.commands import cli
-from redbolt._operations import eviction, restore, restore_pace
+from redbolt._operations import force_unlock, restore, restore_throttle
 from tests.lock.redlock.test_zones import hold, keys_on
 from tests.support.actors import each_way
 from tests.support.all_nodes import wait_for_writes
@@ -63,8 +63,8 @@ def hold_everywhere(actors, servers, style):
 @pytest.fixture
 def pace_clock(monkeypatch):
     """The time that limits restores passes only by ``pace_clock(seconds)``."""
-    moves = [restore_pace.now_ns()]
-    monkeypatch.setattr(restore_pace, "now_ns", lambda: sum(moves))
+    moves = [restore_throttle.now_ns()]
+    monkeypatch.setattr(restore_throttle, "now_ns", lambda: sum(moves))
     return lambda seconds: moves.append(int(seconds * 1e9))
 
 
@@ -166,7 +166,7 @@ def test_unlock_command_fails_if_the_holder_may_keep_a_quorum(actors, forced_eng
 def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
     actors, servers, monkeypatch, writer, left
 ):
-    def write_then_confirm(*arguments, confirm=eviction.confirm_eviction):
+    def write_then_confirm(*arguments, confirm=force_unlock.confirm_force_unlock):
         eventually(lambda: keys_on(servers) == [0, 0, 0])
         for server in servers:
             raw(server, "HSET", "name", writer, 1)
@@ -174,7 +174,7 @@ def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
 
     for server in servers:
         raw(server, "HSET", "name", "holder", 1)
-    monkeypatch.setattr(eviction, "confirm_eviction", check := Mock(wraps=write_then_confirm))
+    monkeypatch.setattr(force_unlock, "confirm_force_unlock", check := Mock(wraps=write_then_confirm))
     assert actors.lock_on(urls_of(servers), lock_type="ReentrantRedLock").force_unlock()
     assert check.called
     assert keys_on(servers) == [left] * 3
@@ -182,11 +182,11 @@ def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
 
 @each_way
 def test_force_unlock_fails_if_the_holder_always_restores(actors, servers, monkeypatch):
-    def restore_then_read(*arguments, read=eviction._read):
+    def restore_then_read(*arguments, read=force_unlock._query_tokens):
         for server in servers:
             raw(server, "HSET", "name", "holder", 1)
         return read(*arguments)
 
-    monkeypatch.setattr(eviction, "_read", restore_then_read)
+    monkeypatch.setattr(force_unlock, "_query_tokens", restore_then_read)
     with pytest.raises(redbolt.LockError, match="keeps restoring"):
         actors.lock_on(urls_of(servers), lock_type="ReentrantRedLock").force_unlock()

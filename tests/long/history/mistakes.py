@@ -85,9 +85,9 @@ def _unchecked_member() -> Iterator[AbstractContextManager[object]]:
 
 def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
     """A fence counter goes on from its value in the snapshot."""
-    with mock.patch.object(fence, "_ADVANCE", b"return 1"):
-        commands = fence._format_of((b"PERSIST", fence._KEY))
-    for name in "_EXPIRING", "_LASTING":
+    with mock.patch.object(fence, "_ADVANCE_SCRIPT", b"return 1"):
+        commands = fence._build_template((b"PERSIST", fence._KEY_PLACEHOLDER))
+    for name in "_EXPIRING_TEMPLATE", "_PERSISTENT_TEMPLATE":
         yield mock.patch.object(fence, name, commands)
 
 

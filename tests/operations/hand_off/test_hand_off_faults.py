@@ -347,7 +347,7 @@ def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind,
     raw(valkeys[4], "SET", NAME, "a contender's", "PX", 60_000)
     raw(valkeys[3], "DEL", NAME)
     # Both refusals count as if they had arrived before the quorum's replies.
-    monkeypatch.setattr("redbolt._operations.hand_off._sort_nodes", lambda *_: (0b11000, 0, 0))
+    monkeypatch.setattr("redbolt._operations.hand_off._classify_nodes", lambda *_: (0b11000, 0, 0))
 
     holder.let_go().result()
     lease = stay.inside()

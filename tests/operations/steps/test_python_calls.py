@@ -83,7 +83,7 @@ LINES = {
 
 @pytest.mark.parametrize("way", LINES)
 def test_a_line_of_a_thread(valkeys, way, monkeypatch):
-    monkeypatch.setattr("redbolt._operations.unconfirmed.was_used", False)  # by an earlier test
+    monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)  # by an earlier test
     most, make = LINES[way]
     with redis.Redis.from_url(valkeys[0].url) as client:
         line, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []

@@ -15,7 +15,7 @@ from redbolt._holders.any_lease import StoredLease
 from redbolt._holders.blocks import Block
 from redbolt._holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
 from redbolt._operations import steps as python_steps
-from redbolt._operations.lock_steps import LockSteps
+from redbolt._operations.steps_protocol import LockSteps
 
 pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 

@@ -11,7 +11,7 @@ from redbolt._holders.reports import ReleaseReport, report_acquire, report_failu
 from redbolt._operations.acquire import acquire
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import interrupt_release
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
 from redbolt._profile.options import AcquireOptions
@@ -19,14 +19,14 @@ from redbolt._waiting.waiter import PipelinedCommands
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
-__all__ = ["acquire_lease", "release_lease", "try_first"]
+__all__ = ["acquire_lease", "release_lease", "send_first_attempt"]
 
 
-async def try_first(
+async def send_first_attempt(
     lock: RedisLock, engine: LoopEngine, lease: Lease, pipelined: PipelinedCommands | None = None
 ) -> bool:
     """Send the first acquire attempt. Return False if `redbolt._operations.acquire` has to take over."""
-    arguments = lock._lock_steps.first_attempt(lock, lease, engine, pipelined)
+    arguments = lock._lock_steps.prepare_first_attempt(lock, lease, engine, pipelined)
     if arguments is None:
         return False
     try:
@@ -50,8 +50,8 @@ async def acquire_lease(
         acquired = False
         steps = lock._lock_steps
         needs_token = options is None or options.token is None
-        # `try_first`, inlined to save a coroutine; see the "Lock, task" instruction-count benchmark.
-        if needs_token and (attempt := steps.first_attempt(lock, lease, engine, pipelined)):
+        # `send_first_attempt`, inlined to save a coroutine; see the "Lock, task" instruction-count benchmark.
+        if needs_token and (attempt := steps.prepare_first_attempt(lock, lease, engine, pipelined)):
             try:
                 await engine.attempt(*attempt)
             except BaseException:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from redbolt._engine.drivers import RequestFields, Sender
     from redbolt._holders.blocks import Block
     from redbolt._holders.callers import Caller
-    from redbolt._operations.lock_object import BlockingLock, RedisLock
+    from redbolt._operations.lock_protocols import BlockingLock, RedisLock
     from redbolt._profile.options import AcquireOptions
     from redbolt._waiting.queue import Queue
     from redbolt._waiting.waiter import PipelinedCommands
@@ -53,10 +53,10 @@ class LockSteps(Protocol):
         pipelined: PipelinedCommands | None = None,
         /,
     ) -> bool: ...
-    def try_first(
+    def send_first_attempt(
         self, lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None, /
     ) -> bool: ...
-    def first_attempt(
+    def prepare_first_attempt(
         self, lock: RedisLock, lease: Lease, sender: Sender, pipelined: PipelinedCommands | None = None, /
     ) -> AttemptArguments | None: ...
     def after_attempt(
@@ -77,7 +77,7 @@ class LockSteps(Protocol):
 
     # ---- releasing ----
 
-    def pack_arguments(self, words: list[bytes], /) -> bytes: ...
+    def pack_arguments(self, arguments: list[bytes], /) -> bytes: ...
     def release_lease(self, lock: RedisLock, lease: Lease | None, /) -> None: ...
     def delete(self, lock: RedisLock, lease: Lease, /) -> None: ...
     def begin_release(self, lock: RedisLock, lease: Lease, sender: Sender, /) -> RequestFields | None: ...

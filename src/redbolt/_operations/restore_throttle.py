@@ -15,7 +15,7 @@ from redbolt.lease import Lease
 
 __all__ = ["can_await_all", "claim_lease_restore", "claim_restore"]
 
-_INTERVAL_NS: Final = 1_000_000_000
+_RESTORE_INTERVAL_NS: Final = 1_000_000_000
 
 
 @lru_cache(maxsize=4096)
@@ -32,7 +32,7 @@ def claim_restore(key: bytes, token: bytes) -> bool:
     cell = _next_restore_ns(key, token)
     if now < cell[0]:
         return False
-    cell[0] = now + _INTERVAL_NS
+    cell[0] = now + _RESTORE_INTERVAL_NS
     return True
 
 
@@ -45,7 +45,9 @@ def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
     if available.bit_count() <= spec.quorum:
         return False
 
-    was_just_written = now_ns() < lease.acquired_ns + _INTERVAL_NS and not available & ~lease.maybe_written
+    was_just_written = (
+        now_ns() < lease.acquired_ns + _RESTORE_INTERVAL_NS and not available & ~lease.maybe_written
+    )
     return not was_just_written and claim_restore(lease.key, lease.value)
 
 

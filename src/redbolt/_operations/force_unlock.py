@@ -11,24 +11,24 @@ from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._operations import leases
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_protocols import RedisLock
 from redbolt._redis.commands import HOLDER_QUERIES, REENTRANT_UNDO, RELEASE, TYPE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
 from redbolt._redis.timeouts import max_timeout_ns
 from redbolt.errors import quoted
 
-__all__ = ["confirm_eviction", "force_unlock"]
+__all__ = ["confirm_force_unlock", "force_unlock"]
 
 _MAX_CHECKS: Final = 10
-_DELETES: Final = {"string": RELEASE, "hash": REENTRANT_UNDO}
+_DELETE_COMMANDS: Final = {"string": RELEASE, "hash": REENTRANT_UNDO}
 
 
 def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
     """Release the lock, whoever holds it. Returns whether it was held."""
     spec = lock._lock_spec
     lease = lease_of(lock, caller)
-    tokens = _tokens((yield from _read(engine, spec))) if spec.quorum < len(engine.nodes) else []
+    tokens = _tokens_in((yield from _query_tokens(engine, spec))) if spec.quorum < len(engine.nodes) else []
 
     votes = engine.votes()
     command, args = lock._lock_layout.force_unlock()
@@ -40,11 +40,11 @@ def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[b
         lease.end()
         leases.forget(lock, lease)
     for token, _ in Counter(filter(None, tokens)).most_common(1):
-        yield from confirm_eviction(engine, spec, token)
+        yield from confirm_force_unlock(engine, spec, token)
     return votes.verdict == GRANTED
 
 
-def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[None]:
+def confirm_force_unlock(engine: Sender, spec: LockSpec, token: bytes) -> Operation[None]:
     """Repeat the delete until no reachable server has the token. A new holder's keys are not affected.
 
     Raises:
@@ -54,15 +54,15 @@ def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[
     """
     has_waited = False
     for _ in range(_MAX_CHECKS):
-        votes = yield from _read(engine, spec)
-        unknown = len(engine.nodes) - votes.yes
-        if token in _tokens(votes):
-            delete = _DELETES[spec.redis_type]
+        votes = yield from _query_tokens(engine, spec)
+        unavailable = len(engine.nodes) - votes.yes
+        if token in _tokens_in(votes):
+            delete = _DELETE_COMMANDS[spec.redis_type]
             yield Request(engine.votes(), delete, spec.key, (token,), votes.yes, spec.node_timeout_ns)
             has_waited = False
-        elif unknown >= spec.quorum:
+        elif unavailable >= spec.quorum:
             raise unavailable_error(engine, votes, spec, "cannot free")
-        elif unknown and not has_waited:
+        elif unavailable and not has_waited:
             # The holder may still be restoring its key on one server, which could complete a quorum together
             # with the unreachable servers. Wait, and check again.
             yield Sleep(now_ns() + max_timeout_ns(spec.node_timeout_ns))
@@ -74,15 +74,15 @@ def confirm_eviction(engine: Sender, spec: LockSpec, token: bytes) -> Operation[
     raise spec.errors.LockError(message, spec.key)
 
 
-def _read(engine: Sender, spec: LockSpec) -> Operation[Votes]:
+def _query_tokens(engine: Sender, spec: LockSpec) -> Operation[Votes]:
     """Read the token on every server. The query is pipelined after TYPE, which always succeeds."""
-    query = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
+    query = tuple(spec.key if argument is None else argument for argument in HOLDER_QUERIES[spec.redis_type])
     votes = engine.votes(pack_command(query), 1)
     votes.awaits_all = True
     yield Request(votes, TYPE, spec.key, (), len(engine.nodes) - spec.quorum + 1, spec.node_timeout_ns)
     return votes
 
 
-def _tokens(votes: Votes) -> list[bytes]:
-    answers = zip(votes.outcomes(), votes.replies(), strict=True)
-    return [replies[0] for (vote, _), replies in answers if vote == YES and isinstance(replies[0], bytes)]
+def _tokens_in(votes: Votes) -> list[bytes]:
+    results = zip(votes.outcomes(), votes.replies(), strict=True)
+    return [replies[0] for (vote, _), replies in results if vote == YES and isinstance(replies[0], bytes)]

@@ -11,7 +11,7 @@ from redbolt._engine import Engine
 from redbolt._engine.drivers import LockSpec
 from redbolt._holders.callers import Caller, Owned
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._operations.lock_steps import LockSteps
+from redbolt._operations.steps_protocol import LockSteps
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import AcquireOptions
 from redbolt._profile.profile import Profile
