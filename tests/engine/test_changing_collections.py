@@ -180,5 +180,7 @@ def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):
         queue.waiters.append(newcomer)
         queue.waiters.remove(newcomer)
 
-    answers_beside(come_and_go, lambda: queue.wake_overdue(SimpleNamespace(tried_ns=0, since_ns=0), NEVER))
+    answers_beside(
+        come_and_go, lambda: queue.wake_overdue(SimpleNamespace(last_attempt_ns=0, since_ns=0), NEVER)
+    )
     assert all(waiter.was_woken for waiter in waiters[1:])

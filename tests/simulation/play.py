@@ -260,7 +260,7 @@ class Play(Simulation):
 
         with (
             mock.patch.object(Ticket, "join", recorded(Ticket.join)),
-            mock.patch.object(yielding, "_do_others_wait", recorded(yielding._do_others_wait)),
+            mock.patch.object(yielding, "_has_queued_processes", recorded(yielding._has_queued_processes)),
         ):
             return super().result(seed, mutant)
 

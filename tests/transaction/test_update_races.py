@@ -15,10 +15,10 @@ def api():
 
 
 def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(queue, monkeypatch):
-    take_out, runs_alone = Queue.take_out, threading.Event()
+    dequeue, runs_alone = Queue.dequeue, threading.Event()
 
     def stall(self, waiter):
-        taken = take_out(self, waiter)
+        taken = dequeue(self, waiter)
         if waiter.pipelined.update.function is second:
             queue.data.ask("DEL", NAME)
             waiter.dismiss()  # as it does itself after some seconds
@@ -32,7 +32,7 @@ def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(
         tx["winner"] = "second"
         return "sold"
 
-    monkeypatch.setattr(Queue, "take_out", stall)
+    monkeypatch.setattr(Queue, "dequeue", stall)
     with queue.first():
         holder = queue.update(lambda tx: tx.set("winner", "first"))
         waiting = queue.update(second)

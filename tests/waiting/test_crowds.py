@@ -130,8 +130,10 @@ def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
 
 @pytest.mark.timing
 def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey, monkeypatch):
-    looks, gives_up_ns = [], Waiter.gives_up_ns
-    monkeypatch.setattr(Waiter, "gives_up_ns", lambda *args: looks.append(1) or gives_up_ns(*args))
+    looks, outage_deadline_ns = [], Waiter.outage_deadline_ns
+    monkeypatch.setattr(
+        Waiter, "outage_deadline_ns", lambda *args: looks.append(1) or outage_deadline_ns(*args)
+    )
 
     async def main():
         lock = redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind, node_timeout=0.2)

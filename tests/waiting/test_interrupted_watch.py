@@ -16,7 +16,7 @@ def test_an_interrupt_leaks_no_listener(valkey, engine_kind, method):
     def places():
         with Interrupt() as nowhere:
             assert not lock.acquire()
-        return [at for at in nowhere.seen if at[0].co_qualname in ("Watch.open", "Listener.__init__")]
+        return [at for at in nowhere.seen if at[0].co_qualname in ("KeyWatch.open", "Listener.__init__")]
 
     interrupts = 0
     for place in eventually(places):

@@ -11,7 +11,7 @@ import pytest
 
 import redbolt
 from redbolt import NodesUnavailable
-from redbolt._waiting.outage import Outage, one_line
+from redbolt._waiting.outage import Outage, sanitize_for_log
 from redbolt.asyncio import Lock as TaskLock
 from redbolt.errors import quoted
 from redbolt.local import LocalNodes
@@ -126,7 +126,7 @@ def test_many_short_waits_in_a_row(
 
 def test_one_warning_a_minute() -> None:
     outage = Outage()
-    warned = [now for now in range(0, 200) if outage.fault(now * SECOND, now * SECOND)]
+    warned = [now for now in range(0, 200) if outage.note_fault(now * SECOND, now * SECOND)]
     assert warned == [1, 61, 121, 181]
     assert outage.end(200 * SECOND)
     assert not outage.end(200 * SECOND), "one says it"
@@ -135,19 +135,19 @@ def test_one_warning_a_minute() -> None:
 def test_servers_that_come_and_go() -> None:
     """The next outage has its own start time, and logs no other warning within the minute."""
     outage = Outage()
-    assert [outage.fault(now * SECOND, now * SECOND) for now in (0, 2)] == [False, True]
+    assert [outage.note_fault(now * SECOND, now * SECOND) for now in (0, 2)] == [False, True]
     assert outage.end(3 * SECOND)
-    assert [outage.fault(now * SECOND, now * SECOND) for now in (10, 12, 14)] == [False] * 3
+    assert [outage.note_fault(now * SECOND, now * SECOND) for now in (10, 12, 14)] == [False] * 3
     assert outage.since_ns == 10 * SECOND
     assert not outage.end(15 * SECOND), "nobody has heard of that one"
-    assert [outage.fault(now * SECOND, now * SECOND) for now in (61, 62)] == [False, True]
+    assert [outage.note_fault(now * SECOND, now * SECOND) for now in (61, 62)] == [False, True]
 
 
 def test_a_fault_long_after_the_previous_one_starts_a_new_outage() -> None:
     """The waiters have left during the first outage. Long after that, the servers are unavailable again."""
     outage = Outage()
-    assert [outage.fault(now * SECOND, now * SECOND) for now in (0, 1)] == [False, True]
-    assert not outage.fault(3600 * SECOND, 3600 * SECOND)
+    assert [outage.note_fault(now * SECOND, now * SECOND) for now in (0, 1)] == [False, True]
+    assert not outage.note_fault(3600 * SECOND, 3600 * SECOND)
     assert outage.since_ns == 3600 * SECOND
 
 
@@ -165,5 +165,5 @@ def test_names_in_texts(key: bytes, shown: str) -> None:
 
 
 def test_texts_from_elsewhere() -> None:
-    assert one_line("no answer within 50 ms") == "no answer within 50 ms"
-    assert one_line("a\r\nb\x1b[0m\u2028é") == r"a\r\nb\x1b[0m\u2028é"
+    assert sanitize_for_log("no answer within 50 ms") == "no answer within 50 ms"
+    assert sanitize_for_log("a\r\nb\x1b[0m\u2028é") == r"a\r\nb\x1b[0m\u2028é"

@@ -23,7 +23,7 @@ from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt._engine.drivers import Attempt, LockSpec, Wait
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.wait_loop import WaitLoop, WaitTerms
+from redbolt._waiting.wait_loop import WaitLoop, WaitOptions
 from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
@@ -103,7 +103,7 @@ class Virtual:
         )  # fmt: skip
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)
         deadline_ns = None if deadline_s is None else int(deadline_s * 1e9)
-        terms = WaitTerms(retry, lambda votes: None, 0, deadline_ns, waiting="polling")
+        terms = WaitOptions(retry, lambda votes: None, 0, deadline_ns, waiting="polling")
         turn = WaitLoop(engine, Queue(Stub(nodes=engine.nodes)), Waiter(target, engine), terms)
         steps = turn.wait(votes(next(left)))
         try:

@@ -12,9 +12,9 @@ import redbolt
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.listener import Dispatcher
+from redbolt._waiting.key_watch import KeyWatch
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Waiter
-from redbolt._waiting.watch import Watch
 
 ABSENT, HELD = -2, 30_000
 
@@ -37,7 +37,7 @@ class SharedDispatcher:
         sender = SimpleNamespace(nodes=self._engine.nodes, dispatcher=lambda method: self._dispatcher)
         spec = self._spec._replace(channel=channel, methods=("channel", "polling"))
         waiter = Waiter(spec, self._engine, accepts_handoff=False)
-        watch = Watch(sender, Queue(self._engine), waiter, None, False)
+        watch = KeyWatch(sender, Queue(self._engine), waiter, None, False)
         watch.listen(None, now_ns(), NEVER)
         self._watches.append(watch)
         return watch
@@ -57,7 +57,7 @@ def tries(watch):
     """Whether a waiter tries now. If so, it is refused."""
     is_due = watch.free_ns() <= now_ns()
     if is_due:
-        watch.refused(now_ns())
+        watch.note_refusal(now_ns())
     return is_due
 
 

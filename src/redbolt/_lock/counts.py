@@ -21,7 +21,7 @@ from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
 from redbolt._waiting.lock_registry import STREAK_HOLDS, STREAK_NS
-from redbolt._waiting.turns import LONG_TURN_NS
+from redbolt._waiting.turn_limits import LONG_TURN_NS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 

@@ -27,8 +27,9 @@ from redbolt._operations.late_grants import hold_if_valid
 from redbolt._operations.leases import label_of
 from redbolt._operations.lock_protocols import RedisLock
 from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._waiting.key_watch import STALE_NS
 from redbolt._waiting.pipelined_acquire import PipelinedAcquire, pipelined_acquire_for
-from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Method, Queue
+from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Queue, WaitMethod
 from redbolt._waiting.server_queue import (
     BEHIND,
     FIRST,
@@ -36,12 +37,11 @@ from redbolt._waiting.server_queue import (
     RESERVED,
     Ticket,
     TicketTemplate,
-    refused_engines,
-    why_no_queue,
+    engines_without_queue,
+    no_queue_reason,
 )
-from redbolt._waiting.wait_loop import LAST_JOIN_NS, QueueEntries, leave_queues
+from redbolt._waiting.wait_loop import JOIN_CUTOFF_NS, QueueEntries, leave_queues
 from redbolt._waiting.waiter import Waiter
-from redbolt._waiting.watch import STALE_NS
 from redbolt.lease import Lease
 
 __all__ = ["MIN_QUEUE_WAIT", "GeneralPath", "TicketCache", "acquire_contended"]
@@ -72,9 +72,11 @@ class TicketCache:
         profile = self.profile = lock._lock_profile
         spec = lock._lock_spec
         uses_server_queue = (
-            spec.has_queue and profile.options.local_queue and profile.options.waiting in (None, Method.QUEUE)
+            spec.has_queue
+            and profile.options.local_queue
+            and profile.options.waiting in (None, WaitMethod.QUEUE)
         )
-        can_use_fast_path = uses_server_queue and not why_no_queue(queue.engine, spec.key)
+        can_use_fast_path = uses_server_queue and not no_queue_reason(queue.engine, spec.key)
         template = self.template = TicketTemplate(queue, spec) if can_use_fast_path else None
         self.pipelined_acquire = None
         if template is not None and template.is_reservable:
@@ -105,11 +107,11 @@ def acquire_contended(acquisition: Acquisition, general_path: GeneralPath) -> Op
     if not blocking or retry.count is not None or token is not None:
         return None
     started_ns = acquisition.started_ns or now
-    until_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9) - LAST_JOIN_NS
+    until_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9) - JOIN_CUTOFF_NS
     if timeout is not None and (timeout <= MIN_QUEUE_WAIT or now >= until_ns):
         return None
 
-    if refused_engines and why_no_queue(queue.engine, lease.key):
+    if engines_without_queue and no_queue_reason(queue.engine, lease.key):
         return None
     cache = queue.ticket_cache
     if cache is None or cache.profile is not profile:
@@ -224,14 +226,14 @@ def _join_and_attempt(
 
     key_number = b""
     if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
-        yield Wait(listener, min(ticket.confirm_ns, until_ns))
+        yield Wait(listener, min(ticket.refresh_ns, until_ns))
         key_number = _read_messages(queue, ticket, listener)
     if not (key_number and pipelined_acquire is not None and pipelined_acquire.is_usable(now_ns(), until_ns)):
         pipelined_acquire = None
 
-    if ticket.state is FIRST and ticket.try_ns < until_ns:
-        yield Wait(waiter.wake_event, ticket.try_ns)
-        may_attempt = now_ns() >= ticket.try_ns
+    if ticket.state is FIRST and ticket.attempt_ns < until_ns:
+        yield Wait(waiter.wake_event, ticket.attempt_ns)
+        may_attempt = now_ns() >= ticket.attempt_ns
     else:
         may_attempt = pipelined_acquire is not None or ticket.state is RESERVED
     # Check that the waiter is still queued, because a hand-off or a fork may have removed it.
@@ -241,7 +243,7 @@ def _join_and_attempt(
 
     if pipelined_acquire is not None:
         votes.blocking_command = pipelined_acquire.pop_commands[key_number]
-        attempt = Attempt(votes, ticket.exchange(waiter.new_token(), pipelined_acquire.exchanging))
+        attempt = Attempt(votes, ticket.exchange(waiter.new_token(), pipelined_acquire.exchange_settings))
     elif ticket.state is FIRST:
         attempt = Attempt(votes, waiter.spec.arguments(waiter.new_token()))
     elif time() >= label_expires:

@@ -33,7 +33,7 @@ QueueKey: TypeAlias = tuple[bytes, Engine]
 STREAK_HOLDS: Final = 16
 STREAK_NS: Final = 16_000_000
 MAX_STREAKS: Final = 256
-_FEW: Final = 64
+_MIN_SWEEP_THRESHOLD: Final = 64
 # The mutex is reentrant, because a signal handler may create a lock while its thread is creating another.
 _lock = threading.RLock()
 
@@ -57,15 +57,15 @@ class LockRegistry:
         self._queues: weakref.WeakValueDictionary[QueueKey, Queue] = weakref.WeakValueDictionary()
         # Expose the underlying dictionary, because a WeakValueDictionary lookup runs slow Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
-        self.sweep_threshold = _FEW
+        self.sweep_threshold = _MIN_SWEEP_THRESHOLD
         self.streaks: dict[bytes, tuple[int, int, int]] = {}
 
-    def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
+    def queue_for(self, key: bytes, engine: Engine, queue_type: type[Queue]) -> Queue:
         """Return the queue for a key and engine, creating it if necessary."""
         with _lock:
             queue = self._queues.get((key, engine))
             if queue is None:
-                queue = self._queues[key, engine] = kind(engine, key, self)
+                queue = self._queues[key, engine] = queue_type(engine, key, self)
         return queue
 
     def leases_of(self, key: bytes) -> list[Lease]:
@@ -77,12 +77,12 @@ class LockRegistry:
         for other in aliases_of(servers) if aliases else ():
             registries.append(_registries.get((addresses_of(other), command), self))
 
-        found = []
+        leases = []
         for registry in registries:
-            listed = registry.leases.get(key)
-            if listed is not None and (lease := listed()) is not None:
-                found.append(lease)
-        return found
+            reference = registry.leases.get(key)
+            if reference is not None and (lease := reference()) is not None:
+                leases.append(lease)
+        return leases
 
     def note_streak(self, key: bytes, streak: tuple[int, int, int]) -> None:
         """Store the counters for this process's consecutive acquisitions of a key. If `streaks` is full, keep
@@ -97,10 +97,10 @@ class LockRegistry:
 
     def sweep(self) -> None:
         """Remove the entries of leases that were garbage-collected without a release."""
-        for key, listed in self.leases.copy().items():
-            if listed() is None and self.leases.get(key) is listed:
+        for key, reference in self.leases.copy().items():
+            if reference() is None and self.leases.get(key) is reference:
                 self.leases.pop(key, None)
-        self.sweep_threshold = max(_FEW, 2 * len(self.leases))
+        self.sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self.leases))
 
 
 _registries: weakref.WeakValueDictionary[tuple[Servers, int], LockRegistry] = weakref.WeakValueDictionary()
@@ -120,8 +120,8 @@ def registry_for(servers: Servers, command: Command) -> LockRegistry:
 
 def all_leases() -> list[Lease]:
     """Return the latest lease of each exclusive lock, on all servers."""
-    registries = [registry for known in _registries.valuerefs() if (registry := known()) is not None]
-    leases = [listed() for registry in registries for listed in registry.leases.copy().values()]
+    registries = [registry for reference in _registries.valuerefs() if (registry := reference()) is not None]
+    leases = [reference() for registry in registries for reference in registry.leases.copy().values()]
     return [lease for lease in leases if lease is not None]
 
 

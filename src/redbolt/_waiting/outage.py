@@ -13,12 +13,12 @@ from typing import Final
 from redbolt._base import process
 from redbolt.node import Node
 
-__all__ = ["Outage", "one_line", "outage_of"]
+__all__ = ["Outage", "outage_of", "sanitize_for_log"]
 
-_QUIET_NS: Final = 1_000_000_000  # shorter outages are not logged
-_REMINDER_NS: Final = 60_000_000_000  # minimum time between two warnings
+_MIN_LOGGED_OUTAGE_NS: Final = 1_000_000_000  # shorter outages are not logged
+_WARNING_INTERVAL_NS: Final = 60_000_000_000  # minimum time between two warnings
 # A failure that comes this long after the previous failure starts a new outage.
-_APART_NS: Final = 5_000_000_000
+_NEW_OUTAGE_GAP_NS: Final = 5_000_000_000
 
 
 class Outage:
@@ -26,32 +26,32 @@ class Outage:
 
     Attributes:
         since_ns: the start time of the first request that failed to reach a quorum.
-        tried_ns: the start time of the latest such request.
+        last_attempt_ns: the start time of the latest such request.
         causes: the error of each unavailable node. The dictionary is replaced, never modified in place.
     """
 
     def __init__(self) -> None:
-        self.since_ns = self.tried_ns = 0
+        self.since_ns = self.last_attempt_ns = 0
         self.causes: dict[str, str] = {}
         self._ended = True
         # The time at which the latest failure was reported.
-        self._faulty_ns = -(1 << 62)
+        self._last_fault_ns = -(1 << 62)
         # True once a warning has been logged for this outage.
         self._warned = False
         self._warned_ns = -(1 << 62)
 
-    def fault(self, began_ns: int, now: int) -> bool:
+    def note_fault(self, began_ns: int, now: int) -> bool:
         """Record that a request failed to reach a quorum. Return whether the caller should log a warning."""
         with _lock:
-            if self._ended or began_ns > self._faulty_ns + _APART_NS:
+            if self._ended or began_ns > self._last_fault_ns + _NEW_OUTAGE_GAP_NS:
                 self._ended = self._warned = False
-                self.since_ns = self.tried_ns = began_ns
+                self.since_ns = self.last_attempt_ns = began_ns
                 self.causes = {}
 
-            self.tried_ns = max(self.tried_ns, began_ns)
-            self._faulty_ns = max(self._faulty_ns, now)
+            self.last_attempt_ns = max(self.last_attempt_ns, began_ns)
+            self._last_fault_ns = max(self._last_fault_ns, now)
 
-            if now < max(self.since_ns + _QUIET_NS, self._warned_ns + _REMINDER_NS):
+            if now < max(self.since_ns + _MIN_LOGGED_OUTAGE_NS, self._warned_ns + _WARNING_INTERVAL_NS):
                 return False
             self._warned = True
             self._warned_ns = now
@@ -60,13 +60,13 @@ class Outage:
     def end(self, now: int) -> bool:
         """Record that a quorum replied. Return whether the caller should log the recovery."""
         with _lock:
-            tells = self._warned and not self._ended and now < self._faulty_ns + _REMINDER_NS
+            should_log = self._warned and not self._ended and now < self._last_fault_ns + _WARNING_INTERVAL_NS
             self._ended = True
-            return tells
+            return should_log
 
-    def is_forgotten(self, now: int) -> bool:
+    def is_stale(self, now: int) -> bool:
         """Return whether the outage is so old that its record can be deleted."""
-        return now > max(self._faulty_ns, self._warned_ns) + _REMINDER_NS
+        return now > max(self._last_fault_ns, self._warned_ns) + _WARNING_INTERVAL_NS
 
 
 # The mutex is reentrant, because a signal handler may also wait for a Redis lock.
@@ -77,15 +77,15 @@ _outages: dict[tuple[tuple[Node, ...], bytes], Outage] = {}
 def outage_of(nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
     """Return this process's outage record for a lock, creating the record if necessary."""
     with _lock:
-        found = _outages.get((nodes, key))
-        if found is None:
-            while _outages and _outages[oldest := next(iter(_outages))].is_forgotten(now):
+        outage = _outages.get((nodes, key))
+        if outage is None:
+            while _outages and _outages[oldest := next(iter(_outages))].is_stale(now):
                 del _outages[oldest]
-            found = _outages[nodes, key] = Outage()
-        return found
+            outage = _outages[nodes, key] = Outage()
+        return outage
 
 
-def one_line(text: str) -> str:
+def sanitize_for_log(text: str) -> str:
     """Make text from a server safe for the log: one line, without terminal control characters."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 

@@ -39,18 +39,20 @@ class PipelinedAcquire:
     Attributes:
         pop_commands: maps the number of a wake-up key, as sent in a notification, to the encoded BZPOPMIN
             command.
-        exchanging: the settings for the token exchange that follows the pop.
+        exchange_settings: the settings for the token exchange that follows the pop.
         refusals: the number of consecutive pipelined acquires that were refused.
     """
 
-    __slots__ = ("_backoff_until_ns", "_timeout_ns", "exchanging", "pop_commands", "refusals")
+    __slots__ = ("_backoff_until_ns", "_timeout_ns", "exchange_settings", "pop_commands", "refusals")
 
     def __init__(self, spec: LockSpec, keys: tuple[bytes, ...]) -> None:
         self.pop_commands = {
             b"%d" % number: pack_command((b"BZPOPMIN", key, _POP_SECONDS)) for number, key in enumerate(keys)
         }
         self._timeout_ns = max_timeout_ns(spec.node_timeout_ns) + _ALLOWANCE_NS
-        self.exchanging = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, self._timeout_ns, HAND_OFF)
+        self.exchange_settings = Settings(
+            spec.lease_ms, spec.quorum, spec.drift_ns, self._timeout_ns, HAND_OFF
+        )
         self.refusals = 0
         self._backoff_until_ns = 0
 

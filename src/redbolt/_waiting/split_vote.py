@@ -19,21 +19,21 @@ from redbolt._redis.quorum import GRANTED, REFUSED, YES
 from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt.retry import jitter
 
-__all__ = ["has_holder", "is_split", "settle_split"]
+__all__ = ["has_holder", "is_split_vote", "retry_split_vote"]
 
 _MAX_RETRIES: Final = 5
-_SLOTS: Final = 4
+_BACKOFF_SLOTS: Final = 4
 _MS: Final = 1_000_000
 # Part of the timeout is kept in reserve, so that a retry does not time out on healthy servers.
-_MARGIN_NS: Final = 20 * _MS
+_TIMEOUT_MARGIN_NS: Final = 20 * _MS
 
 
-def is_split(votes: Votes, quorum: int) -> bool:
+def is_split_vote(votes: Votes, quorum: int) -> bool:
     """Return whether an attempt won some servers but missed the quorum because other servers refused it."""
     return 0 < votes.yes < quorum and (votes.verdict == REFUSED or votes.yes + votes.no >= quorum)
 
 
-def settle_split(
+def retry_split_vote(
     engine: Sender,
     spec: LockSpec,
     votes: Votes,
@@ -52,24 +52,28 @@ def settle_split(
 
     def time_to_spare_ns() -> int:
         return (
-            started_ns + max_timeout_ns(spec.node_timeout_ns) - _MARGIN_NS - round_trip_ns * 5 // 4 - now_ns()
+            started_ns
+            + max_timeout_ns(spec.node_timeout_ns)
+            - _TIMEOUT_MARGIN_NS
+            - round_trip_ns * 5 // 4
+            - now_ns()
         )
 
-    def remaining() -> LockSpec:
+    def spec_with_time_left() -> LockSpec:
         return spec._replace(
             node_timeout_ns=remaining_timeout_ns(spec.node_timeout_ns, now_ns() - started_ns)
         )
 
     for retries in range(_MAX_RETRIES):
-        if not is_split(votes, spec.quorum) or time_to_spare_ns() < 0:
+        if not is_split_vote(votes, spec.quorum) or time_to_spare_ns() < 0:
             break
 
-        slot = int(jitter(_SLOTS))
+        slot = int(jitter(_BACKOFF_SLOTS))
         backoff_from_ns = now_ns()
         # Check for a real holder before the first retry. Check again only if the backoff is long enough that
         # the query adds no delay.
         if retries == 0 or slot >= 2:
-            if (yield from has_holder(engine, remaining())):
+            if (yield from has_holder(engine, spec_with_time_left())):
                 break
             # The first attempt may have included connection setup, so use the query to correct the round-trip
             # estimate.
@@ -90,10 +94,10 @@ def settle_split(
             break
         yield Sleep(min(backoff_from_ns + slot * slot_ns, now_ns() + spare_ns))
         # Give up if the sleep overran the timeout, which happens if the process was suspended.
-        if time_to_spare_ns() < -_MARGIN_NS:
+        if time_to_spare_ns() < -_TIMEOUT_MARGIN_NS:
             break
 
-        votes = (yield from attempt(remaining())) or votes
+        votes = (yield from attempt(spec_with_time_left())) or votes
     return votes.verdict == GRANTED
 
 
@@ -101,11 +105,13 @@ def has_holder(engine: Sender, spec: LockSpec, awaits_all: bool = False) -> Oper
     """Return whether a quorum of servers has the same token. Without ``awaits_all``, a contender's token can
     cause a false negative.
     """
-    words = tuple(spec.key if word is None else word for word in HOLDER_QUERIES[spec.redis_type])
-    votes = engine.votes(pack_command(words), 1)
+    arguments = tuple(
+        spec.key if argument is None else argument for argument in HOLDER_QUERIES[spec.redis_type]
+    )
+    votes = engine.votes(pack_command(arguments), 1)
     votes.awaits_all = awaits_all
     yield Request(votes, EXISTS, spec.key, (), spec.quorum, spec.node_timeout_ns)
 
-    answers = zip(votes.outcomes(), votes.replies(), strict=True)
-    tokens = Counter(token for (vote, _), replies in answers if vote == YES for token in replies if token)
+    results = zip(votes.outcomes(), votes.replies(), strict=True)
+    tokens = Counter(token for (vote, _), replies in results if vote == YES for token in replies if token)
     return max(tokens.values(), default=0) >= spec.quorum

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 __all__ = ["LoopMonitors"]
 
-_INTERVAL_NS: Final = 250_000_000
-_STALLED_NS: Final = 750_000_000  # a loop that runs no callback for this long has stalled
+_CHECK_INTERVAL_NS: Final = 250_000_000
+_STALL_TIMEOUT_NS: Final = 750_000_000  # a loop that runs no callback for this long has stalled
 
 
 @dataclass
@@ -57,9 +57,9 @@ class LoopMonitors:
 
     def note_sender(self, sender: Sender) -> None:
         """Record the engine of a waiter that is about to join the queue."""
-        if (known := weakref.ref(sender)) not in self.senders:
+        if (sender_ref := weakref.ref(sender)) not in self.senders:
             self.senders.difference_update([each for each in self.senders.copy() if each() is None])
-            self.senders.add(known)
+            self.senders.add(sender_ref)
 
     def note_successor(self, waiter: Waiter) -> None:
         """Record the waiter to which a lease is being handed."""
@@ -75,22 +75,22 @@ class LoopMonitors:
         if monitor.waiter is not waiter:
             return NEVER
 
-        front = self._front(queue)
+        front = self._front_waiter(queue)
         other = None if front is None else front.engine
         probe = monitor.probe
         if other is None or other is sender or other is queue.engine:
             monitor.probe = None
         elif probe is None or probe.sender() is not other or probe.has_run:
-            if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
+            if probe is None or now >= probe.sent_ns + _CHECK_INTERVAL_NS // 2:
                 monitor.probe = _Probe(weakref.ref(other), now)
                 loop = cast("LoopEngine", other).loop
                 # Do not probe the current thread's own event loop, because this very call is blocking it.
                 if loop.ref() is not running_loop():
                     loop.call_in_loop(monitor.probe.run)
-        elif now >= probe.sent_ns + _STALLED_NS:
-            self._pass_over(queue, other, sender)
+        elif now >= probe.sent_ns + _STALL_TIMEOUT_NS:
+            self._dismiss_stalled(queue, other, sender)
             return now
-        return now + _INTERVAL_NS
+        return now + _CHECK_INTERVAL_NS
 
     def leave(self, queue: Queue, waiter: Waiter, sender: Sender) -> None:
         """Forget a waiter that has left the queue. If it was a monitor, the last waiter with the same sender
@@ -105,17 +105,22 @@ class LoopMonitors:
                 other.wake()
                 return
 
-    def _front(self, queue: Queue) -> Waiter | None:
+    def _front_waiter(self, queue: Queue) -> Waiter | None:
         """Return the waiter that has yet to accept a hand-off, or else the first waiter."""
         successor = None if self._successor is None else self._successor()
-        if successor is not None and successor.handed and not successor.accepted and not successor.dismissed:
+        if (
+            successor is not None
+            and successor.handed_leases
+            and not successor.accepted
+            and not successor.dismissed
+        ):
             return successor
         return next(iter(queue.front(1)), None)
 
-    def _pass_over(self, queue: Queue, stalled: Sender, sender: Sender) -> None:
+    def _dismiss_stalled(self, queue: Queue, stalled: Sender, sender: Sender) -> None:
         """Dismiss the waiters of a stalled loop."""
         for waiter in queue.front(None):
-            if waiter.engine is stalled and queue.take_out(waiter):
+            if waiter.engine is stalled and queue.dequeue(waiter):
                 waiter.dismiss()
 
         successor = None if self._successor is None else self._successor()
@@ -123,9 +128,9 @@ class LoopMonitors:
         if (
             successor is not None
             and successor.engine is stalled
-            and successor.handed
+            and successor.handed_leases
             and successor.claim_lease()
         ):
             successor.dismiss()
-            queue.undo_handed(successor, sender)
+            queue.undo_hand_off(successor, sender)
         queue.wake_first()

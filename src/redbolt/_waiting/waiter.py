@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["PipelinedCommands", "Waiter"]
 
-_RECONNECT_NS: Final = 500_000_000  # extra time for reconnecting to a node that was unreachable
+_RECONNECT_MARGIN_NS: Final = 500_000_000  # extra time for reconnecting to a node that was unreachable
 
 
 class PipelinedCommands:
@@ -57,14 +57,14 @@ class Waiter:
         pipelined: the reads of its transaction, if it has one.
         new_token: returns a token for one attempt or hand-off.
         dismissed: whether the waiter must leave the queue before its timeout.
-        handed: the lease that was handed to it, if any.
+        handed_leases: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
-        gone: whether the waiter has left the queue. A lease that is handed to it afterwards is released.
+        has_left: whether the waiter has left the queue. A lease that is handed to it afterwards is released.
         listener: the listener on which it currently waits for the servers.
         arrived_ns: when it began to wait; by default, when it was created.
         reserved_ns: when the waiter noticed that it is `reserved`.
         first_since_ns: when it noticed that it is the first waiter.
-        endless_ns: the start time of an acquire that has no deadline or retry limit; otherwise None.
+        unbounded_since_ns: the start time of an acquire that has no deadline or retry limit; otherwise None.
 
     A waiter holds only weak references to event loop objects, because the loop may close during the wait.
     """
@@ -86,37 +86,37 @@ class Waiter:
         self.pipelined = pipelined
         self.new_token = new_token or spec.new_token or fresh_token
         self.dismissed = False
-        self.handed: list[Lease] = []
+        self.handed_leases: list[Lease] = []
         self.accepted = False
-        self.gone = False
-        self.endless_ns: int | None = None
+        self.has_left = False
+        self.unbounded_since_ns: int | None = None
         self.listener: weakref.ref[WakeEvent] | None = None
         self.arrived_ns = arrived_ns or now_ns()
         self.reserved_ns = 0
         self.first_since_ns = 0
-        self._open = [True]
-        self._lease_open = [True]
+        self._unclaimed = [True]
+        self._lease_unclaimed = [True]
 
     @property
     def engine(self) -> Sender | None:
         """The waiter's engine, or None if its event loop is gone."""
         return self.engine_ref()
 
-    def gives_up_ns(self, since_ns: int) -> int:
+    def outage_deadline_ns(self, since_ns: int) -> int:
         """Return when the waiter gives up on servers that have been unavailable since ``since_ns``: after
         waiting one lease length, plus the time to reconnect to a server that recovered during that period.
         """
-        if self.endless_ns is None:
+        if self.unbounded_since_ns is None:
             return NEVER
         lease_ns = self.spec.lease_ms * 1_000_000
-        return max(since_ns, self.endless_ns) + lease_ns + min(_RECONNECT_NS, lease_ns // 4)
+        return max(since_ns, self.unbounded_since_ns) + lease_ns + min(_RECONNECT_MARGIN_NS, lease_ns // 4)
 
     def claim(self) -> bool:
         """Atomically claim this waiter, and return whether that succeeded. A holder claims it for a hand-off;
         the waiter claims itself when it leaves.
         """
         try:
-            return self._open.pop()
+            return self._unclaimed.pop()
         except IndexError:
             return False
 
@@ -125,28 +125,28 @@ class Waiter:
         lease, or by a loop monitor to release it.
         """
         try:
-            return self._lease_open.pop()
+            return self._lease_unclaimed.pop()
         except IndexError:
             return False
 
-    def stay(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the waiter in a forked child. A lease that was being handed to it belongs to the parent."""
         self.generation = process.generation
-        self.handed.clear()
-        self.accepted = self.gone = self.dismissed = False
-        self._open = [True]
-        self._lease_open = [True]
+        self.handed_leases.clear()
+        self.accepted = self.has_left = self.dismissed = False
+        self._unclaimed = [True]
+        self._lease_unclaimed = [True]
 
-    def reopen(self) -> None:
+    def unclaim(self) -> None:
         """Reverse `claim`, so that the waiter can be claimed again."""
         self.reserved_ns = 0
-        if not self._open:
-            self._open.append(True)
+        if not self._unclaimed:
+            self._unclaimed.append(True)
 
     @property
     def reserved(self) -> bool:
         """Whether a holder is about to hand the lock to this waiter."""
-        return not self._open
+        return not self._unclaimed
 
     def note_holder(self, engine: Sender) -> None:
         """Wake the waiter if the holder that is about to hand it the lock uses a different engine. That

@@ -14,10 +14,10 @@ from redbolt._base.tokens import new_token
 from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
 from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
-from redbolt._waiting.queue import HOT_NS, Method, Queue
-from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of, why_no_queue
+from redbolt._waiting.queue import HOT_NS, Queue, WaitMethod
+from redbolt._waiting.server_queue import keys_of_queue, no_queue_reason, wake_up_keys_of
 
-__all__ = ["has_yielded", "let_others_go_first"]
+__all__ = ["has_yielded", "yield_to_other_processes"]
 
 
 def has_yielded(queue: Queue, now: int) -> bool:
@@ -27,7 +27,9 @@ def has_yielded(queue: Queue, now: int) -> bool:
     return queue.yields_until_ns != 0 and now < queue.yields_until_ns + HOT_NS and queue.is_hot(now)
 
 
-def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None) -> Operation[bool]:
+def yield_to_other_processes(
+    engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None
+) -> Operation[bool]:
     """Sleep until this process may compete for the lock again, then make the server-side queue notify its
     first waiter.
 
@@ -42,25 +44,25 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
     if began_ns < queue.yields_until_ns:
         yield Sleep(min(queue.yields_until_ns, began_ns + budget_ns // 8))
 
-    spared_ns = budget_ns // 2 if len(engine.nodes) > 1 else 0
+    reserved_ns = budget_ns // 2 if len(engine.nodes) > 1 else 0
     # Deduct at most a quarter of the timeout for the sleep. Anything longer was caused by scheduler delay.
-    paused_ns = min(now_ns() - began_ns, budget_ns // 4)
-    timeout_ns = remaining_timeout_ns(spec.node_timeout_ns, paused_ns + spared_ns)
+    slept_ns = min(now_ns() - began_ns, budget_ns // 4)
+    timeout_ns = remaining_timeout_ns(spec.node_timeout_ns, slept_ns + reserved_ns)
     has_queue = (
-        spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
+        spec.has_queue and waiting in (None, WaitMethod.QUEUE) and not no_queue_reason(queue.engine, spec.key)
     )
-    if has_queue and (yield from _do_others_wait(engine, queue, spec.key, timeout_ns)):
+    if has_queue and (yield from _has_queued_processes(engine, queue, spec.key, timeout_ns)):
         return True
     queue.clear_contention()
     return False
 
 
-def _do_others_wait(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -> Operation[bool]:
+def _has_queued_processes(engine: Sender, queue: Queue, key: bytes, timeout_ns: int) -> Operation[bool]:
     """Check for other processes in the server-side queue by sending a leave command with an unused ticket. If
     the queue has waiters, the reply is counted in ``votes.deleted``.
     """
-    away = engine.unavailable()
-    node = next((index for index in queue.order if not away >> index & 1), None)
+    unavailable = engine.unavailable()
+    node = next((index for index in queue.order if not unavailable >> index & 1), None)
     if node is None:
         return False
 

@@ -180,7 +180,7 @@ def test_close_while_other_loops_run(
     engine_kind: str, loop_kind: str, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a slow machine, the closes cut every attempt short for over a second, which is logged as an outage.
-    monkeypatch.setattr(outage, "_QUIET_NS", 60_000_000_000)
+    monkeypatch.setattr(outage, "_MIN_LOGGED_OUTAGE_NS", 60_000_000_000)
     over = threading.Event()
     problems: list[BaseException] = []
     name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds

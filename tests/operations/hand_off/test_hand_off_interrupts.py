@@ -103,7 +103,7 @@ def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: Local
         holder.releasing.result()
         assert line.end() == [True] * others
         assert line.served == list(range(others))
-        assert not line.queue.is_held_here()
+        assert not line.queue.is_held_in_process()
         nothing_left([valkey])
 
 
@@ -227,7 +227,7 @@ def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longe
         except TimeoutError:
             raise AssertionError(f"the one in line was forgotten: {at}") from None
         assert line.size == 0, at
-        assert not line.queue.is_held_here(), at
+        assert not line.queue.is_held_in_process(), at
     nothing_left(deployment.servers)
 
 
@@ -276,7 +276,7 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(deployment: Deplo
         else:
             lock.release()
         assert not queue.waiters, at
-        assert not queue.is_held_here(), at
+        assert not queue.is_held_in_process(), at
         other = Waiters(make)
         assert other.join(0, blocking_timeout=2 * SLACK).result() is True, at
     nothing_left(deployment.servers)

@@ -78,7 +78,7 @@ def scene(valkey, request, monkeypatch):
     monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
     monkeypatch.setattr(contended_fast_path, "STALE_NS", 60_000_000_000)
     monkeypatch.setattr(server_queue, "BEHIND_MS", (60_000, 120_000))
-    monkeypatch.setattr(server_queue, "_RESERVED_MS", 10_000)
+    monkeypatch.setattr(server_queue, "_RESERVATION_MS", 10_000)
     made = HotLock(valkey, request.node.name, monkeypatch)
     yield made
     made.turns.clear()  # they keep the connection of the mailbox open
@@ -162,7 +162,7 @@ def test_a_free_turn_is_waited_for(scene):
     scene.rival.release_when_waited_for()
     with scene.lock() as lock:
         (ticket,) = scene.tickets
-        assert lock.lease.acquired_ns >= ticket.try_ns > 0
+        assert lock.lease.acquired_ns >= ticket.attempt_ns > 0
     assert not scene.turns
 
 

@@ -129,7 +129,7 @@ def check_nothing_is_left(lock: Lock | ReentrantLock, servers: Servers) -> list[
     queue = lock._wait_queue
     if queue.waiters:
         wrong.append(f"{len(queue.waiters)} are left in line")
-    if queue.is_held_here():
+    if queue.is_held_in_process():
         wrong.append("the line takes the lock for held")
     try:
         eventually(lambda: not servers.tokens(), 0.5)

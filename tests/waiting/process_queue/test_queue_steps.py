@@ -99,7 +99,7 @@ class Meddling(list[Any]):
 
 def accept(waiter: Waiter) -> None:
     """What `acquire` does with a lease that was handed off."""
-    assert waiter.handed
+    assert waiter.handed_leases
     waiter.accepted = True
 
 
@@ -131,7 +131,7 @@ def test_a_lease_for_a_reserved_waiter_that_has_left_is_undone(steps: Steps) -> 
     steps.queue.deliver(first, lease)
     assert steps.taken_back == [b"token"]
     assert not lease.held
-    assert not steps.queue.is_held_here()
+    assert not steps.queue.is_held_in_process()
     assert steps.woken(second)
     assert steps.in_line() == [second]
 
@@ -155,7 +155,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it(steps: Step
     steps.queue.leave(first)
     assert set(steps.taken_back) == {b"token"}
     assert not lease.held
-    assert not steps.queue.is_held_here()
+    assert not steps.queue.is_held_in_process()
     assert steps.woken(second)
 
 
@@ -169,7 +169,7 @@ def test_a_waiter_that_accepts_during_the_hand_off_keeps_the_lease(steps: Steps)
         accept(first)
         steps.queue.leave(first)
 
-    first.handed = Meddling(after_append=meddle)
+    first.handed_leases = Meddling(after_append=meddle)
     steps.queue.deliver(first, lease)
     assert steps.taken_back == []
     assert lease.held
@@ -180,11 +180,11 @@ def test_a_lease_is_undone_if_the_waiter_leaves_during_the_hand_off(steps: Steps
     first, second = steps.waiter(), steps.waiter()
     assert steps.reserve() is first
     lease = steps.lease()
-    first.handed = Meddling(after_append=lambda: steps.queue.leave(first))
+    first.handed_leases = Meddling(after_append=lambda: steps.queue.leave(first))
     steps.queue.deliver(first, lease)
     assert set(steps.taken_back) == {b"token"}
     assert not lease.held
-    assert not steps.queue.is_held_here()
+    assert not steps.queue.is_held_in_process()
     assert steps.woken(second)
 
 
@@ -200,7 +200,7 @@ def test_a_waiter_that_leaves_while_it_is_returned_to_the_front_is_removed(
         for _ in range(how_often):
             steps.queue.leave(first)
 
-    first._open = Meddling(after_append=meddle)
+    first._unclaimed = Meddling(after_append=meddle)
     steps.queue.return_to_front(first)
     assert steps.in_line() == [second]
     assert steps.woken(second)
@@ -209,7 +209,7 @@ def test_a_waiter_that_leaves_while_it_is_returned_to_the_front_is_removed(
 def test_a_lease_is_undone_if_the_waiter_leaves_while_it_is_being_reserved(steps: Steps) -> None:
     """The waiter leaves after `reserve` has claimed it, and before it is removed from the queue."""
     first, second = steps.waiter(), steps.waiter()
-    first._open = Meddling(True, after_pop=lambda: steps.queue.leave(first))
+    first._unclaimed = Meddling(True, after_pop=lambda: steps.queue.leave(first))
     assert steps.reserve() is first
     assert steps.in_line() == [second]
     steps.queue.deliver(first, steps.lease())
@@ -220,7 +220,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_while_it_is_being_reserved(steps
 def test_a_leaving_waiter_is_not_reserved(steps: Steps) -> None:
     first, second = steps.waiter(), steps.waiter()
     reserved: list[Waiter | None] = []
-    first._open = Meddling(True, after_pop=lambda: reserved.append(steps.reserve()))
+    first._unclaimed = Meddling(True, after_pop=lambda: reserved.append(steps.reserve()))
     steps.queue.leave(first)
     assert reserved == [second]
     assert steps.in_line() == []
@@ -232,7 +232,7 @@ def test_an_interrupted_leave_can_be_repeated(steps: Steps) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    first._open = Meddling(True, after_pop=interrupt)
+    first._unclaimed = Meddling(True, after_pop=interrupt)
     with pytest.raises(KeyboardInterrupt):
         steps.queue.leave(first)
     steps.queue.leave(first)
@@ -248,7 +248,7 @@ def test_reserving_is_interrupted(steps: Steps) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    first._open = Meddling(True, after_pop=interrupt)
+    first._unclaimed = Meddling(True, after_pop=interrupt)
     meant: list[Waiter] = []
     with pytest.raises(KeyboardInterrupt):
         steps.queue.reserve(meant)
@@ -276,10 +276,10 @@ def test_many_who_come_and_go_while_others_hand_on(steps: Steps, seed: int, quic
         for _ in range(150):
             waiter = steps.waiter()
             until = now_ns() + int(chance.uniform(0, 3e5))
-            while now_ns() < until and not waiter.handed:
+            while now_ns() < until and not waiter.handed_leases:
                 waiter.wake_event.wait(until)
-            if waiter.handed:
-                accepted.append(waiter.handed[0].token)
+            if waiter.handed_leases:
+                accepted.append(waiter.handed_leases[0].token)
                 waiter.accepted = True
             queue.leave(waiter)
 

@@ -5,7 +5,7 @@ time.
 import pytest
 
 import redbolt
-from redbolt._waiting import turns, watch
+from redbolt._waiting import key_watch, turn_limits
 from tests.support.clients import eventually
 from tests.support.rivals import LIMIT
 from tests.support.waiting import calls
@@ -39,7 +39,7 @@ def queued_holder(rivals, begin=lambda rival: rival.acquire(), **options):
 def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
     rivals, clock, monkeypatch, lock_type, max_handoffs
 ):
-    monkeypatch.setattr(turns, "_ROUND_TRIPS_PER_TURN", 0)  # a busy machine has long round trips
+    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)  # a busy machine has long round trips
     rivals.lock_type = lock_type
     holder = queued_holder(rivals, max_handoffs=max_handoffs)
     other = rivals.waiter()
@@ -49,7 +49,7 @@ def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
 
 
 def test_a_long_transaction_ends_the_turn(rivals, clock, monkeypatch):
-    monkeypatch.setattr(turns, "_ROUND_TRIPS_PER_TURN", 0)
+    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
     holder = queued_holder(rivals, rivals.transaction)
     holder.do(lambda: holder.got.result().__setitem__("{name}stock", 1))
     other = rivals.waiter()
@@ -75,7 +75,7 @@ def waiting_process(rivals, count, begin=lambda rival: rival.acquire(), **option
 def test_a_long_turn_serves_earlier_waiters_up_to_max_handoffs_but_no_later_arrival(
     rivals, clock, monkeypatch, lock_type, max_handoffs, served
 ):
-    monkeypatch.setattr(turns, "_ROUND_TRIPS_PER_TURN", 0)
+    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
     rivals.lock_type = lock_type
     callers = waiting_process(rivals, 3, max_handoffs=max_handoffs)
     other = rivals.waiter()
@@ -85,7 +85,7 @@ def test_a_long_turn_serves_earlier_waiters_up_to_max_handoffs_but_no_later_arri
 
 
 def test_a_long_transaction_hands_off_to_a_caller_that_waited_when_the_turn_began(rivals, clock, monkeypatch):
-    monkeypatch.setattr(turns, "_ROUND_TRIPS_PER_TURN", 0)
+    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
     holder, colleague = waiting_process(rivals, 2, rivals.transaction)
     holder.do(lambda: holder.got.result().__setitem__("{name}stock", 1))
     other = rivals.waiter()
@@ -106,7 +106,7 @@ def assert_no_attempt_during_the_hold(rivals, queue, tries):
 
 @pytest.mark.parametrize("max_handoffs", [0, 16], ids=["after a release", "after a hand-off"])
 def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(rivals, monkeypatch, max_handoffs):
-    monkeypatch.setattr(watch, "_ASK_NS", 10 * MS)
+    monkeypatch.setattr(key_watch, "_QUERY_INTERVAL_NS", 10 * MS)
     rivals.lock_type = "ReentrantLock"
     first, second, third = waiting_process(rivals, 3, max_handoffs=max_handoffs)
     queue = first.lock._wait_queue
@@ -132,8 +132,8 @@ def test_the_turn_is_longer_on_a_distant_server(rivals, clock):
 
 
 def test_one_late_reply_barely_lengthens_the_turn():
-    assert turns.updated_round_trip_ns(8 * MS, 900 * MS) == 9 * MS
-    assert turns.updated_round_trip_ns(900 * MS, MS) == MS
+    assert turn_limits.updated_round_trip_ns(8 * MS, 900 * MS) == 9 * MS
+    assert turn_limits.updated_round_trip_ns(900 * MS, MS) == MS
 
 
 @pytest.mark.parametrize(

@@ -16,53 +16,53 @@ from redbolt._base.clock import NEVER
 from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Sender, Wait
 from redbolt._engine.listener import Listener, dispatcher_for
-from redbolt._waiting.queue import Method, Queue, Waiting
-from redbolt._waiting.server_queue import Ticket, TicketState, refuse_queue, why_no_queue
+from redbolt._waiting.queue import Queue, Waiting, WaitMethod
+from redbolt._waiting.server_queue import Ticket, TicketState, mark_queue_unsupported, no_queue_reason
 from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
-__all__ = ["METHODS", "STALE_NS", "Watch", "exponential_backoff_ns"]
+__all__ = ["METHODS", "STALE_NS", "KeyWatch", "exponential_backoff_ns"]
 
-METHODS: Final = tuple(Method)
-_BY_NAME: Final = {method.value: method for method in Method}
-_WITHOUT_CHANNEL: Final = Method.QUEUE, Method.TRACKING, Method.POLLING
+METHODS: Final = tuple(WaitMethod)
+_METHODS_BY_NAME: Final = {method.value: method for method in WaitMethod}
+_METHODS_WITHOUT_CHANNEL: Final = WaitMethod.QUEUE, WaitMethod.TRACKING, WaitMethod.POLLING
 # PTTL returns these values for a key without an expiry, and for a missing key.
-_NO_TTL: Final = -1
-_NO_KEY: Final = -2
+_PTTL_NO_EXPIRY: Final = -1
+_PTTL_NO_KEY: Final = -2
 _MS: Final = 1_000_000
-_ASK_NS: Final = 1000 * _MS
+_QUERY_INTERVAL_NS: Final = 1000 * _MS
 # The TTL query interval for lock types whose key does not show whether the lock is free. Their waiters rely
 # on periodic acquire attempts instead.
-_RARELY_NS: Final = 30_000 * _MS
+_SLOW_QUERY_INTERVAL_NS: Final = 30_000 * _MS
 # A notification channel is checked again after the server has been silent for this long.
 STALE_NS: Final = 5000 * _MS
 # If a lock stays held, and its key changes less often than this, the changes are probably lease renewals.
-_RENEWAL_NS: Final = 100 * _MS
+_MIN_RENEWAL_INTERVAL_NS: Final = 100 * _MS
 
 
 def exponential_backoff_ns(failures: int, request_ns: int = 0) -> int:
     """Return a random backoff of up to one second. The upper bound starts at twice ``request_ns`` and doubles
     with each consecutive failure.
     """
-    return int(jitter(min(2 * max(_MS, request_ns) << min(failures, 10), _ASK_NS)))
+    return int(jitter(min(2 * max(_MS, request_ns) << min(failures, 10), _QUERY_INTERVAL_NS)))
 
 
 @dataclass(slots=True)
 class _NodeState:
     """The state of the key on one node, as far as the node has reported it."""
 
-    ask_ns: int = 0  # the time of the next query
+    next_query_ns: int = 0  # the time of the next query
     # The time at which the key expires or the node's reply becomes overdue.
     free_ns: int = NEVER
     changed_ns: int = 0  # when the node last reported a change
     has_changed: bool = False  # whether the key changed since the last attempt
     is_tracked: bool = False  # whether the node will report the next change
     lacks_method: bool = False  # true if the node does not support the waiting method
-    losses: int = 0  # consecutive connection losses
+    disconnects: int = 0  # consecutive connection losses
 
 
-class Watch:
+class KeyWatch:
     """Watches the key of a lock on all nodes, for one waiter.
 
     Attributes:
@@ -71,81 +71,87 @@ class Watch:
     """
 
     def __init__(
-        self, engine: Sender, queue: Queue, waiter: Waiter, waiting: str | None, joins: bool
+        self, engine: Sender, queue: Queue, waiter: Waiter, waiting: str | None, may_join: bool
     ) -> None:
-        """Create a watch. ``waiting`` is the only method that may be used, or None for any. ``joins`` says
+        """Create a watch. ``waiting`` is the only method that may be used, or None for any. ``may_join`` says
         whether the waiter may join the server's queue.
         """
         self._engine = engine
         self._queue = queue
         self._waiter = waiter
         self._spec = spec = waiter.spec
-        self._forced = None if waiting is None else _BY_NAME[waiting]
-        self._best: tuple[Method, ...] = METHODS if spec.channel else _WITHOUT_CHANNEL
+        self._forced_method = None if waiting is None else _METHODS_BY_NAME[waiting]
+        self._preferred_methods: tuple[WaitMethod, ...] = (
+            METHODS if spec.channel else _METHODS_WITHOUT_CHANNEL
+        )
         if spec.methods:
-            self._best = tuple(map(_BY_NAME.__getitem__, spec.methods))
-        self._joins = joins
+            self._preferred_methods = tuple(map(_METHODS_BY_NAME.__getitem__, spec.methods))
+        self._may_join = may_join
 
         self.listener: Listener | None = None
         # The per-node state is created when tracking starts.
-        self._nodes: Sequence[_NodeState] = ()
-        self._has_missed = False  # whether the key may have changed while it was not tracked
+        self._node_states: Sequence[_NodeState] = ()
+        self._may_have_missed_change = False  # whether the key may have changed while it was not tracked
         # True if the last attempt was refused although a node had reported a key change.
         self._was_refused_after_change = False
         # The time at which to retry the preferred waiting method after a fallback.
-        self._best_again_ns = NEVER
-        self._use(self._forced or self._best[0])
+        self._retry_preferred_ns = NEVER
+        self._use_method(self._forced_method or self._preferred_methods[0])
 
-    def _use(self, method: Method, reason: str = "") -> None:
+    def _use_method(self, method: WaitMethod, reason: str = "") -> None:
         """Switch to this method of waiting, or to tracking if the server's queue cannot be used."""
         queue = self._queue
         spec = self._spec
-        if method is Method.QUEUE and not (self._joins and spec.has_queue):
-            method = Method.TRACKING
-        elif method is Method.QUEUE and (why := why_no_queue(queue.engine, spec.key)):
-            method = Method.TRACKING
-            reason = f"there is no queue on the server: {why}"
+        if method is WaitMethod.QUEUE and not (self._may_join and spec.has_queue):
+            method = WaitMethod.TRACKING
+        elif method is WaitMethod.QUEUE and (cause := no_queue_reason(queue.engine, spec.key)):
+            method = WaitMethod.TRACKING
+            reason = f"there is no queue on the server: {cause}"
         self.method = method
         self._reason = reason
         # Polling is recorded immediately. The other methods are recorded when `listen` first uses them.
-        if method is Method.POLLING:
-            self._report()
+        if method is WaitMethod.POLLING:
+            self._record_method()
 
-    def _report(self) -> None:
+    def _record_method(self) -> None:
         """Record the waiting method, and the reason for it, on the queue.
 
         Raises:
             SetupError: the requested method is not available.
         """
-        default_reason = "it was asked for" if self._forced else "the best that there is"
+        default_reason = "it was asked for" if self._forced_method else "the best that there is"
         # Show the method as "tracking" until other processes are known to be ahead in the server-side queue.
-        method = Method.TRACKING if self.method is Method.QUEUE else self.method
+        method = WaitMethod.TRACKING if self.method is WaitMethod.QUEUE else self.method
         self._queue.method = Waiting(method, self._reason or default_reason)
 
-        if self._forced and self._reason:
+        if self._forced_method and self._reason:
             key = self._spec.key
             node, _, cause = self._reason.partition(" does not")
             raise self._spec.errors.SetupError(
                 f"cannot wait for {quoted(key)}: {self._reason}", key, {node: self._reason} if cause else {}
             )
 
-    def drop(self, index: int, reason: str = "") -> None:
+    def fall_back(self, index: int, reason: str = "") -> None:
         """Fall back to the next best method of waiting, because a node does not support the current one."""
         self.close()
-        if self.method is Method.QUEUE and reason:
-            refuse_queue(self._queue.engine, index, reason)
-            self._use(Method.QUEUE)
+        if self.method is WaitMethod.QUEUE and reason:
+            mark_queue_unsupported(self._queue.engine, index, reason)
+            self._use_method(WaitMethod.QUEUE)
         else:
             reason = f"{self._engine.nodes[index].address} does not know or permit waiting by {self.method}"
-            method = Method.POLLING if self._forced else self._best[self._best.index(self.method) + 1]
-            self._use(method, reason)
-        self._has_missed = True
+            method = (
+                WaitMethod.POLLING
+                if self._forced_method
+                else self._preferred_methods[self._preferred_methods.index(self.method) + 1]
+            )
+            self._use_method(method, reason)
+        self._may_have_missed_change = True
 
-    def restore(self, when_ns: int) -> None:
+    def retry_preferred_method(self, when_ns: int) -> None:
         """Schedule a return to the preferred waiting method, because the servers may support it by then. The
         switch happens at the first refused attempt from ``when_ns`` on.
         """
-        self._best_again_ns = when_ns
+        self._retry_preferred_ns = when_ns
 
     def open(self, ticket: Ticket | None) -> Listener:
         """Return the listener, replacing it if the dispatcher changed, as after a fork or a slot
@@ -167,40 +173,40 @@ class Watch:
         if self.listener is not None:
             self.listener.close()
         self.listener = None
-        self._nodes = ()
+        self._node_states = ()
 
     # ---- estimating when the key is free ----
 
     def free_ns(self) -> int:
         """Return the earliest time at which the key may be free on a quorum of nodes."""
-        if self._has_missed:
+        if self._may_have_missed_change:
             return 0
-        if not self._nodes:
+        if not self._node_states:
             return NEVER
 
         times = sorted(
-            [0 if node.has_changed else node.free_ns for node in self._nodes if not node.lacks_method]
+            [0 if node.has_changed else node.free_ns for node in self._node_states if not node.lacks_method]
         )
         # Nodes that do not support the waiting method report nothing, so assume that the key may be free
         # there.
-        unsupported = len(self._nodes) - len(times)
+        unsupported = len(self._node_states) - len(times)
         return times[max(self._spec.quorum - unsupported, 1) - 1]
 
-    def refused(self, now: int) -> None:
+    def note_refusal(self, now: int) -> None:
         """Record a failed attempt, so that the nodes that seemed to be free are asked again."""
-        self._was_refused_after_change = self._has_missed = False
-        for node in self._nodes:
+        self._was_refused_after_change = self._may_have_missed_change = False
+        for node in self._node_states:
             self._was_refused_after_change |= node.has_changed
             node.has_changed = False
             if not node.is_tracked or node.free_ns <= now:
-                node.ask_ns = 0
+                node.next_query_ns = 0
                 node.free_ns = NEVER
 
-        if now >= self._best_again_ns and not self._forced:
-            self._best_again_ns = NEVER
+        if now >= self._retry_preferred_ns and not self._forced_method:
+            self._retry_preferred_ns = NEVER
             if self._reason:
                 self.close()
-                self._use(self._best[0])
+                self._use_method(self._preferred_methods[0])
 
     def listen(self, ticket: Ticket | None, now: int, until_ns: int) -> Wait:
         """Send the TTL queries that are due, and return a step that waits for the nodes' events; see
@@ -214,48 +220,50 @@ class Watch:
             return Wait(listener, until_ns)
 
         listener = self.open(ticket)
-        self._nodes = self._nodes or [_NodeState() for _ in self._engine.nodes]
-        due = 0
-        for index, node in enumerate(self._nodes):
+        self._node_states = self._node_states or [_NodeState() for _ in self._engine.nodes]
+        due_nodes = 0
+        for index, node in enumerate(self._node_states):
             if node.lacks_method or (ticket is not None and is_behind and index != ticket.node):
                 continue
-            if now >= node.ask_ns:
-                due |= 1 << index
-                node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
+            if now >= node.next_query_ns:
+                due_nodes |= 1 << index
+                node.next_query_ns = now + (
+                    _SLOW_QUERY_INTERVAL_NS if spec.retry_ns and not is_behind else _QUERY_INTERVAL_NS
+                )
                 # If the node does not reply before the next query is due, assume that the key may be free.
-                node.free_ns = min(node.free_ns, node.ask_ns)
-            until_ns = min(until_ns, node.ask_ns)
+                node.free_ns = min(node.free_ns, node.next_query_ns)
+            until_ns = min(until_ns, node.next_query_ns)
 
-        if due and not is_behind:
-            self._report()
-        if due:
-            channel = spec.channel if self.method is Method.CHANNEL else b""
-            listener.track(spec.key, due, spec.node_timeout_ns, channel)
+        if due_nodes and not is_behind:
+            self._record_method()
+        if due_nodes:
+            channel = spec.channel if self.method is WaitMethod.CHANNEL else b""
+            listener.track(spec.key, due_nodes, spec.node_timeout_ns, channel)
         return Wait(listener, until_ns)
 
-    def handle_event(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
+    def handle_event(self, ticket: Ticket | None, event: int, index: int, value: int, now: int) -> None:
         """Update the state of a node from one event of the listener."""
-        if not self._nodes:
+        if not self._node_states:
             # No node is being tracked, so the event concerns the notification channel, which `listen`
             # rechecks.
             return
 
-        node = self._nodes[index]
-        if what == KEY_CHANGED:
+        node = self._node_states[index]
+        if event == KEY_CHANGED:
             self._note_change(node, now)
-        elif what == TTL_REPORTED:
+        elif event == TTL_REPORTED:
             if not node.is_tracked and ticket is not None and ticket.state is TicketState.BEHIND:
                 # Refresh the queue entry: the queue script may have treated this waiter as dead before it
                 # subscribed.
-                ticket.confirm_now()
+                ticket.refresh_now()
             self._note_ttl(node, value, now)
-        elif what == NODE_READY:
+        elif event == NODE_READY:
             node.is_tracked = False
-            node.ask_ns = 0
+            node.next_query_ns = 0
         elif not value:  # the connection was lost
             node.is_tracked = False
-            node.losses += 1
-            node.ask_ns = node.free_ns = now + exponential_backoff_ns(node.losses)
+            node.disconnects += 1
+            node.next_query_ns = node.free_ns = now + exponential_backoff_ns(node.disconnects)
         else:
             self._note_unsupported(ticket, index, value == CLOSED_IN_HANDSHAKE, now)
 
@@ -265,13 +273,13 @@ class Watch:
         """
         # Only lock types whose key does not show whether the lock is free have a retry interval.
         key_shows_state = not self._spec.retry_ns
-        is_renewal = self._was_refused_after_change and now > node.changed_ns + _RENEWAL_NS
-        if key_shows_state and (is_renewal or self._queue.is_held_here()):
-            node.ask_ns = 0
+        is_renewal = self._was_refused_after_change and now > node.changed_ns + _MIN_RENEWAL_INTERVAL_NS
+        if key_shows_state and (is_renewal or self._queue.is_held_in_process()):
+            node.next_query_ns = 0
         else:
             node.has_changed = True
         node.changed_ns = now
-        node.is_tracked &= self.method is Method.CHANNEL
+        node.is_tracked &= self.method is WaitMethod.CHANNEL
 
     def _note_ttl(self, node: _NodeState, value: int, now: int) -> None:
         """Record the TTL that a node has reported, in milliseconds. The node will report the next change of
@@ -280,22 +288,24 @@ class Watch:
         key_shows_state = not self._spec.retry_ns
         # A change may have been missed if the key was not tracked yet. With channels, that is possible even
         # after a TTL reply, because the reply may have been for another waiter and predate this subscription.
-        may_have_missed = not node.is_tracked or (self.method is Method.CHANNEL and value == _NO_KEY)
+        may_have_missed = not node.is_tracked or (self.method is WaitMethod.CHANNEL and value == _PTTL_NO_KEY)
         node.has_changed |= may_have_missed and not key_shows_state
 
-        has_no_end = value == _NO_TTL or (value == _NO_KEY and not key_shows_state)
-        node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
+        never_expires = value == _PTTL_NO_EXPIRY or (value == _PTTL_NO_KEY and not key_shows_state)
+        node.free_ns = NEVER if never_expires else now + (value + 1) * _MS
         node.is_tracked = True
-        node.losses = 0
+        node.disconnects = 0
 
-    def _note_unsupported(self, ticket: Ticket | None, index: int, has_hung_up: bool, now: int) -> None:
+    def _note_unsupported(self, ticket: Ticket | None, index: int, has_disconnected: bool, now: int) -> None:
         """Record that a node does not support the method of waiting. Fall back to another method if the
         waiter depends on this node.
         """
-        self._nodes[index].lacks_method = True
-        if has_hung_up:
-            self.restore(now + _ASK_NS)
+        self._node_states[index].lacks_method = True
+        if has_disconnected:
+            self.retry_preferred_method(now + _QUERY_INTERVAL_NS)
 
-        if (ticket is not None and ticket.node == index) or all(node.lacks_method for node in self._nodes):
-            reason = "" if has_hung_up else "it does not know or permit SUBSCRIBE with CLIENT TRACKING"
-            self.drop(index, reason)
+        if (ticket is not None and ticket.node == index) or all(
+            node.lacks_method for node in self._node_states
+        ):
+            reason = "" if has_disconnected else "it does not know or permit SUBSCRIBE with CLIENT TRACKING"
+            self.fall_back(index, reason)
