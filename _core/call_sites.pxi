@@ -57,7 +57,7 @@ cdef CallSite call_site_of(frame):
 
         call_site = CallSite.__new__(CallSite)
         call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
-        call_site.is_wrapper = code.co_name in blocks.BETWEEN
+        call_site.is_wrapper = code.co_name in blocks.WRAPPER_FUNCTIONS
         call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
         call_site_cache[slot] = call_site
     return call_site

@@ -7,7 +7,7 @@ from typing import Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.release_errors import report_release_error
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import CountLayout
@@ -100,5 +100,5 @@ class PlainSemaphore(CounterBase):
     ) -> None:
         try:
             self.release()
-        except LockError as problem:
-            report_release_error(problem, error)
+        except LockError as release_error:
+            report_release_error(release_error, error)

@@ -21,7 +21,7 @@ import redbolt.compat.redis_py
 from redbolt._base import interpreter
 from redbolt._cli.commands import cli
 from redbolt._cli.parameters import Url
-from redbolt._holders import statements
+from redbolt._holders import with_statements
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.rivals import Rivals
@@ -385,7 +385,8 @@ def test_doctor(call, valkey: LocalNode) -> None:
 def test_the_doctor_says_so_if_it_does_not_recognise_a_with(call, monkeypatch):
     assert "does not recognise" not in call("doctor").output
 
-    monkeypatch.setattr(statements.WatchedExit, "__get__", statements.WatchedExit._bind)  # not the core's
+    # Not the core's.
+    monkeypatch.setattr(with_statements.WatchedExit, "__get__", with_statements.WatchedExit._bind)
     monkeypatch.setattr(interpreter, "WITH_OPCODES", frozenset())  # as if a Python had renamed them
     done = call("doctor")
 

@@ -149,7 +149,7 @@ def test_keys_expire_except_for_the_documented_ones(scene):
 def test_memory_does_not_grow_with_names(scene, monkeypatch):
     """A leak raises the peak by at least an object for each name. With a bounded cache, it levels off."""
     names, batches = 10, 40
-    monkeypatch.setattr(idle_blocks, "_PAUSE_S", 0.001)
+    monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.001)
     earlier_blocks = set(idle_blocks._blocks)
 
     def allocated():

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from redbolt._holders.statements import WatchedExit
+from redbolt._holders.with_statements import WatchedExit
 from tests.conformance.cases import rule
 from tests.conformance.test_block_ends import NO_ERROR, has_no_client, manager
 

@@ -143,7 +143,7 @@ class TestGenerators:
     @pytest.fixture
     def lock(self, valkey, monkeypatch):
         """A lock whose lease seems short to the thread that looks at generators."""
-        monkeypatch.setattr(idle_blocks, "_PAUSE_S", 0.005)
+        monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.005)
         for kind in redbolt.Lock, redbolt.asyncio.Lock:
             monkeypatch.setattr(kind, "_renewed_lease_ns", lambda lock: 30_000_000)
         return redbolt.Lock(valkey.url, "chat")
@@ -192,8 +192,8 @@ class TestGenerators:
             first = asyncio.ensure_future(anext(stream))
             await asyncio.to_thread(eventually, lambda: idle_blocks._blocks)
             [seen] = idle_blocks._blocks.values()
-            until_ns = seen.moved_ns + 3 * seen.lease_ns
-            await asyncio.to_thread(eventually, lambda: seen.moved_ns > until_ns)
+            until_ns = seen.last_progress_ns + 3 * seen.lease_ns
+            await asyncio.to_thread(eventually, lambda: seen.last_progress_ns > until_ns)
             assert caplog.messages == []
 
             source.put_nowait("word")

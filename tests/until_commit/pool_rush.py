@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import redbolt
 import redbolt.asyncio.sqlalchemy
-from redbolt._holders.calls import await_calls, make_calls
+from redbolt._holders.call_drivers import await_calls, run_calls
 
 BUYERS, PAGES = 40, 6
 QUERY = sa.text("SELECT 1")
@@ -97,7 +97,7 @@ class Rush:
         with ThreadPoolExecutor(BUYERS + PAGES) as threads:
             rushes = []
             for _ in range(2):
-                futures = [threads.submit(make_calls, request) for request in self.requests()]
+                futures = [threads.submit(run_calls, request) for request in self.requests()]
                 rushes.append([error for future in futures if (error := future.exception())])
         self.engine.dispose()
         return rushes

@@ -16,9 +16,9 @@ from typing import Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER
 from redbolt._base.long_waits import DEADLOCK_WARNING_NS
-from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.callers import Caller
-from redbolt._holders.requests import all_transaction_leases, current_request
+from redbolt._holders.lease_protocol import AnyLease
+from redbolt._holders.units_of_work import all_transaction_leases, current_request
 from redbolt._waiting.lock_registry import all_leases
 from redbolt.errors import quoted
 
@@ -32,14 +32,14 @@ multi_lock_began_ns: Final = ContextVar("redbolt_multi_lock_began_ns", default=N
 _log = logging.getLogger("redbolt")
 
 
-class _Snapshot:
+class _LeaseSnapshot:
     """A snapshot of this process's leases, grouped by holder. A waiting caller acquires no other locks, so
     the snapshot is valid for every wait that began before it was taken.
     """
 
     def __init__(self) -> None:
         self.number = process.number()
-        self.reported: set[bytes] = set()  # keys already logged, so that each lock causes one warning
+        self.reported_keys: set[bytes] = set()  # keys already logged, so that each lock causes one warning
         self._leases: defaultdict[object, list[weakref.ref[AnyLease]]] = defaultdict(list)
         for source in lease_sources:
             for lease in source():
@@ -49,27 +49,27 @@ class _Snapshot:
 
     def leases_of(self, caller: Caller) -> Iterator[AnyLease]:
         """Yield the leases of the running caller and of its database transaction."""
-        for lease in *self._listed(caller.owner), *caller.reentrant.copy().values():
+        for lease in *self._leases_held_by(caller.owner), *caller.reentrant.copy().values():
             if lease.owner == caller.owner and caller.is_inside(lease):
                 yield lease
-        yield from self._listed(current_request(caller.owner))
+        yield from self._leases_held_by(current_request(caller.owner))
 
-    def _listed(self, holder: object) -> list[AnyLease]:
-        return [lease for known in self._leases.get(holder, ()) if (lease := known()) is not None]
+    def _leases_held_by(self, holder: object) -> list[AnyLease]:
+        return [lease for reference in self._leases.get(holder, ()) if (lease := reference()) is not None]
 
 
 class DeadlockCheck:
     """Checks for a possible deadlock during a wait for the lock ``key`` that has no timeout."""
 
-    __slots__ = ("_caller", "_due_ns", "_key", "_number")
+    __slots__ = ("_caller", "_due_ns", "_key", "_sequence_number")
 
-    _snapshot: _Snapshot | None = None
+    _snapshot: _LeaseSnapshot | None = None
 
     def __init__(self, key: bytes, caller: Caller, started_ns: int) -> None:
         self._key = key
         self._caller = caller
         self._due_ns = started_ns + DEADLOCK_WARNING_NS
-        self._number = process.number()
+        self._sequence_number = process.number()
 
     def poll(self, now: int) -> int:
         """Run the check if it is due. Return the time at which the waiter should call again."""
@@ -80,13 +80,13 @@ class DeadlockCheck:
 
     def _warn_if_holding(self) -> None:
         snapshot = DeadlockCheck._snapshot
-        if snapshot is None or snapshot.number < self._number:
-            snapshot = DeadlockCheck._snapshot = _Snapshot()
+        if snapshot is None or snapshot.number < self._sequence_number:
+            snapshot = DeadlockCheck._snapshot = _LeaseSnapshot()
 
         for lease in snapshot.leases_of(self._caller):
             is_other = lease.key != self._key and lease.acquired_ns < multi_lock_began_ns.get()
-            if is_other and lease.held and self._key not in snapshot.reported:
-                snapshot.reported.add(self._key)
+            if is_other and lease.held and self._key not in snapshot.reported_keys:
+                snapshot.reported_keys.add(self._key)
                 # A MultiLock is no general remedy: it cannot include the lock of `once` or `idempotent`.
                 _log.warning(
                     "still waiting for lock %s after 30 s, while holding lock %s. This caller may be"

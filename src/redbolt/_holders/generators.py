@@ -1,8 +1,8 @@
 """Lets an asynchronous generator keep its locks, whichever task runs its steps.
 
 A lease is stored under the `Caller` of the task that acquires it. If that happens inside a generator, the
-generator also gets a `_Hold` on the lease, until its own release. In its later steps, it then acts as that
-caller, but only for this lock. The lease is renewed until both the task and the generator have ended.
+generator also gets a `_GeneratorHold` on the lease, until its own release. In its later steps, it then acts
+as that caller, but only for this lock. The lease is renewed until both the task and the generator have ended.
 
 Like a ``with`` block, a hold keeps the generator's frame, which identifies it; see `redbolt._holders.blocks`.
 No event signals that a generator has ended, so each hold is checked periodically.
@@ -19,21 +19,27 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.interpreter import has_finished, is_run_by_contextlib, running_generators
 from redbolt._holders import idle_blocks
-from redbolt._holders.any_lease import AnyLease
-from redbolt._holders.callers import Caller, Life, is_stored, lease_of
+from redbolt._holders.callers import Caller, Lifetime, is_stored, lease_of
+from redbolt._holders.lease_protocol import AnyLease
 
-__all__ = ["Step", "drop_holds_if_released", "holds_by_lease", "is_held_by_generator", "is_running_for"]
+__all__ = [
+    "GeneratorStep",
+    "drop_holds_if_released",
+    "holds_by_lease",
+    "is_held_by_generator",
+    "is_held_by_running_generator",
+]
 
-_FEW: Final = 64
+_MIN_SWEEP_THRESHOLD: Final = 64
 
-_holds_by_frame: Final[dict[tuple[FrameType, bytes], list[_Hold]]] = {}
+_holds_by_frame: Final[dict[tuple[FrameType, bytes], list[_GeneratorHold]]] = {}
 """The holds of each generator on each key, oldest first."""
-holds_by_lease: Final[dict[int, list[_Hold]]] = {}
+holds_by_lease: Final[dict[int, list[_GeneratorHold]]] = {}
 """The holds on each lease, by its id."""
-_sweep_threshold = _FEW
+_sweep_threshold = _MIN_SWEEP_THRESHOLD
 
 
-class _Hold:
+class _GeneratorHold:
     """One acquire by a generator. It keeps the caller alive, which stores reentrant leases.
 
     Args:
@@ -55,13 +61,13 @@ class _Hold:
         self._frames = frames
         self._on_end = on_end
 
-        self._entries: list[tuple[dict[Any, list[_Hold]], object]] = [(holds_by_lease, id(lease))]
+        self._entries: list[tuple[dict[Any, list[_GeneratorHold]], object]] = [(holds_by_lease, id(lease))]
         self._entries += [(_holds_by_frame, (frame, lock._server_key)) for frame in frames]
         for table, key in self._entries:
             holds = table.setdefault(key, [])
             holds.append(self)
             table.setdefault(key, holds)  # the periodic check may have removed the list while it was empty
-        idle_blocks.repeat(self.drop_if_ended)
+        idle_blocks.add_periodic_check(self.drop_if_ended)
 
     def is_open(self) -> bool:
         """Return whether the generator still exists, and the lease is neither released nor handed over."""
@@ -83,7 +89,7 @@ class _Hold:
                     table.setdefault(key, holds)
 
         self._frames = ()
-        if entries and self._on_end is not None and self.caller.life() is None:
+        if entries and self._on_end is not None and self.caller.lifetime() is None:
             self._on_end(self.lease)
 
     def drop_if_ended(self) -> bool:
@@ -94,7 +100,7 @@ class _Hold:
         return has_ended
 
 
-class Step:
+class GeneratorStep:
     """A call from a running generator. It must be created during the call, since another task may await it.
 
     Args:
@@ -103,26 +109,26 @@ class Step:
         is_acquire: whether the call acquires a lock.
 
     Attributes:
-        holders: the frames of the generators that hold the locks which this call acquires.
+        holder_frames: the frames of the generators that hold the locks which this call acquires.
     """
 
-    __slots__ = ("_frames", "_is_acquire", "_lives", "_task_caller", "holders")
+    __slots__ = ("_frames", "_is_acquire", "_lifetimes", "_task_caller", "holder_frames")
 
     def __init__(self, task_caller: Caller, frames: tuple[FrameType, ...], is_acquire: bool) -> None:
         self._task_caller = task_caller
         self._frames = frames
         self._is_acquire = is_acquire
-        self._lives: list[Life] = []
+        self._lifetimes: list[Lifetime] = []
         # A generator that implements a context manager also acquires for the generator that enters it.
         count = next((n for n, frame in enumerate(frames, 1) if not is_run_by_contextlib(frame)), len(frames))
-        self.holders = frames[:count]
+        self.holder_frames = frames[:count]
 
     def caller_for(self, *locks: Any) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
         caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
-        if self._is_acquire and caller.life() is None:
+        if self._is_acquire and caller.lifetime() is None:
             # Otherwise the renewal of a new lease would stop before the generator gets its hold.
-            self._lives.append(Life.resume(caller))
+            self._lifetimes.append(Lifetime.resume(caller))
         return caller
 
     def _holding_caller(self, lock: Any) -> Caller | None:
@@ -132,7 +138,8 @@ class Step:
             callers = [
                 each
                 for each in callers
-                if each is self._task_caller or (lock._is_per_caller and each.life() in (None, *self._lives))
+                if each is self._task_caller
+                or (lock._is_per_caller and each.lifetime() in (None, *self._lifetimes))
             ]
 
         # Several callers may hold a shared lock, each through its own object.
@@ -141,15 +148,19 @@ class Step:
                 return caller
         return callers[0] if callers and not hasattr(lock, "permits") else None
 
-    def _holds_on(self, lock: Any) -> Iterator[_Hold]:
+    def _holds_on(self, lock: Any) -> Iterator[_GeneratorHold]:
         """Yield the open holds of the running generators on the lock's key, latest first."""
         for frame in self._frames:
-            yield from filter(_Hold.is_open, _holds_by_frame.get((frame, lock._server_key), [])[::-1])
+            yield from filter(
+                _GeneratorHold.is_open, _holds_by_frame.get((frame, lock._server_key), [])[::-1]
+            )
 
     def hold(self, lock: Any, caller: Caller, on_end: Callable[[Any], object] | None = None) -> None:
-        """Record that the generator has acquired the lock as ``caller``. For ``on_end``, see `_Hold`."""
+        """Record that the generator has acquired the lock as ``caller``. For ``on_end``, see
+        `_GeneratorHold`.
+        """
         if (lease := lease_of(lock, caller)) is not None:  # None if `acquire` is a mock
-            _Hold(lock, caller, lease, self.holders, on_end)
+            _GeneratorHold(lock, caller, lease, self.holder_frames, on_end)
         if len(holds_by_lease) > _sweep_threshold:
             _sweep()
 
@@ -157,13 +168,13 @@ class Step:
     def releasing(self, lock: Any) -> Iterator[None]:
         """End the generator's latest hold on the lock, if the block releases the lock once."""
         caller = self.caller_for(lock)
-        own = lease_of(lock, caller)
-        hold = next((hold for hold in self._holds_on(lock) if hold.lease() is own), None)
-        count = 0 if own is None else own.count
+        lease = lease_of(lock, caller)
+        hold = next((hold for hold in self._holds_on(lock) if hold.lease() is lease), None)
+        count = 0 if lease is None else lease.count
         try:
             yield
         finally:
-            if hold is not None and own is not None and (own.count < count or not hold.is_open()):
+            if hold is not None and lease is not None and (lease.count < count or not hold.is_open()):
                 hold.drop()
 
 
@@ -177,7 +188,7 @@ def is_held_by_generator(lease: AnyLease) -> bool:
     return any(hold.lease() is lease and hold.is_open() for hold in holds_by_lease.get(id(lease), [])[:])
 
 
-def is_running_for(caller: Caller, key: bytes) -> bool:
+def is_held_by_running_generator(caller: Caller, key: bytes) -> bool:
     """Return whether a running generator holds this caller's lease on the key."""
     holds = (hold for frame in running_generators() for hold in _holds_by_frame.get((frame, key), [])[:])
     return any(hold.caller is caller and hold.is_open() for hold in holds)
@@ -197,7 +208,7 @@ def _sweep() -> None:
             lease = hold.lease()
             if lease is None or not hold.is_open() or not (lease.blocks or lease.held):
                 hold.drop()
-    _sweep_threshold = max(_FEW, 2 * len(holds_by_lease))
+    _sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(holds_by_lease))
 
 
 for _registry in (_holds_by_frame, holds_by_lease):

@@ -14,7 +14,7 @@ from redbolt._holders.open_transaction import warn_if_in_transaction
 
 __all__ = ["Holder", "call_site_label", "is_library", "label_for"]
 
-_SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
+_LIBRARY_PACKAGES = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
 # Cython implementation: `call_site_label` in _core/call_sites.pxi.
@@ -27,13 +27,13 @@ def call_site_label(caller: str, depth: int = 1, warns: bool = True) -> bytes:
     frame = get_frame(depth)
     while is_library(frame.f_globals.get("__name__", "")) and (outer := frame.f_back) is not None:
         frame = outer
-    return (label_for if warns else _label)(caller, frame.f_code.co_filename, frame.f_lineno)
+    return (label_for if warns else _format_label)(caller, frame.f_code.co_filename, frame.f_lineno)
 
 
 @lru_cache(1024)
 def is_library(module: str) -> bool:
     """Return whether a module is library code, which is skipped when looking for the user's call site."""
-    return module.partition(".")[0] in _SKIPPED
+    return module.partition(".")[0] in _LIBRARY_PACKAGES
 
 
 @lru_cache(1024)
@@ -45,10 +45,10 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
     # Skip the warning for redbolt's internal callers, which run no user code while they hold the lock.
     if caller not in ("leader", "redbolt.Stock"):
         warn_if_in_transaction()
-    return _label(caller, file, line)
+    return _format_label(caller, file, line)
 
 
-def _label(caller: str, file: str, line: int | None) -> bytes:
+def _format_label(caller: str, file: str, line: int | None) -> bytes:
     return b":%b:%b" % (sanitize(caller, 24), _file_and_line(file, line))
 
 
@@ -84,17 +84,17 @@ class Holder:
 
     def __str__(self) -> str:
         if self.left is None:
-            ends = "never expires"
+            expiry = "never expires"
         else:
-            ends = f"for {format_seconds(self.left)} more unless it is renewed"
+            expiry = f"for {format_seconds(self.left)} more unless it is renewed"
 
         if not self.token:
-            return f"a key of another type, {ends}"
+            return f"a key of another type, {expiry}"
         if self.host is None:
-            return f"{self.token.decode(errors='backslashreplace')!r}, {ends}"
+            return f"{self.token.decode(errors='backslashreplace')!r}, {expiry}"
 
         text = f"process {self.pid} on {self.host}"
         if self.since is not None:
             origin = ", ".join(filter(None, (self.caller, self.place)))
             text += f" ({origin}), since {self.since:%H:%M:%S} UTC"
-        return f"{text}, {ends}"
+        return f"{text}, {expiry}"

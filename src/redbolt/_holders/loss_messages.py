@@ -13,7 +13,7 @@ from redbolt.errors import quoted
 if TYPE_CHECKING:
     from redbolt.lease import Lease
 
-__all__ = ["explain_loss", "log_loss", "why_gone"]
+__all__ = ["explain_loss", "log_loss", "missing_token_reason"]
 
 _log: Final = logging.getLogger("redbolt.lost")
 _logged: Final[WeakSet[object]] = WeakSet()
@@ -32,16 +32,16 @@ def explain_loss(lease: Lease, message: str) -> str:
     if lease.inherited:  # the lease was inherited through a fork, and the parent process still holds it
         return message
     message = message.replace(repr(lease.key), quoted(lease.key))
-    advice = _overrun(lease)
+    advice = _overrun_advice(lease)
     return log_loss(lease, f"{message}. {advice}" if advice else message)
 
 
-def why_gone(lease: Lease) -> str:
+def missing_token_reason(lease: Lease) -> str:
     """Explain why the servers no longer have a lease's token."""
-    return "it ran out" if _overrun(lease) else "its token is gone from the servers"
+    return "it ran out" if _overrun_advice(lease) else "its token is gone from the servers"
 
 
-def _overrun(lease: Lease) -> str:
+def _overrun_advice(lease: Lease) -> str:
     """Return advice if the lock was held for longer than its fixed lease, or "" otherwise."""
     lock = lease.lock
     if lease.renewed or (lock is not None and lock._lease_terms.renewed):

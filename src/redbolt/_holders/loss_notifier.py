@@ -20,17 +20,17 @@ from redbolt._holders.loss_messages import explain_loss
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
-__all__ = ["Losses", "OnLost", "losses_of"]
+__all__ = ["LossNotifier", "OnLost", "loss_notifier_for"]
 
 OnLost = Callable[[Lease, str], object]
 
-_LINGER_NS: Final = 1_000_000_000  # how often the thread checks whether it is still needed
-_JOIN_S: Final = 0.2  # the maximum wait for a running callback at interpreter exit
+_IDLE_CHECK_INTERVAL_NS: Final = 1_000_000_000  # how often the thread checks whether it is still needed
+_JOIN_TIMEOUT_S: Final = 0.2  # the maximum wait for a running callback at interpreter exit
 
 _log = logging.getLogger("redbolt")
 
 
-class Losses:
+class LossNotifier:
     """Reports the lost leases of one engine.
 
     Attributes:
@@ -40,27 +40,27 @@ class Losses:
     def __init__(self, wake_event: WakeEvent) -> None:
         self.wake_event = wake_event
         # The callbacks of each lease, and the lease itself if it must stay alive until its loss is reported.
-        self._known: dict[weakref.ref[Lease], tuple[tuple[OnLost, ...], Lease | None]] = {}
+        self._callbacks: dict[weakref.ref[Lease], tuple[tuple[OnLost, ...], Lease | None]] = {}
         self._thread = OnDemandThread(
             "redbolt-lost",
             "the thread that reports lost locks",
             step=self._wait_and_notify,
-            has_work=lambda: self._known or self._was_woken,
+            has_work=lambda: self._callbacks or self._was_woken,
         )
         self._was_woken = False
-        self._over = False
+        self._is_stopped = False
 
     def listen(self, lease: Lease, on_lost: OnLost) -> None:
         """Call ``on_lost(lease, reason)`` once, when the lease is found lost."""
-        known = weakref.ref(lease)
-        others = self._known.get(known, ((), None))[0]
+        lease_ref = weakref.ref(lease)
+        others = self._callbacks.get(lease_ref, ((), None))[0]
         if on_lost not in others:
-            self._known[known] = (*others, on_lost), None
+            self._callbacks[lease_ref] = (*others, on_lost), None
 
         # A lease that was handed off may have been lost before this callback was added.
         if lease.found_lost:
             self.wake_event.wake()
-        if not self._over:
+        if not self._is_stopped:
             self._thread.start()
 
     def wake_tasks_at_loss(self, lease: Lease) -> None:
@@ -71,26 +71,26 @@ class Losses:
         """Stop monitoring a lease that was released or belongs to another lock. A loss that was found before
         is still reported, even if nothing else refers to the lease any more.
         """
-        known = weakref.ref(lease)
-        found = self._known.pop(known, None)
-        if found is not None and lease.found_lost:
-            self._known[known] = found[0], lease
+        lease_ref = weakref.ref(lease)
+        entry = self._callbacks.pop(lease_ref, None)
+        if entry is not None and lease.found_lost:
+            self._callbacks[lease_ref] = entry[0], lease
             self.wake_event.wake()
-        elif found is not None and _wake_sleepers in found[0] and lease.is_claimed():
+        elif entry is not None and _wake_sleepers in entry[0] and lease.is_claimed():
             self.wake_tasks_at_loss(lease)  # tasks keep waiting even if another lock adopts the lease
 
     def _wait_and_notify(self) -> None:
-        self._was_woken = self.wake_event.wait(now_ns() + _LINGER_NS)
+        self._was_woken = self.wake_event.wait(now_ns() + _IDLE_CHECK_INTERVAL_NS)
         self._notify()
 
     def _notify(self) -> None:
-        for known, (listeners, kept) in list(self._known.items()):
-            lease = kept or known()
+        for lease_ref, (listeners, retained_lease) in list(self._callbacks.items()):
+            lease = retained_lease or lease_ref()
             reason = "" if lease is None else lease.lost_reason
             if lease is None or (not reason and not lease.is_claimed()):
-                self._known.pop(known, None)
+                self._callbacks.pop(lease_ref, None)
                 continue
-            if not reason or self._known.pop(known, None) is None:
+            if not reason or self._callbacks.pop(lease_ref, None) is None:
                 continue
 
             for on_lost in sorted(listeners, key=lambda listener: listener is not _wake_sleepers):
@@ -102,32 +102,34 @@ class Losses:
 
     def end(self) -> None:
         """Stop the thread when the interpreter exits."""
-        self._over = True
-        self._thread.end(self.wake_event.wake, _JOIN_S)
+        self._is_stopped = True
+        self._thread.end(self.wake_event.wake, _JOIN_TIMEOUT_S)
 
 
 def _wake_sleepers(lease: Lease, reason: str) -> None:
     wake_sleepers()
 
 
-_all: dict[str, Losses] = {}
+_notifiers: dict[str, LossNotifier] = {}
 
 
-def losses_of(engine: Engine) -> Losses:
-    """Return the `Losses` notifier that all engines of this kind (native or pure) share."""
-    return _all.get(engine.kind) or _all.setdefault(engine.kind, Losses(engine.wake_event()))
+def loss_notifier_for(engine: Engine) -> LossNotifier:
+    """Return the `LossNotifier` that all engines of this kind (native or pure) share."""
+    return _notifiers.get(engine.kind) or _notifiers.setdefault(
+        engine.kind, LossNotifier(engine.wake_event())
+    )
 
 
-def _end() -> None:
-    for losses in list(_all.values()):
-        losses.end()
+def _stop_all() -> None:
+    for notifier in list(_notifiers.values()):
+        notifier.end()
 
 
-def _on_offset(offset_ns: int) -> None:
-    for losses in list(_all.values()):
-        losses.wake_event.wake()  # the thread's timeout depends on the clock
+def _on_clock_offset(offset_ns: int) -> None:
+    for notifier in list(_notifiers.values()):
+        notifier.wake_event.wake()  # the thread's timeout depends on the clock
 
 
-on_offset(_on_offset)
-atexit.register(_end)
-process.on_fork(_all.clear)
+on_offset(_on_clock_offset)
+atexit.register(_stop_all)
+process.on_fork(_notifiers.clear)

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from types import MethodType
 from typing import Any, Protocol
 
-from redbolt._holders.any_lease import LeaseT
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
-from redbolt._holders.callers import Caller, Owned, lease_of
-from redbolt._holders.calls import Calls
+from redbolt._holders.call_drivers import Calls
+from redbolt._holders.callers import Caller, OwnableLock, lease_of
+from redbolt._holders.lease_protocol import LeaseT
 from redbolt._holders.multi import release_all
-from redbolt._holders.statements import watch_block
+from redbolt._holders.with_statements import watch_block
 from redbolt.errors import LockError
 
 __all__ = ["begin_blocks", "end_blocks", "remove_watches"]
@@ -21,26 +21,28 @@ class _MultiLock(Protocol):
     """The multi-lock methods that `end_blocks` calls."""
 
     def release(self) -> Any: ...
-    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None: ...
+    def _report_release_error(self, release_error: LockError, error: BaseException | None) -> None: ...
 
 
 def begin_blocks(
-    anchor: object, locks: Sequence[Owned[LeaseT]], caller: Caller, bound: MethodType | None
+    anchor: object, locks: Sequence[OwnableLock[LeaseT]], caller: Caller, bound_exit: MethodType | None
 ) -> None:
-    """Open a `Block` on each lock that was just acquired. ``bound`` is the statement's bound exit method."""
+    """Open a `Block` on each lock that was just acquired. ``bound_exit`` is the statement's bound exit
+    method.
+    """
     for lock in locks:
         block: Block[LeaseT] = Block(anchor, caller)
         begin_block(lock, block, lease_of(lock, caller))
-        watch_block(bound, lock, block)
+        watch_block(bound_exit, lock, block)
 
 
 def end_blocks(
     anchor: object,
-    locks: Sequence[Owned[LeaseT]],
+    locks: Sequence[OwnableLock[LeaseT]],
     caller: Caller,
     error: BaseException | None,
     multi: _MultiLock,
-    end_one: Callable[[Any, Block[LeaseT] | None], Any],
+    end_member_block: Callable[[Any, Block[LeaseT] | None], Any],
     ended: Sequence[Block[LeaseT]] = (),
 ) -> Calls:
     """End the block of each lock, and release its lease.
@@ -52,36 +54,38 @@ def end_blocks(
         error: the exception of the ``with`` statement's body.
         multi: the multi-lock. Its ``release``, which a subclass may extend, is used if the caller still holds
             the leases of all blocks.
-        end_one: releases the lease of one lock's block, if ``multi.release`` cannot be used.
+        end_member_block: releases the lease of one lock's block, if ``multi.release`` cannot be used.
         ended: the blocks that the caller has already ended by `end_sole_block`, from the last lock backwards.
     """
     blocks: dict[int, Block[LeaseT] | None] = dict(zip(reversed(range(len(locks))), ended, strict=False))
     holds_all = True
     hidden: list[LeaseT | None] = []
-    for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
+    for index, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
         # Typed as Any, because the generic type cannot express that only Redis locks have `_lock_steps`.
         steps: Any = lock._lock_steps
-        blocks[at] = None if steps is None else steps.end_sole_block(lock, caller)
-        if blocks[at] is not None:
+        blocks[index] = None if steps is None else steps.end_sole_block(lock, caller)
+        if blocks[index] is not None:
             continue
 
         lease = lease_of(lock, caller)
-        block = blocks[at] = find_block(lock, anchor, caller, lease is not None)
+        block = blocks[index] = find_block(lock, anchor, caller, lease is not None)
         if block is None:
             continue
         hidden.append(hide_lease(lock, block))
         forget_block(lock, block)
-        if (own := block.lease) is not None:
-            holds_all &= own is lease and own.owner == caller.owner and own.held
+        if (block_lease := block.lease) is not None:
+            holds_all &= block_lease is lease and block_lease.owner == caller.owner and block_lease.held
 
     try:
         if holds_all:
             yield multi.release
         else:
-            yield from release_all([tuple(sorted(blocks))], None, lambda at: end_one(locks[at], blocks[at]))
-    except LockError as problem:
+            yield from release_all(
+                [tuple(sorted(blocks))], None, lambda index: end_member_block(locks[index], blocks[index])
+            )
+    except LockError as release_error:
         remove_watches(blocks.values())
-        multi._report_release_error(problem, error)
+        multi._report_release_error(release_error, error)
     finally:
         for lease in hidden:
             unhide_lease(lease)
@@ -89,7 +93,9 @@ def end_blocks(
 
 
 def remove_watches(blocks: Iterable[Block[LeaseT] | None]) -> None:
-    """Cancel the interrupt cleanup of blocks whose exit has completed; see `redbolt._holders.statements`."""
+    """Cancel the interrupt cleanup of blocks whose exit has completed; see
+    `redbolt._holders.with_statements`.
+    """
     for block in blocks:
         if block is not None:
             block.watch = None

@@ -71,7 +71,7 @@ def _temporary_lease(lock: LockBase) -> Lease:
     or task is not recorded as a holder.
     """
     caller = lock._current_caller()
-    return new_lease(lock, type(caller)(caller.source, caller.life), True)
+    return new_lease(lock, type(caller)(caller.source, caller.lifetime), True)
 
 
 def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:

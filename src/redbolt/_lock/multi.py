@@ -18,9 +18,16 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.log import warn_once
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine.drivers import Operation, Sender
+from redbolt._holders.call_drivers import Calls
 from redbolt._holders.callers import Caller, lease_of
-from redbolt._holders.calls import Calls
-from redbolt._holders.multi import Group, Limits, Operations, acquire_all, refused_among, release_all
+from redbolt._holders.multi import (
+    Group,
+    MemberOperations,
+    WaitLimits,
+    acquire_all,
+    refused_member,
+    release_all,
+)
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.multi_at_once import release_at_once, take_at_once
@@ -104,12 +111,12 @@ class MultiBase(MultiLockBase[L]):
     def _acquire_calls(
         self,
         caller: Caller,
-        limits: Limits,
+        limits: WaitLimits,
         *,
         acquire: Callable[[int, bool | None, float | None], Any],
         release: Callable[[int], Any],
     ) -> Calls:
-        """Acquire the locks when a single command could not acquire them all; see `Operations`."""
+        """Acquire the locks when a single command could not acquire them all; see `MemberOperations`."""
         locks = self.locks
         groups = self.groups
 
@@ -118,7 +125,9 @@ class MultiBase(MultiLockBase[L]):
             return self._drive_operation(_refresh(locks[index], engine, caller, age_ns), engine)
 
         at_once = partial(self._at_once, take_at_once, caller) if len(groups) > 1 else None
-        operations = Operations(acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once)
+        operations = MemberOperations(
+            acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once
+        )
         return acquire_all(locks, groups, operations, limits)
 
     def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
@@ -161,7 +170,7 @@ class MultiBase(MultiLockBase[L]):
     def _timeout_calls(self, caller: Caller) -> Calls:
         """Raise LockTimeout for a ``with`` statement, naming the holder of the unavailable lock."""
         refusal = None
-        if (refused := refused_among(self.locks)) is not None:
+        if (refused := refused_member(self.locks)) is not None:
             engine = caller.sender(refused._lock_engine)
             try:
                 refused._refused_by_mock(getattr(refused, "acquire", None))
@@ -170,19 +179,19 @@ class MultiBase(MultiLockBase[L]):
                 refusal = refused._server_key, reason.with_traceback(None)
 
         errors = errors_for(node for lock in self.locks for node in lock._lock_profile.nodes)
-        raise self._not_acquired([lock._server_key for lock in self.locks], refusal, errors)
+        raise self._not_acquired_error([lock._server_key for lock in self.locks], refusal, errors)
 
-    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
+    def _report_release_error(self, release_error: LockError, error: BaseException | None) -> None:
         # One command may release all locks, and its reply does not say which of them was lost.
         raises = [lock.raise_on_release_error for lock in self.locks]
         if error is None and not any(raises):
             names = ", ".join(quoted(lock._server_key) for lock in self.locks)
-            _log.warning("the locks %s were not released cleanly: %s", names, problem)
+            _log.warning("the locks %s were not released cleanly: %s", names, release_error)
             return
 
         if error is None and not all(raises):
             warn_once(_RAISES_FOR_ALL)
-        super()._report_release_error(problem, error)
+        super()._report_release_error(release_error, error)
 
 
 def _is_kept(lock: LockBase, caller: Caller) -> bool:

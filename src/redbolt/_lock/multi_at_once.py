@@ -22,8 +22,8 @@ from redbolt._engine import Engine, Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Request, RequestFields, Sender
 from redbolt._holders.callers import Caller
 from redbolt._holders.loss_messages import explain_loss
+from redbolt._holders.release_outcome import Outcome, ReleaseEvidence, classify_release
 from redbolt._holders.reports import ReleaseReport, report_acquire
-from redbolt._holders.unanswered_release import Outcome, ReleaseEvidence, judge_release
 from redbolt._lock.base import LockBase
 from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
 from redbolt._operations.ownership import lease_of_caller
@@ -283,7 +283,7 @@ def go_on_releasing(
         yield from _release_again(pairs, engine)
         return True
 
-    is_lost = judge_release(ReleaseEvidence(votes.deleted > 0)) is Outcome.LOST
+    is_lost = classify_release(ReleaseEvidence(votes.deleted > 0)) is Outcome.LOST
     error = _lost_error(pairs) if is_lost else None
     if report is not None:
         report.ended(error)

@@ -9,11 +9,11 @@ from redbolt._engine.drivers import run_async
 from redbolt._holders.blocks import (
     forget_block,
 )
-from redbolt._holders.generators import Step
-from redbolt._holders.helpers import acquire_numbers, number_acquire
-from redbolt._holders.statements import watched
-from redbolt._holders.tasks import awaiting, calling_task
-from redbolt._holders.unentered import NO_WARNING, WarnsIfUnentered
+from redbolt._holders.child_tasks import acquire_numbers, assign_acquire_number
+from redbolt._holders.generators import GeneratorStep
+from redbolt._holders.tasks import calling_task, resolve_caller
+from redbolt._holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._holders.with_statements import watched_exit
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.resumed import resume_options
@@ -29,7 +29,7 @@ LockT = TypeVar("LockT", bound=AsyncLock)
 class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
     """A context manager that takes over a lock for the current task, and returns the lock on entry."""
 
-    _unentered = (
+    _unentered_warning = (
         "resume",
         "the token was not checked and the lock is not held",
         "async with lock.resume(token)",
@@ -45,16 +45,16 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
         self._when_freed = NO_WARNING
         lock = self._lock
         steps = lock._lock_steps
-        bound = steps.exit_of_statement(self)
-        caller, engine = awaiting(lock, task := calling_task())
+        bound_exit = steps.exit_of_statement(self)
+        caller, engine = resolve_caller(lock, task := calling_task())
         block, lease = steps.new_block(lock, caller)
-        acquire_numbers[lease] = number_acquire(caller)
+        acquire_numbers[lease] = assign_acquire_number(caller)
         try:
             if not await acquire_lease(lock, engine, lease, self._options):
                 await run_async(raise_not_resumed(lock, engine), engine)
             steps.begin_block(lock, block, lease)
-            steps.watch_block(bound, lock, block)
-            if type(task) is Step:
+            steps.watch_block(bound_exit, lock, block)
+            if type(task) is GeneratorStep:
                 hold_in_generator(task, lock, caller)
             return lock
         except BaseException:
@@ -63,7 +63,7 @@ class AsyncResumed(WarnsIfUnentered, Generic[LockT]):
             undo(lock, lease, engine)
             raise
 
-    @watched
+    @watched_exit
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -9,7 +9,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine
 from redbolt._engine.drivers import LockSpec
-from redbolt._holders.callers import Caller, Owned
+from redbolt._holders.callers import Caller, OwnableLock
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._operations.steps_protocol import LockSteps
 from redbolt._profile.layout import Layout
@@ -22,7 +22,7 @@ from redbolt.retry import Retry
 __all__ = ["BlockingLock", "RedisLock"]
 
 
-class RedisLock(Owned, Protocol):
+class RedisLock(OwnableLock, Protocol):
     """A lock on Redis, for threads or for tasks.
 
     Attributes:

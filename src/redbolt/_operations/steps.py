@@ -21,7 +21,7 @@ from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, forget_block
 from redbolt._holders.callers import calling_thread, lease_of
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
-from redbolt._holders.statements import exit_of_statement, watch_block
+from redbolt._holders.with_statements import exit_of_statement, watch_block
 from redbolt._operations.acquire import acquire
 from redbolt._operations.acquisition import Acquisition
 from redbolt._operations.leases import (
@@ -101,7 +101,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     """Acquire a lock for a ``with`` statement, and register the block. If the lock's ``acquire`` has been
     overridden, so that it differs from ``original``, call the override.
     """
-    bound = exit_of_statement(lock)
+    bound_exit = exit_of_statement(lock)
     if getattr(lock.acquire, "__func__", None) is not original:
         acquired = lock.acquire()
     elif events.observers:
@@ -111,7 +111,7 @@ def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> b
     if not acquired:
         return False
     begin_block(lock, block, lease)
-    watch_block(bound, lock, block)
+    watch_block(bound_exit, lock, block)
     return True
 
 

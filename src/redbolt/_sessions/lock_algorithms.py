@@ -12,7 +12,7 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
-from redbolt._holders import dropped
+from redbolt._holders import leak_warnings
 from redbolt._holders.blocks import (
     Block,
     begin_block,
@@ -23,13 +23,13 @@ from redbolt._holders.blocks import (
     release_block,
     unhide_lease,
 )
+from redbolt._holders.call_drivers import Calls
 from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
-from redbolt._holders.calls import Calls
 from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
 from redbolt._holders.labels import call_site_label
-from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.release_errors import report_release_error
 from redbolt._holders.reports import outcome_of_release, report_failure
-from redbolt._holders.statements import watch_block
+from redbolt._holders.with_statements import watch_block
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
@@ -155,7 +155,7 @@ class SessionLock(SessionBase):
     def _expect_release(self, grant: SessionGrant, label: bytes) -> None:
         """Arrange for a warning if the grant is garbage collected, and so expires, without a release."""
         if grant.ends_when_collected:
-            dropped.expect_release(grant, self._server_key, b"" if self._token_label else label)
+            leak_warnings.expect_release(grant, self._server_key, b"" if self._token_label else label)
 
     def _start_max_hold(self, grant: SessionGrant) -> None:
         """Start the ``max_hold`` timer for a new grant."""
@@ -205,7 +205,7 @@ class SessionLock(SessionBase):
         else:  # register the claim only so that `_holders_of` finds it
             _claims[self._lock_identity, id(claim), ""] = claim
         if self._on_lost is not None or self._max_hold is not None:
-            claim.supervise(self._on_lost and caller.listener(self._on_lost))
+            claim.supervise(self._on_lost and caller.wrap_on_lost(self._on_lost))
         return claim
 
     # ---- releasing ----
@@ -314,7 +314,7 @@ class SessionLock(SessionBase):
         block.watch = None
 
     def _end_interrupted_block(self, block: Block[Claim], count: int) -> None:
-        """Release the lock if an interrupt cut ``__exit__`` short; see `redbolt._holders.statements`."""
+        """Release the lock if an interrupt cut ``__exit__`` short; see `redbolt._holders.with_statements`."""
         forget_block(self, block)
         if block.lease is not None:
             self._abandon_claim(block.lease, count if block.caller.is_thread else 1)

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
 from redbolt._holders.blocks import Block
-from redbolt._holders.calls import Calls
-from redbolt._holders.multi import Operations, acquire_all, refused_among, release_all
+from redbolt._holders.call_drivers import Calls
+from redbolt._holders.multi import MemberOperations, acquire_all, refused_member, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._sessions.claims import Claim
@@ -35,7 +35,7 @@ class MultiBase(MultiLockBase[L]):
 
     def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         locks = self.locks
-        operations = Operations(
+        operations = MemberOperations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
             lambda index: locks[index].release(),
             lambda index: locks[index].held,
@@ -51,13 +51,15 @@ class MultiBase(MultiLockBase[L]):
     def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
         if not (yield self.acquire):
             refusal = yield from self._refusal_calls()
-            raise self._not_acquired([lock._server_key for lock in self.locks], refusal)
+            raise self._not_acquired_error([lock._server_key for lock in self.locks], refusal)
         begin_blocks(anchor, self.locks, self.locks[0]._current_caller(), bound)
         return self
 
     def _refusal_calls(self) -> Calls:
-        """Look up the holder of the lock that could not be acquired; see `_not_acquired` for the result."""
-        lock = refused_among(self.locks)
+        """Look up the holder of the lock that could not be acquired; see `_not_acquired_error` for the
+        result.
+        """
+        lock = refused_member(self.locks)
         if lock is None:
             return None
         try:

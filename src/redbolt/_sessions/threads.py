@@ -10,10 +10,10 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import NoOptions
 from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.call_drivers import Calls, run_calls
 from redbolt._holders.callers import calling_thread
-from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._holders.statements import exit_of_statement, watched
+from redbolt._holders.with_statements import exit_of_statement, watched_exit
 from redbolt._sessions.backend import SessionGrant
 from redbolt._sessions.base import unknown_keyword_error
 from redbolt._sessions.lock_algorithms import SessionLock
@@ -63,21 +63,21 @@ class _ContextManagerMixin:
         locks: Any = self.locks if isinstance(self, MultiBase) else (self,)
         undos = [lock._undo_for_enter() for lock in locks]
         try:
-            make_calls(self._enter_calls(anchor_of_block(), bound))
+            run_calls(self._enter_calls(anchor_of_block(), bound))
             return self
         except BaseException:
             for undo in undos:
                 undo()
             raise
 
-    @watched
+    @watched_exit
     def __exit__(
         self: Any,
         kind: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        make_calls(self._exit_calls(anchor_of_block(), error))
+        run_calls(self._exit_calls(anchor_of_block(), error))
 
 
 class ThreadLock(SessionLock, _ContextManagerMixin):
@@ -86,7 +86,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
     _current_caller = staticmethod(calling_thread)
 
     def _run_calls(self, calls: Calls) -> Any:
-        return make_calls(calls)
+        return run_calls(calls)
 
     @property
     def lost(self) -> Lost:
@@ -115,7 +115,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
         """
         if unknown:
             raise unknown_keyword_error(unknown)
-        return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
+        return bool(run_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
         """Release the lock.
@@ -125,7 +125,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
             LockLost: the lock was lost before the release.
             ReleaseUnconfirmed: the servers did not answer. The lock is released as soon as they do.
         """
-        make_calls(self._release_calls())
+        run_calls(self._release_calls())
 
     def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail.
@@ -166,11 +166,11 @@ class ThreadMultiLock(MultiBase[L], _ContextManagerMixin):
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
         if unknown:
             raise unknown_keyword_error(unknown)
-        return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
+        return bool(run_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
         """Release all locks. If a release fails, try the remaining locks and then raise the first error."""
-        make_calls(self._release_calls())
+        run_calls(self._release_calls())
 
     def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire all locks would fail."""

@@ -22,7 +22,7 @@ from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.callers import Caller
-from redbolt._holders.requests import UnitOfWork, current_request
+from redbolt._holders.units_of_work import UnitOfWork, current_request
 from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sql.dialect import Conflict
 from redbolt._sql.driver_protocols import is_in_transaction
@@ -223,7 +223,7 @@ def record_pin(caller: Caller, identity: object, grant: RowGrant, transaction: T
 
 def _pins_of(caller: Caller) -> dict[object, Pin]:
     """Return a caller's pins, which are kept for the lifetime of its thread or task."""
-    life = caller.life()
+    life = caller.lifetime()
     if life is None:
         return {}
     if caller.owner not in pins_by_owner:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
-from redbolt._holders.unanswered_release import ReleaseEvidence
+from redbolt._holders.release_outcome import ReleaseEvidence
 from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, ReleaseSteps, SessionGrant, Unavailable
 from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
 from redbolt._sql.database import Database
@@ -306,8 +306,8 @@ class RowGrant(SessionGrant):
                 if was_present or not is_in_doubt:
                     return ReleaseEvidence(was_present)
                 # A release leaves the fencing token in the row, and each later holder increases it.
-                is_undisputed = row.state(until_ns, Purpose.RELEASE).fence == self.fence
-                return ReleaseEvidence(False, is_retry=True, is_undisputed=is_undisputed)
+                is_loss_ruled_out = row.state(until_ns, Purpose.RELEASE).fence == self.fence
+                return ReleaseEvidence(False, is_retry=True, is_loss_ruled_out=is_loss_ruled_out)
             except Conflict:
                 is_pinned = self.pin is not None and self.pin.transaction.is_surely_open
                 if not is_pinned and now_ns() < began_ns + _MAX_ROW_LOCK_WAIT_NS:

@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar, overload
 from redbolt._base import events
 from redbolt._base.interpreter import get_frame
 from redbolt._engine.drivers import Operation, Sender, run
-from redbolt._holders.statements import exit_of_statement, watch, watched
+from redbolt._holders.with_statements import exit_of_statement, watch_statement, watched_exit
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import TransactionCall, WaitingTransaction
@@ -30,7 +30,7 @@ def _perform(call: TransactionCall, operation: Callable[[Sender], Operation[T]])
 class SyncTransaction(BlockTransaction[Text_co]):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
-    _unentered = "transaction", "the lock was not acquired", "with lock.transaction(...) as tx"
+    _unentered_warning = "transaction", "the lock was not acquired", "with lock.transaction(...) as tx"
 
     @overload
     def fetch(self, key: Member) -> bool: ...
@@ -54,7 +54,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         return _perform(self._call, self._was_written)
 
     def __enter__(self) -> Self:
-        bound = exit_of_statement(self)
+        bound_exit = exit_of_statement(self)
         call = self._call
         locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
         pipelined = WaitingTransaction(call)
@@ -67,21 +67,23 @@ class SyncTransaction(BlockTransaction[Text_co]):
                 run(raise_timeout(locks.lock, engine), engine)
             if not self._begin_at_once(pipelined):
                 run(self._begin(engine, pipelined), engine)
-            if bound is not None:
-                self._watch = watch(bound, get_frame().f_back, locks.lease._caller, self._abort, engine)
+            if bound_exit is not None:
+                self._watch = watch_statement(
+                    bound_exit, get_frame().f_back, locks.lease._caller, self._abort, engine
+                )
             return self
         except BaseException:
             self._abort(engine)
             raise
 
-    @watched
+    @watched_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         engine = self._call.locks[0]._lock_engine
         try:
             operation = self._end(engine, error)
-            run(self._release_report().after(operation) if events.observers else operation, engine)
+            run(self._release_report().run_and_report(operation) if events.observers else operation, engine)
             self._watch = None
         except BaseException:
             self._abort(engine)

@@ -625,7 +625,7 @@ def callers() -> int:
 def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
     deployment: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(losses, "_LINGER_NS", 100_000_000)
+    monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 100_000_000)
     eventually(lambda: callers() == 0, 3)
     with renewed(deployment):
         assert callers() == 0
@@ -655,7 +655,7 @@ def test_a_loss_is_reported_while_the_callback_thread_ends(
     deployment: Cut, monkeypatch: pytest.MonkeyPatch, clock
 ) -> None:
     """The thread ends all the time, also while a callback is added."""
-    monkeypatch.setattr(losses, "_LINGER_NS", 1)
+    monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 1)
     told = Told()
     for _ in range(50):
         with renewed(deployment, on_lost=told):

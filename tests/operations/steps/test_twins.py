@@ -11,9 +11,9 @@ import pytest
 
 import redbolt
 from redbolt._engine.choice import load
-from redbolt._holders.any_lease import StoredLease
 from redbolt._holders.blocks import Block
 from redbolt._holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
+from redbolt._holders.lease_protocol import StoredLease
 from redbolt._operations import steps as python_steps
 from redbolt._operations.steps_protocol import LockSteps
 
@@ -131,10 +131,10 @@ def fields(lease):
     return {name: (type(value), bool(value)) if name in VARYING else value for name, value in values.items()}
 
 
-def states(steps, lock, is_of_block):
+def states(steps, lock, belongs_to_block):
     """The fields of a lease after each step."""
     vars(lock)["_lock_steps"] = steps
-    lease = steps.new_lease(lock, None, is_of_block)
+    lease = steps.new_lease(lock, None, belongs_to_block)
     yield fields(lease)
     assert steps.acquire_lease(lock, lease)
     yield fields(lease)
@@ -142,14 +142,14 @@ def states(steps, lock, is_of_block):
     yield fields(lease)
 
 
-@pytest.mark.parametrize("is_of_block", [False, True])
+@pytest.mark.parametrize("belongs_to_block", [False, True])
 @pytest.mark.parametrize("kind", LOCKS)
-def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, is_of_block):
+def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, belongs_to_block):
     lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # after the turns of earlier tests it might yield
 
-    native = list(states(lock._lock_steps, lock, is_of_block))
+    native = list(states(lock._lock_steps, lock, belongs_to_block))
 
-    assert native == list(states(python_steps, lock, is_of_block))
+    assert native == list(states(python_steps, lock, belongs_to_block))
 
 
 @pytest.mark.parametrize("lengths", [[], [0], [9, 10, 99, 100, 255, 256], [100_000], [1] * 300])

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
-from redbolt._holders.calls import Calls
+from redbolt._holders.call_drivers import Calls
 from redbolt._redis.commands import Command
 
 __all__ = ["Send", "cluster_retries", "command_arguments", "new_connection", "retry_with_client_policy"]
@@ -44,7 +44,7 @@ def retry_with_client_policy(
 
     Args:
         error: the error of the first attempt; None if no attempt has been used up.
-        drive: `make_calls` or `await_calls`.
+        drive: `run_calls` or `await_calls`.
         on_failure: called with the connection and the error after each failed attempt.
         may_connect: if False, open no connection. The client's `Retry` only decides whether the error can be
             retried, and the client then sends the command.

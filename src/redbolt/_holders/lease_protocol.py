@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import typing_extensions
 
     from redbolt._holders.blocks import Block
-    from redbolt._holders.callers import Caller, Name
+    from redbolt._holders.callers import Caller, ReentryName
     from redbolt.lease import Lease
 
 __all__ = ["AnyLease", "LeaseT", "StoredLease"]
@@ -29,9 +29,9 @@ class StoredLease:
 
     blocks: int
     _caller: Caller
-    _holder_key: int | Name
+    _holder_key: int | ReentryName
 
-    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | Name) -> None:
+    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | ReentryName) -> None:
         """Assign this lease to ``caller``, and store it in ``leases`` (the caller's or the lock's dict)."""
         self._caller = caller
         self._holder_key = key
@@ -48,7 +48,7 @@ class StoredLease:
             self.blocks -= 1
         open_blocks.remove(block)
 
-    def _count_blocks(self, change: int) -> None:
+    def _adjust_block_count(self, change: int) -> None:
         """Adjust the ``with`` block count without opening a block;
         see `redbolt._holders.blocks.hide_lease`.
         """
@@ -75,14 +75,14 @@ class AnyLease(Protocol):
     blocks: int
     release_unknown: bool
     _caller: Caller
-    _holder_key: int | Name
+    _holder_key: int | ReentryName
 
-    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | Name) -> None: ...
+    def _store(self, caller: Caller, leases: dict[Any, Any], key: int | ReentryName) -> None: ...
 
     def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
 
     def _close_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None: ...
-    def _count_blocks(self, change: int) -> None: ...
+    def _adjust_block_count(self, change: int) -> None: ...
 
     @property
     def held(self) -> bool:
@@ -105,7 +105,7 @@ class AnyLease(Protocol):
         """Truthy if the lease is reentrant and may have nested acquires."""
 
 
-# Without a type argument, `Block` and `Owned` use a Redis lease. TypeVar defaults need Python 3.13.
+# Without a type argument, `Block` and `OwnableLock` use a Redis lease. TypeVar defaults need Python 3.13.
 if TYPE_CHECKING:
     LeaseT = typing_extensions.TypeVar("LeaseT", bound=AnyLease, default=Lease)
 else:

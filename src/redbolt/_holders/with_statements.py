@@ -24,8 +24,16 @@ from redbolt._holders.callers import Caller
 from redbolt.errors import LockError
 
 __all__ = [
-    "WatchedExit", "are_recognised", "bound_exits", "end_block", "exit_of_statement", "on_drop",
-    "on_end_of_task", "watch", "watch_block", "watched",
+    "WatchedExit",
+    "bound_exits",
+    "can_detect_interrupted_exit",
+    "end_block",
+    "exit_of_statement",
+    "on_end_of_task",
+    "on_exit_method_freed",
+    "watch_block",
+    "watch_statement",
+    "watched_exit",
 ]  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -73,7 +81,7 @@ class WatchedExit:
     __get__ = _bind
 
 
-def watched(method: F) -> F:
+def watched_exit(method: F) -> F:
     """Decorate ``__exit__`` or ``__aexit__``, so that `exit_of_statement` finds it."""
     return cast("F", WatchedExit(method))
 
@@ -83,8 +91,8 @@ def exit_of_statement(manager: object) -> MethodType | None:
     """Return the bound exit method of the ``with`` statement that is entering ``manager``. Return None if the
     caller is not a ``with`` statement.
     """
-    known = vars(bound_exits).pop("last", None)
-    bound: MethodType | None = None if known is None else known()
+    reference = vars(bound_exits).pop("last", None)
+    bound: MethodType | None = None if reference is None else reference()
     return bound if bound is not None and bound.__self__ is manager else None
 
 
@@ -100,14 +108,14 @@ class _Probe:
         bound = exit_of_statement(self)
         self.bound = None if bound is None else weakref.ref(bound)
 
-    @watched
+    @watched_exit
     def __exit__(self, *error: object) -> None:
         self.has_kept_exit = self.bound is not None and self.bound() is not None
 
     async def __aenter__(self) -> None:
         self.__enter__()
 
-    @watched
+    @watched_exit
     async def __aexit__(self, *error: object) -> None:
         pass
 
@@ -116,7 +124,7 @@ class _Probe:
             pass
 
 
-def are_recognised() -> bool:
+def can_detect_interrupted_exit() -> bool:
     """Return whether interrupted ``with`` and ``async with`` exits can be detected on this Python version."""
     in_thread, in_task = _Probe(), _Probe()
     with in_thread:
@@ -128,7 +136,7 @@ def are_recognised() -> bool:
     return in_thread.has_kept_exit and all(bound is not None and bound() is None for bound in exits)
 
 
-def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
+def watch_statement(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) -> object:
     """Arrange a call for when a ``with`` statement ends. Dropping the returned object cancels the call.
 
     Args:
@@ -140,14 +148,14 @@ def watch(bound: MethodType | None, anchor: object, caller: Caller, *call: Any) 
     if bound is None:
         return None
     if caller.is_thread:
-        return weakref.ref(bound, MethodType(on_drop, (anchor, *call)))
+        return weakref.ref(bound, MethodType(on_exit_method_freed, (anchor, *call)))
 
     # ``async with`` drops the method before awaiting the exit, so check when the task ends instead.
-    life = caller.life()
-    return life and weakref.ref(life, MethodType(on_end_of_task, (weakref.ref(bound), *call)))
+    lifetime = caller.lifetime()
+    return lifetime and weakref.ref(lifetime, MethodType(on_end_of_task, (weakref.ref(bound), *call)))
 
 
-def on_drop(details: tuple[Any, ...], gone: object) -> None:
+def on_exit_method_freed(details: tuple[Any, ...], dead_ref: object) -> None:
     """Run the cleanup function when a ``with`` statement's own frame frees the bound ``__exit__`` method. If
     another frame frees the method, the statement has not ended, so do nothing.
     """
@@ -157,7 +165,7 @@ def on_drop(details: tuple[Any, ...], gone: object) -> None:
             function(*arguments)
 
 
-def on_end_of_task(details: tuple[Any, ...], gone: object) -> None:
+def on_end_of_task(details: tuple[Any, ...], dead_ref: object) -> None:
     """Run the cleanup function when a task ends, provided that its ``async with`` statement has ended too."""
     bound, function, *arguments = details
     if bound() is None:  # otherwise the block continues in a generator
@@ -174,7 +182,7 @@ def watch_block(bound: MethodType | None, lock: Any, block: Block[Any]) -> None:
         block.watch = None
         return
 
-    block.watch = watch(bound, anchor, block.caller, end_block, lock, block, block.lease.count)
+    block.watch = watch_statement(bound, anchor, block.caller, end_block, lock, block, block.lease.count)
     if anchor.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
         idle_blocks.add(lock, block, anchor)
 

@@ -15,8 +15,8 @@ from redbolt._base import process
 from redbolt._base.interpreter import get_frame, pool_job_of, running_loop
 from redbolt._base.log import warn_once
 from redbolt._base.weak import SideTable
-from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.blocks import is_inside
+from redbolt._holders.lease_protocol import AnyLease
 from redbolt.lease import Lease
 
 __all__ = [
@@ -24,14 +24,14 @@ __all__ = [
     "transaction_lease", "warn_if_shared",
 ]  # fmt: skip
 
-_SHARED: Final = (
+_SHARED_THREAD_WARNING: Final = (
     "a task or request has entered a reentrant lock that another one holds: a blocking lock belongs to its"
     " thread, and both run in the same thread, so there is no mutual exclusion between them. In coroutines,"
     " use the class of the same name in redbolt.asyncio; in a thread pool or with to_thread, acquire and"
     " release the lock within one call"
 )
 # Identifies the current context, as (the thread's owner number, a unique context number).
-_mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))
+_context_id: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))
 
 
 class UnitOfWork(NamedTuple):
@@ -48,31 +48,31 @@ class UnitOfWork(NamedTuple):
     context: int
 
 
-_requests: Final[SideTable[UnitOfWork]] = SideTable()
+_request_by_lease: Final[SideTable[UnitOfWork]] = SideTable()
 """The task or request that acquired each reentrant lease, unless a ``with`` statement acquired it."""
-_of_transactions: Final = weakref.WeakValueDictionary[tuple[UnitOfWork, object, bytes], Lease]()
+_transaction_leases: Final = weakref.WeakValueDictionary[tuple[UnitOfWork, object, bytes], Lease]()
 """The leases that database transactions hold, by request, servers and key."""
 
 
 def note_request(lease: AnyLease, owner: int) -> None:
     """Record which task or request acquired a lease. ``owner`` is the calling thread's number."""
-    _requests[lease] = current_request(owner)
+    _request_by_lease[lease] = current_request(owner)
 
 
 def note_transaction_lease(lease: Lease, servers: object) -> None:
     """Record that the running task or request hands its lease over to its database transaction."""
-    _of_transactions[current_request(lease.owner), servers, lease.key] = lease
+    _transaction_leases[current_request(lease.owner), servers, lease.key] = lease
 
 
 def transaction_lease(servers: object, key: bytes, owner: int) -> Lease | None:
     """Return the valid lease of a lock, if the running task or request handed it over to a transaction."""
-    lease = _of_transactions.get((current_request(owner), servers, key)) if _of_transactions else None
+    lease = _transaction_leases.get((current_request(owner), servers, key)) if _transaction_leases else None
     return lease if lease is not None and lease.held else None
 
 
 def all_transaction_leases() -> Iterator[tuple[UnitOfWork, Lease]]:
     """Yield each lease that was handed over to a transaction, with the request that acquired it."""
-    references: list[Any] = _of_transactions.valuerefs()  # copy atomically, since threads may add leases
+    references: list[Any] = _transaction_leases.valuerefs()  # copy atomically, since threads may add leases
     for reference in references:
         if (lease := reference()) is not None:
             yield reference.key[0], lease
@@ -83,12 +83,12 @@ def current_request(owner: int) -> UnitOfWork:
     loop = running_loop()
     task = None if loop is None else current_task(loop)
     # Replace an id that was inherited from another thread, because all jobs of a thread pool may share it.
-    if _mark.get()[0] != owner:
-        _mark.set((owner, process.number()))
-    return UnitOfWork(None if task is None else weakref.ref(task), _job(), _mark.get()[1])
+    if _context_id.get()[0] != owner:
+        _context_id.set((owner, process.number()))
+    return UnitOfWork(None if task is None else weakref.ref(task), _current_pool_job(), _context_id.get()[1])
 
 
-def _job() -> weakref.ref[Any] | None:
+def _current_pool_job() -> weakref.ref[Any] | None:
     """Return a weak reference to the ``ThreadPoolExecutor`` job that this thread is running, or None."""
     if threading.current_thread() is threading.main_thread():
         return None
@@ -117,7 +117,7 @@ def warn_if_shared(lease: AnyLease, owner: int) -> None:
     """Warn once per process if a thread re-enters a lock whose lease (or ZooKeeper claim) it acquired for
     another task or request.
     """
-    first = _requests.get(lease)
+    first = _request_by_lease.get(lease)
     # No request is recorded for a lease from a ``with`` statement, because checking its block is cheaper.
     if first is None:
         is_other = lease.blocks > 0 and (not is_inside(lease) or _is_suspended(lease))
@@ -125,4 +125,4 @@ def warn_if_shared(lease: AnyLease, owner: int) -> None:
         pairs = zip(first, current_request(owner), strict=True)
         is_other = any(old and new and old != new for old, new in pairs)
     if is_other:
-        warn_once(_SHARED)
+        warn_once(_SHARED_THREAD_WARNING)

@@ -7,8 +7,8 @@ from redbolt.errors import LockError
 __all__ = ["report_release_error"]
 
 
-def report_release_error(problem: LockError, error: BaseException | None) -> None:
+def report_release_error(release_error: LockError, error: BaseException | None) -> None:
     """Raise a release error, or add it as a note to ``error`` if the block raised an exception."""
     if error is None:
-        raise problem
-    error.add_note(f"and the lock was not released cleanly: {problem}")
+        raise release_error
+    error.add_note(f"and the lock was not released cleanly: {release_error}")

@@ -17,34 +17,36 @@ from redbolt._holders.callers import Caller, lease_of
 if TYPE_CHECKING:
     from redbolt._operations.lock_protocols import RedisLock
 
-__all__ = ["acquire_numbers", "helped_holder", "number_acquire"]
+__all__ = ["acquire_numbers", "assign_acquire_number", "holding_ancestor"]
 
 _MAX_ANCESTORS: Final = 16  # bounds the chain when tasks keep starting new tasks
 
-_numbers: Final = count(1)
-_latest: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar("redbolt_latest_acquires", default=())
+_sequence: Final = count(1)
+_latest_acquires: ContextVar[tuple[tuple[Caller, int], ...]] = ContextVar(
+    "redbolt_latest_acquires", default=()
+)
 """The running task and its ancestors, the nearest first, each with the number of its latest acquire."""
 acquire_numbers: Final[SideTable[int]] = SideTable()
 """Maps each task-owned lease to the sequence number of its acquire."""
 
 
-def number_acquire(caller: Caller) -> int:
+def assign_acquire_number(caller: Caller) -> int:
     """Assign a sequence number to the running task's acquire, store it in the context, and return it."""
-    number = next(_numbers)
-    ancestors = _latest.get()
+    number = next(_sequence)
+    ancestors = _latest_acquires.get()
     if ancestors:
         ancestors = ancestors[1:] if ancestors[0][0] is caller else ancestors[:_MAX_ANCESTORS]
-    _latest.set(((caller, number), *ancestors))
+    _latest_acquires.set(((caller, number), *ancestors))
     return number
 
 
-def helped_holder(lock: RedisLock, caller: Caller) -> Caller | None:
+def holding_ancestor(lock: RedisLock, caller: Caller) -> Caller | None:
     """Return the ancestor task that already had its current lease when it started the running task. Return
     None if the caller has a lease itself, or if there is no such task.
     """
     if lease_of(lock, caller) is not None:
         return None
-    for ancestor, number in _latest.get():
+    for ancestor, number in _latest_acquires.get():
         lease = lease_of(lock, ancestor)
         acquired_at = None if lease is None else acquire_numbers.get(lease)
         if acquired_at is not None and acquired_at <= number:

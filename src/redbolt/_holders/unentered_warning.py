@@ -18,10 +18,10 @@ class WarnsIfUnentered:
     """A context manager that calls ``_when_freed`` as its finalizer. Entering sets that to `NO_WARNING`."""
 
     # The parts of the warning: the method's name, the consequence, and the statement to write instead.
-    _unentered: ClassVar[tuple[str, str, str]]
+    _unentered_warning: ClassVar[tuple[str, str, str]]
 
     def _warn_unentered(self) -> None:
-        method, effect, statement = self._unentered
+        method, effect, statement = self._unentered_warning
         enter = getattr(type(self), "__aenter__" if statement.startswith("async") else "__enter__")
         # Do not warn if a test has mocked the enter method.
         if getattr(enter, "__globals__", {}).get("__name__", "").startswith("redbolt."):

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["Calls", "await_calls", "make_calls"]
+__all__ = ["Calls", "await_calls", "run_calls"]
 
 T = TypeVar("T")
 Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
 """A generator that yields callables. A thread calls each one; a task also awaits the result."""
 
 
-def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
+def run_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
     """Call each function that the generator yields, send the result back, and return its final value."""
     try:
         call = next(calls)
@@ -29,7 +29,7 @@ def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
 
 
 async def await_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
-    """Like `make_calls`, but await the result of each function that the generator yields."""
+    """Like `run_calls`, but await the result of each function that the generator yields."""
     try:
         call = next(calls)
         while True:
