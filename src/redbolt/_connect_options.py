@@ -7,7 +7,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from redbolt._base.log import warn_once
-from redbolt._lock.attributes import unexpected
+from redbolt._lock.attributes import unexpected_keyword_error
 from redbolt._profile.keywords import ConnectKeywords, LockedKeywords, StockKeywords
 from redbolt.node import as_node
 
@@ -49,7 +49,7 @@ def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Ma
         elif name in _OF_CLIENT:
             warn_once(f"{name} has no effect as an option of connect(): move it to the URL or your client")
         elif name not in _OF_SERVER and name.partition("_")[0] != "ssl":
-            raise unexpected("connect()", [name], _DEFAULTS)
+            raise unexpected_keyword_error("connect()", [name], _DEFAULTS)
         elif options[name] not in (None, "") and not all(_has(one, name, options[name]) for one in servers):
             raise TypeError(
                 f"connect() got an unexpected keyword argument {name!r}: put it into the URL, as in"

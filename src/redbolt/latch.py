@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._lock.counts import CounterBase, count_down, read_count, set_count, wait_until_open
+from redbolt._lock.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import LatchLayout
 
@@ -82,4 +82,4 @@ class CountDownLatch(CounterBase):
         lock = self._lock
         engine = lock._lock_engine
         options = lock._acquire_options(None, None, timeout, None, {})
-        return run(wait_until_open(lock, engine, options), engine)
+        return run(wait_for_zero(lock, engine, options), engine)

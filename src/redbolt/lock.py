@@ -15,7 +15,7 @@ from typing import Any, Self, overload
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
+from redbolt._lock.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
 from redbolt._lock.resumed import Resumed, keep_resume_of_mixin
 from redbolt._lock.sync import SyncLock
 from redbolt._operations.by_key import acquire_key_in_thread
@@ -202,7 +202,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec = self._resource_spec(resource, ttl_ms)
-        return acquire_key_in_thread(self._lock_engine, spec, self._manager_retry, None, grant)
+        return acquire_key_in_thread(self._lock_engine, spec, self._manager_retry, None, make_grant)
 
     def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.
@@ -249,6 +249,6 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._lock_engine
-        if is_resource(args, kwargs):
+        if is_manager_style_call(args, kwargs):
             return run(self._extend_resource(engine, *args, **kwargs), engine)
         return super().extend(*args, **kwargs)

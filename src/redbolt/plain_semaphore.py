@@ -8,7 +8,7 @@ from typing import Self
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._holders.release_errors import report_release_error
-from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
+from redbolt._lock.counters import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import CountLayout
 from redbolt.errors import LockError

@@ -433,6 +433,6 @@ def test_a_multi_lock_leaves_a_lease_to_the_thread_that_has_begun_its_release(va
     other_lock, other_lease = pairs[1]
     assert other_lock._lock_steps.begin_release(other_lock, other_lease, other_lock._lock_engine)
 
-    assert not redbolt.multi._release_at_once(pairs)
+    assert not redbolt.multi._release_atomically(pairs)
     assert other_lock.lease is None
     locks[0].release()

@@ -10,7 +10,7 @@ from redbolt._limiter.admission import Admission
 from redbolt._limiter.keys import quota_key
 from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
 from redbolt._lock.base import LockBase
-from redbolt._lock.script_calls import ScriptCall, ask
+from redbolt._lock.script_calls import ScriptCall, run_script
 from redbolt._redis.commands import RATE_BOOK
 from redbolt._redis.packing import pack_arguments
 
@@ -70,7 +70,7 @@ class Requests:
         """
         call = ScriptCall(RATE_BOOK, self.key, arguments)
         return parse_reply(
-            (yield from ask(self.engine, self.spec, self.key, call, first_votes, fails_fast=True))
+            (yield from run_script(self.engine, self.spec, self.key, call, first_votes, fails_fast=True))
         )
 
     def peek(self, demand: Demand) -> Operation[Reply]:

@@ -30,7 +30,7 @@ from redbolt._holders.multi import (
 )
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._lock.base import LockBase
-from redbolt._lock.multi_at_once import release_at_once, take_at_once
+from redbolt._lock.multi_atomic import acquire_atomically, release_atomically
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import reacquire
 from redbolt._operations.ownership import is_held_by
@@ -43,13 +43,13 @@ L = TypeVar("L", bound=LockBase)
 
 # A lock that was acquired less than this long ago is not rechecked with the servers. The limit is capped at
 # 1% of the lease.
-_FRESH_NS = 100_000_000
+_MIN_RECHECK_AGE_NS = 100_000_000
 _log = logging.getLogger("redbolt")
-_RAISES_FOR_ALL = (
+_MIXED_RELEASE_ERROR_WARNING = (
     "raise_on_release_error=False has no effect in a MultiLock unless all of its locks have it: give it to"
     " each of them, or catch the error"
 )
-_ONE_NODE_TIMEOUT = (
+_MIXED_NODE_TIMEOUT_WARNING = (
     "the locks of a MultiLock differ in node_timeout, but its transaction reads and commits with the timeout"
     " of the first lock in MultiLock.locks: give them the same node_timeout"
 )
@@ -102,11 +102,13 @@ class MultiBase(MultiLockBase[L]):
             lock._lock_layout.acquire.index,
         )
 
-    def _at_once(self, begin: Callable[..., Operation[bool]], caller: Caller, group: Group) -> Any:
-        """Run `take_at_once` or `release_at_once` for the locks of one server."""
+    def _run_for_group(
+        self, make_operation: Callable[..., Operation[bool]], caller: Caller, group: Group
+    ) -> Any:
+        """Run `acquire_atomically` or `release_atomically` for the locks of one server."""
         locks = self.locks[group[0] : group[-1] + 1]
         engine = caller.sender(locks[0]._lock_engine)
-        return self._drive_operation(begin(locks, engine, caller), engine)
+        return self._drive_operation(make_operation(locks, engine, caller), engine)
 
     def _acquire_calls(
         self,
@@ -120,23 +122,23 @@ class MultiBase(MultiLockBase[L]):
         locks = self.locks
         groups = self.groups
 
-        def refreshed(index: int, age_ns: int) -> Any:
+        def refresh(index: int, age_ns: int) -> Any:
             engine = caller.sender(locks[index]._lock_engine)
             return self._drive_operation(_refresh(locks[index], engine, caller, age_ns), engine)
 
-        at_once = partial(self._at_once, take_at_once, caller) if len(groups) > 1 else None
+        acquire_group = partial(self._run_for_group, acquire_atomically, caller) if len(groups) > 1 else None
         operations = MemberOperations(
-            acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once
+            acquire, release, lambda index: _is_still_held(locks[index], caller), refresh, acquire_group
         )
         return acquire_all(locks, groups, operations, limits)
 
     def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
         """Release the locks when a single command could not release them all."""
         groups = self.groups
-        at_once = partial(self._at_once, release_at_once, caller) if len(groups) > 1 else None
-        return release_all(groups, at_once, release)
+        release_group = partial(self._run_for_group, release_atomically, caller) if len(groups) > 1 else None
+        return release_all(groups, release_group, release)
 
-    def _for_transaction(
+    def _transaction_members(
         self, blocking: bool | None, timeout: Seconds | None
     ) -> tuple[Any, Callable[[], Any]]:
         """Return the locks for a transaction, and a function that acquires them or raises an error.
@@ -163,7 +165,7 @@ class MultiBase(MultiLockBase[L]):
             if profile.spec.confirmation != first._lock_profile.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
             if profile.given["node_timeout"] not in (None, first._lock_profile.given["node_timeout"]):
-                warn_once(_ONE_NODE_TIMEOUT)
+                warn_once(_MIXED_NODE_TIMEOUT_WARNING)
 
         return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))
 
@@ -173,7 +175,7 @@ class MultiBase(MultiLockBase[L]):
         if (refused := refused_member(self.locks)) is not None:
             engine = caller.sender(refused._lock_engine)
             try:
-                refused._refused_by_mock(getattr(refused, "acquire", None))
+                refused._raise_timeout_if_mocked(getattr(refused, "acquire", None))
                 yield partial(self._drive_operation, raise_timeout(refused, engine), engine)
             except LockError as reason:
                 refusal = refused._server_key, reason.with_traceback(None)
@@ -190,11 +192,11 @@ class MultiBase(MultiLockBase[L]):
             return
 
         if error is None and not all(raises):
-            warn_once(_RAISES_FOR_ALL)
+            warn_once(_MIXED_RELEASE_ERROR_WARNING)
         super()._report_release_error(release_error, error)
 
 
-def _is_kept(lock: LockBase, caller: Caller) -> bool:
+def _is_still_held(lock: LockBase, caller: Caller) -> bool:
     """Return whether the caller still holds a lock that it just acquired. A mocked acquire creates
     no lease.
     """
@@ -210,8 +212,8 @@ def _refresh(lock: LockBase, engine: Sender, caller: Caller, age_ns: int) -> Ope
     """
     lease = lease_of(lock, caller)
     lease_ms = lock._lease_terms.lease_ms
-    if lease is None or not is_held_by(caller, lease) or age_ns < min(_FRESH_NS, lease_ms * 10_000):
-        return _is_kept(lock, caller)
+    if lease is None or not is_held_by(caller, lease) or age_ns < min(_MIN_RECHECK_AGE_NS, lease_ms * 10_000):
+        return _is_still_held(lock, caller)
 
     # Only check ownership if the lease is renewed automatically, or if an outer reentrant acquire set a
     # longer lease.

@@ -31,7 +31,7 @@ _PERMITS_LIMIT = 1 << 31
 _TOTAL_SCRIPT = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
 # Matches an id in a semaphore name. Names that differ only in their ids share one check of the server's
 # permit total, which avoids a query for each name.
-_ID = re.compile(rb"\d[0-9a-f-]*")
+_ID_PATTERN = re.compile(rb"\d[0-9a-f-]*")
 _log = logging.getLogger("redbolt")
 
 
@@ -60,7 +60,7 @@ class _CheckedLayout(PermitLayout):
         self._permits = permits
 
         node = nodes[0]
-        self._totals = _totals_seen(node.host, node.port, node.db, _ID.sub(b"0", key), permits)
+        self._totals = _totals_seen(node.host, node.port, node.db, _ID_PATTERN.sub(b"0", key), permits)
         if not self._totals:
             holders_key = tagged(key) + b":timeout"
             self.reads = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL_SCRIPT, b"1", key, holders_key))
@@ -75,9 +75,9 @@ class _CheckedLayout(PermitLayout):
         for replies in votes.replies():
             for reply in replies:
                 if isinstance(reply, bytes) and reply.startswith(b"permits "):
-                    self._compare(int(reply.split()[1]))
+                    self._warn_if_total_differs(int(reply.split()[1]))
 
-    def _compare(self, total: int) -> None:
+    def _warn_if_total_differs(self, total: int) -> None:
         if total != self._permits and total not in self._totals:
             _log.warning(
                 "semaphore %s has %d permits on the server, so permits=%d has no effect:"
@@ -125,5 +125,7 @@ def count_permits(
     lock: LockBase, engine: Sender, caller: Caller, permits: int | None = None
 ) -> Operation[int]:
     """Return the number of available permits, after setting the total to ``permits`` if given."""
-    wanted = b"" if permits is None else b"%d" % check_permits(permits)
-    return (yield from query_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))
+    new_total = b"" if permits is None else b"%d" % check_permits(permits)
+    return (
+        yield from query_number(engine, lock._lock_spec, PERMIT_COUNT, new_total, *lock._lock_layout.extra)
+    )

@@ -19,12 +19,12 @@ MANAGER_DEFAULTS: Final[Mapping[str, Any]] = {
 }
 """Defaults of the options that apply only to `RedLock.lock`."""
 
-_ATTEMPTS: Final = "replace it with retry_count= and retry_delay="
-_WITH_NAME: Final = "give the RedLock a name, and use a with statement or acquire()"
+_RETRY_ADVICE: Final = "replace it with retry_count= and retry_delay="
+_NAMED_LOCK_ADVICE: Final = "give the RedLock a name, and use a with statement or acquire()"
 _ADVICE: Final = {
-    **dict.fromkeys(("blocking_timeout", "retry", "sleep"), _ATTEMPTS),
+    **dict.fromkeys(("blocking_timeout", "retry", "sleep"), _RETRY_ADVICE),
     "blocking": "pass retry_count=1 for a single attempt",
-    "renew": f"pass renew=False and call extend() before the lease ends, or {_WITH_NAME}",
+    "renew": f"pass renew=False and call extend() before the lease ends, or {_NAMED_LOCK_ADVICE}",
 }
 
 
@@ -50,7 +50,9 @@ def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
 def warn_in_manager_style(names: Iterable[str]) -> None:
     """Warn that `RedLock.lock` ignores these options."""
     for name in names:
-        warn_once(f"{name} has no effect on RedLock.lock() and unlock(): {_ADVICE.get(name, _WITH_NAME)}")
+        warn_once(
+            f"{name} has no effect on RedLock.lock() and unlock(): {_ADVICE.get(name, _NAMED_LOCK_ADVICE)}"
+        )
 
 
 def warn_in_named_style(profile: Profile) -> None:

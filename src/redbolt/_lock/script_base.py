@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.signatures import options_of
-from redbolt._lock.attributes import misspelt
+from redbolt._lock.attributes import misspelt_keyword_error
 from redbolt._lock.base import LockBase
 
 __all__ = ["ScriptBase"]
@@ -36,7 +36,7 @@ class ScriptBase(OptionGuardMixin):
 
     def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
         unknown = min(options.keys() - known)
-        return misspelt(f"{type(self).__name__}()", unknown, options_of(type(self)))
+        return misspelt_keyword_error(f"{type(self).__name__}()", unknown, options_of(type(self)))
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)

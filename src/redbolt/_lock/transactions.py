@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 @cache
-def _module(name: str) -> Any:
+def _transaction_module(name: str) -> Any:
     """Import a transaction module lazily, since most programs do not use transactions."""
     return import_module(f"redbolt._transaction.{name}")
 
@@ -88,11 +88,11 @@ class SyncTransactions:
             ValueError, TypeError: an argument is invalid, this type of lock has no transactions, or the locks
                 of a `MultiLock` are not on one server or in one slot. Nothing was sent.
         """
-        module = _module("sync")
-        made: SyncTransaction = module.SyncTransaction(
+        module = _transaction_module("sync")
+        transaction: SyncTransaction = module.SyncTransaction(
             module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
-        return made
+        return transaction
 
     @overload
     def update(
@@ -149,7 +149,7 @@ class SyncTransactions:
             TransactionConflict: all 64 attempts conflicted with a concurrent change to a key.
             TypeError: the function is a coroutine function.
         """
-        module = _module("sync")
+        module = _transaction_module("sync")
         result: T = module.update(
             function, module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
@@ -191,11 +191,11 @@ class AsyncTransactions:
 
         The arguments and errors are those of `redbolt.Lock.transaction`.
         """
-        module = _module("asyncio")
-        made: AsyncTransaction = module.AsyncTransaction(
+        module = _transaction_module("asyncio")
+        transaction: AsyncTransaction = module.AsyncTransaction(
             module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
-        return made
+        return transaction
 
     @overload
     def update(
@@ -227,7 +227,7 @@ class AsyncTransactions:
 
             left = await lock.update(sell, "stock:42")
         """
-        module = _module("asyncio")
+        module = _transaction_module("asyncio")
         result: Coroutine[Any, Any, T] = module.update(
             function, module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )

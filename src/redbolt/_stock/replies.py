@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any, Final
 
-from redbolt._lock.script_calls import unknown_outcome
+from redbolt._lock.script_calls import unknown_outcome_error
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import StockRequest
 from redbolt._stock.validation import checked_name
@@ -96,7 +96,7 @@ def error_for(
         )
         return errors.SetupError(message, name)
     advice = "Check the counts before you retry the call, even if it has an id"
-    return unknown_outcome(
+    return unknown_outcome_error(
         profile.spec, name, f"may have been made in part: {details or status}", advice=advice
     )
 

@@ -6,7 +6,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.counts import CounterBase, count_down, read_count, set_count, wait_until_open
+from redbolt._lock.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
 from redbolt._profile.redisson import LatchLayout
 
 __all__ = ["CountDownLatch"]
@@ -76,4 +76,4 @@ class CountDownLatch(CounterBase):
         """
         lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         options = lock._acquire_options(None, None, timeout, None, {})
-        return await run_async(wait_until_open(lock, engine, options), engine)
+        return await run_async(wait_for_zero(lock, engine, options), engine)

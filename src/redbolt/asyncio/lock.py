@@ -8,10 +8,10 @@ from typing import Any, Self, overload
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
+from redbolt._lock.async_resumed import AsyncResumed
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
+from redbolt._lock.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
 from redbolt._lock.resumed import keep_resume_of_mixin
-from redbolt._lock.resumed_in_task import AsyncResumed
 from redbolt._operations.by_key import acquire_key
 
 __all__ = ["Grant", "Lock", "RedLock"]
@@ -102,7 +102,7 @@ class RedLock(QuorumLock, Lock):
             self._resource_spec(resource, ttl_ms),
             loop_engine(self._lock_engine),
         )
-        return grant(
+        return make_grant(
             await run_async(
                 acquire_key(self._lock_engine, engine, spec, self._manager_retry, None, []), engine
             )
@@ -151,7 +151,7 @@ class RedLock(QuorumLock, Lock):
             LockNotOwned, LockLost: as for `Lock.extend`; not in the manager style.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        if is_resource(args, kwargs):
+        if is_manager_style_call(args, kwargs):
             return self._extend_by_token(*args, **kwargs)
         return super().extend(*args, **kwargs)
 

@@ -1,7 +1,8 @@
 """Acquires and releases a multi-lock's plain locks with a single command, for threads and asyncio.
 
-The entry points are `take_at_once` and `release_at_once`. Sync code calls their helpers and sends the command
-directly, which avoids the generator overhead (see "MultiLock of three" in the instruction-count benchmark).
+The entry points are `acquire_atomically` and `release_atomically`. Sync code calls their helpers and sends
+the command directly, which avoids the generator overhead (see "MultiLock of three" in the instruction-count
+benchmark).
 
 A sharding proxy, such as twemproxy, may route the keys to different servers, so they are read back in the
 same round trip. If a key belongs to another server, the process stops using the single command with that
@@ -37,31 +38,40 @@ from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
 __all__ = [
-    "Pairs", "attempt_for_all", "begin_releases", "end_releases", "give_back", "go_on_releasing",
-    "held_together", "hold_all", "release_at_once", "take_at_once", "undo_attempt",
+    "LockLeasePairs",
+    "acquire_atomically",
+    "begin_releases",
+    "delete_unusable_grant",
+    "end_releases",
+    "finish_release",
+    "hold_all",
+    "jointly_held_leases",
+    "prepare_joint_attempt",
+    "release_atomically",
+    "undo_attempt",
 ]  # fmt: skip
 
-Pairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
+LockLeasePairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
 """A sequence of (lock, lease) pairs."""
 
 _LEASE_SETTINGS = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
 # The encoded command ``GETRANGE key 0 255``. The range covers any token, and avoids reading all of a large
 # unrelated value.
 _READ_TOKEN = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
-_sharded: set[weakref.ref[Engine]] = set()  # engines that are connected to a sharding proxy
+_sharded_engines: set[weakref.ref[Engine]] = set()  # engines that are connected to a sharding proxy
 
 
 # ---- acquiring ----
 
 
-def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
+def acquire_atomically(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
     """Acquire plain locks that share an engine with a single command, if all are uncontended.
 
     Return False, with no lock held, if the locks cannot be combined, one of them is unavailable, or the grant
     expired before the caller resumed.
     """
     pairs = [(lock, lock._lock_steps.new_lease(lock, caller)) for lock in locks]
-    attempt = attempt_for_all(pairs, engine)
+    attempt = prepare_joint_attempt(pairs, engine)
     if attempt is None:
         return False
 
@@ -71,14 +81,14 @@ def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> O
             return False
         if hold_all(pairs, votes):
             return True
-        yield from give_back(attempt, engine)
+        yield from delete_unusable_grant(attempt, engine)
         return False
     except BaseException:
         undo_attempt(pairs, attempt, engine)
         raise
 
 
-def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
+def prepare_joint_attempt(pairs: LockLeasePairs, sender: Sender) -> AttemptArguments | None:
     """Return the arguments of a single attempt that acquires all leases. Has no side effects.
 
     Return None unless all locks are plain, have equal settings, have no waiters, and are not already held by
@@ -92,16 +102,20 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
     server = first._lock_engine
     if not 1 < len(pairs) <= MAX_AT_ONCE or not profile.is_plain or profile.options.fence:
         return None
-    if len(server.nodes) > 1 or (_sharded and weakref.ref(server) in _sharded):
+    if len(server.nodes) > 1 or (_sharded_engines and weakref.ref(server) in _sharded_engines):
         return None
 
     keys = []
     for lock, lease in pairs:
         if lease._previous is not None or lease._engine is not server:
             return None
-        if lock._lock_profile is not profile and not _is_alike(lock._lock_profile, profile):
+        if lock._lock_profile is not profile and not _is_compatible(lock._lock_profile, profile):
             return None
-        if lease._registry.queues and lease._queue_key in lease._registry.queues and _is_awaited(lock, lease):
+        if (
+            lease._registry.queues
+            and lease._queue_key in lease._registry.queues
+            and _has_waiters(lock, lease)
+        ):
             return None
         keys.append(lease.key)
 
@@ -118,14 +132,14 @@ def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
     return votes, key, token, settings, tuple(keys) + (key,) * (MAX_AT_ONCE - 1 - len(keys))
 
 
-def _is_alike(profile: Profile, plain: Profile) -> bool:
+def _is_compatible(profile: Profile, plain: Profile) -> bool:
     """Return whether locks with these two profiles can be acquired with a single command."""
     if not profile.is_plain or profile.options.fence:
         return False
     return _LEASE_SETTINGS(profile.spec) == _LEASE_SETTINGS(plain.spec)
 
 
-def _is_awaited(lock: LockBase, lease: Lease) -> bool:
+def _has_waiters(lock: LockBase, lease: Lease) -> bool:
     """Return whether the lock has waiters, in this process or in the server-side queue."""
     queue = lock._lock_steps.queue_of(lease)
     return queue is not None and bool(queue.waiters or queue.is_hot(now_ns()))
@@ -136,16 +150,17 @@ def _settings_for(lease_ms: int, drift_ns: int, node_timeout_ns: EncodedTimeout)
     return Settings(lease_ms, 1, drift_ns, node_timeout_ns, MULTI_ACQUIRE)
 
 
-def hold_all(pairs: Pairs, votes: Votes) -> bool:
+def hold_all(pairs: LockLeasePairs, votes: Votes) -> bool:
     """Register the leases of a granted attempt as held by the caller.
 
-    Return False if the grant expired or the server is a sharding proxy. The caller must then run `give_back`.
+    Return False if the grant expired or the server is a sharding proxy. The caller must then run
+    `delete_unusable_grant`.
     """
     server = pairs[0][1]._engine
     if server.slot is None:
         others = len(pairs) - 1
         if votes.replies()[0][:others].count(votes.token) < others:
-            _sharded.add(weakref.ref(server, _sharded.discard))
+            _sharded_engines.add(weakref.ref(server, _sharded_engines.discard))
             return False
     if now_ns() >= votes.valid_until_ns:
         return False
@@ -158,7 +173,7 @@ def hold_all(pairs: Pairs, votes: Votes) -> bool:
     return True
 
 
-def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
+def delete_unusable_grant(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
     """Delete the keys of a successful attempt that `hold_all` found to be unusable."""
     votes, key, _, settings, others = attempt
     arguments = (votes.token, *others)
@@ -167,7 +182,7 @@ def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
     )
 
 
-def undo_attempt(pairs: Pairs, attempt: AttemptArguments, sender: Sender) -> None:
+def undo_attempt(pairs: LockLeasePairs, attempt: AttemptArguments, sender: Sender) -> None:
     """Release anything that an attempt acquired. Safe after an error or an interrupt at any point."""
     votes, key, _, _, others = attempt
     for lock, lease in pairs:
@@ -179,13 +194,13 @@ def undo_attempt(pairs: Pairs, attempt: AttemptArguments, sender: Sender) -> Non
 # ---- releasing ----
 
 
-def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
+def release_atomically(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
     """Release jointly acquired locks with a single command. Return False if each needs its own release.
 
     Raises:
-        LockLost, ReleaseUnconfirmed: see `go_on_releasing`.
+        LockLost, ReleaseUnconfirmed: see `finish_release`.
     """
-    pairs = held_together(locks, caller)
+    pairs = jointly_held_leases(locks, caller)
     if not pairs:
         return False
 
@@ -194,7 +209,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     try:
         arguments = begin_releases(pairs, engine, votes)
         if arguments is None:
-            pairs = ()  # none is left begun, and another thread may be releasing one
+            pairs = ()  # no release is in progress here, and another thread may be releasing a lease
             return False
         yield Request(*arguments)
     except BaseException:
@@ -203,10 +218,10 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
         raise
     finally:
         end_releases(pairs, votes)
-    return (yield from go_on_releasing(pairs, engine, votes, report))
+    return (yield from finish_release(pairs, engine, votes, report))
 
 
-def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
+def jointly_held_leases(locks: Sequence[LockBase], caller: Caller) -> LockLeasePairs:
     """Return the caller's (lock, lease) pairs if they can be released together, or else an empty tuple.
 
     All leases must be valid, share one token, and not belong to an open ``with`` block.
@@ -229,7 +244,7 @@ def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
     return pairs
 
 
-def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RequestFields | None:
+def begin_releases(pairs: LockLeasePairs, sender: Sender, votes: Votes) -> RequestFields | None:
     """Begin releasing all leases, and return the arguments of the request that deletes their keys.
 
     If any lease needs more than a simple delete, cancel the releases already begun and return None. The
@@ -255,7 +270,7 @@ def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RequestFields 
     return votes, MULTI_RELEASE, key, arguments, 1, profile.spec.node_timeout_ns, -1
 
 
-def end_releases(pairs: Pairs, votes: Votes) -> None:
+def end_releases(pairs: LockLeasePairs, votes: Votes) -> None:
     """End the leases if the server confirmed the delete request. Otherwise keep them for a retry."""
     if votes.verdict != GRANTED:
         for lock, lease in pairs:
@@ -268,8 +283,8 @@ def end_releases(pairs: Pairs, votes: Votes) -> None:
         steps.end_lease(lease)
 
 
-def go_on_releasing(
-    pairs: Pairs, engine: Sender, votes: Votes, report: ReleaseReport | None
+def finish_release(
+    pairs: LockLeasePairs, engine: Sender, votes: Votes, report: ReleaseReport | None
 ) -> Operation[bool]:
     """Evaluate and report the delete request's result. Return False if each lock needs its own release.
 
@@ -280,7 +295,7 @@ def go_on_releasing(
     if votes.verdict != GRANTED:
         if is_only_queued(engine, votes):
             return False
-        yield from _release_again(pairs, engine)
+        yield from _release_separately(pairs, engine)
         return True
 
     is_lost = classify_release(ReleaseEvidence(votes.deleted > 0)) is Outcome.LOST
@@ -292,26 +307,26 @@ def go_on_releasing(
     return True
 
 
-def _lost_error(pairs: Pairs) -> LockLost:
+def _lost_error(pairs: LockLeasePairs) -> LockLost:
     names = ", ".join(quoted(lease.key) for _, lease in pairs)
     lock, first = pairs[0]
     message = explain_loss(first, f"one of the locks {names} was lost before they were released")
     return lock._lock_errors.LockLost(message, first.key)
 
 
-def _release_again(pairs: Pairs, engine: Sender) -> Operation[None]:
+def _release_separately(pairs: LockLeasePairs, engine: Sender) -> Operation[None]:
     """Release each lock separately after the combined release failed, and raise the first error."""
-    problems: list[LockError] = []
+    errors: list[LockError] = []
     for lock, lease in reversed(pairs):
         report = ReleaseReport([(lock, lease)]) if events.observers else None
         error = None
         try:
             yield from release(lock, engine, lease, is_retry=True)
-        except LockError as problem:
-            error = problem
-            problems.append(problem)
+        except LockError as release_error:
+            error = release_error
+            errors.append(release_error)
         if report is not None:
             report.ended(error)
 
-    if problems:
-        raise problems[0]
+    if errors:
+        raise errors[0]

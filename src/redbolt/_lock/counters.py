@@ -27,10 +27,10 @@ from redbolt.node import NodeLike
 
 __all__ = [
     "CounterBase", "add_permits", "count_down", "read_count", "read_permits", "set_count", "set_permits",
-    "take_permits", "wait_until_open",
+    "take_permits", "wait_for_zero",
 ]  # fmt: skip
 
-_LEASE = 30.0
+_OUTAGE_TIMEOUT_S = 30.0
 """Counters have no holder, so this lease only limits how long a waiter tolerates a server outage."""
 
 
@@ -60,7 +60,7 @@ class CounterBase(OptionGuardMixin):
         if isinstance(client, Connected):
             warn_of_ignored_defaults(client, type(self), options)
             client = without_defaults(client)
-        self._lock = self._lock_type(client, name, _LEASE, **options)
+        self._lock = self._lock_type(client, name, _OUTAGE_TIMEOUT_S, **options)
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)
@@ -74,7 +74,7 @@ def _temporary_lease(lock: LockBase) -> Lease:
     return new_lease(lock, type(caller)(caller.source, caller.lifetime), True)
 
 
-def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:
+def wait_for_zero(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:
     """Wait for the count to reach zero. Return False on timeout."""
     lease = _temporary_lease(latch)
     try:
