@@ -164,7 +164,10 @@ class MultiBase(MultiLockBase[L]):
                 continue
             if profile.spec.confirmation != first._lock_profile.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
-            if profile.given["node_timeout"] not in (None, first._lock_profile.given["node_timeout"]):
+            if profile.raw_options["node_timeout"] not in (
+                None,
+                first._lock_profile.raw_options["node_timeout"],
+            ):
                 warn_once(_MIXED_NODE_TIMEOUT_WARNING)
 
         return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))

@@ -33,7 +33,7 @@ def ignored_by_manager(profile: Profile) -> tuple[str, ...]:
 
     ``timeout`` is not included, since each call overrides it with ``ttl_ms``.
     """
-    given = profile.given
+    given = profile.raw_options
     options = profile.options
     is_ignored = {
         "sleep": profile.attributes["sleep"] != 0.1,
@@ -58,7 +58,7 @@ def warn_in_manager_style(names: Iterable[str]) -> None:
 def warn_in_named_style(profile: Profile) -> None:
     """Warn if a named lock was given options that apply only to `RedLock.lock`."""
     for name, default in MANAGER_DEFAULTS.items():
-        if profile.given[name] is not default:
+        if profile.raw_options[name] is not default:
             warn_once(
                 f"{name} applies only to RedLock.lock(), and has no effect on acquire() or a with statement:"
                 " configure their retries with retry=redbolt.Retry(count=..., delay=...)"

@@ -19,42 +19,42 @@ WaitingMethod: TypeAlias = Literal["queue", "tracking", "channel", "polling"]
 # ---- groups of options ----
 
 
-class _Server(TypedDict, total=False):
+class _ServerKeywords(TypedDict, total=False):
     prefix: str | bytes
     node_timeout: Seconds | None
     engine: EngineName | None
     waiting: WaitingMethod | None
 
 
-class _Blocking(TypedDict, total=False):
+class _BlockingKeywords(TypedDict, total=False):
     blocking: bool
     blocking_timeout: Seconds | None
 
 
-class _Timeout(TypedDict, total=False):
+class _TimeoutKeywords(TypedDict, total=False):
     timeout: Seconds | None
 
 
-class _Fence(TypedDict, total=False):
+class _FenceKeywords(TypedDict, total=False):
     fence: bool
 
 
-class _Quorum(TypedDict, total=False):
+class _QuorumKeywords(TypedDict, total=False):
     quorum: int | None
     retry_count: int
     retry_delay: Seconds
     clock_drift_factor: float
 
 
-class _Path(TypedDict, total=False):
+class _PathKeywords(TypedDict, total=False):
     path: str | None
 
 
-class _Schema(TypedDict, total=False):
+class _SchemaKeywords(TypedDict, total=False):
     schema: str | None
 
 
-class LeaseKeywords(_Server, total=False):
+class LeaseKeywords(_ServerKeywords, total=False):
     """The keyword-only options that all locks with a lease have."""
 
     retry: Retry | None
@@ -71,7 +71,7 @@ class LeaseKeywords(_Server, total=False):
     confirm_reentry: bool
 
 
-class _Common(LeaseKeywords, total=False):
+class _CommonKeywords(LeaseKeywords, total=False):
     sleep: Seconds
     thread_local: bool
     raise_on_release_error: bool
@@ -80,7 +80,7 @@ class _Common(LeaseKeywords, total=False):
 # ---- the options of each call ----
 
 
-class CounterKeywords(_Server, total=False):
+class CounterKeywords(_ServerKeywords, total=False):
     """Options of a latch or a plain semaphore."""
 
     sleep: Seconds
@@ -105,7 +105,7 @@ class StockKeywords(StockLockKeywords, total=False):
     lock: str | bytes | None
 
 
-class RateLimiterKeywords(_Blocking, total=False):
+class RateLimiterKeywords(_BlockingKeywords, total=False):
     """Options of a `redbolt.RateLimiter`."""
 
     prefix: str | bytes
@@ -113,7 +113,7 @@ class RateLimiterKeywords(_Blocking, total=False):
     engine: EngineName | None
 
 
-class UnfencedKeywords(_Blocking, _Common):
+class UnfencedKeywords(_BlockingKeywords, _CommonKeywords):
     """Options of the lock types that do not take ``fence``."""
 
 
@@ -123,45 +123,45 @@ class SemaphoreKeywords(UnfencedKeywords, total=False):
     expire_idle: bool
 
 
-class MemberKeywords(_Common, _Fence):
+class MemberKeywords(_CommonKeywords, _FenceKeywords):
     """Options of each lock in a `redbolt.MultiLock`."""
 
 
-class LockKeywords(UnfencedKeywords, _Fence):
+class LockKeywords(UnfencedKeywords, _FenceKeywords):
     """Options of a `redbolt.Lock`."""
 
 
-class RedLockKeywords(LockKeywords, _Quorum):
+class RedLockKeywords(LockKeywords, _QuorumKeywords):
     """Options of a `redbolt.RedLock`."""
 
 
-class ReentrantRedLockKeywords(UnfencedKeywords, _Quorum):
+class ReentrantRedLockKeywords(UnfencedKeywords, _QuorumKeywords):
     """Options of a `redbolt.ReentrantRedLock`."""
 
 
-class ConnectKeywords(_Timeout, RedLockKeywords, SemaphoreKeywords, _Schema):
+class ConnectKeywords(_TimeoutKeywords, RedLockKeywords, SemaphoreKeywords, _SchemaKeywords):
     """Options of `redbolt.connect`."""
 
 
-class LockedKeywords(RedLockKeywords, _Path, _Schema):
+class LockedKeywords(RedLockKeywords, _PathKeywords, _SchemaKeywords):
     """Options of `redbolt.locked`."""
 
 
-class _Job(_Timeout, _Common, _Quorum, _Path, _Schema):
+class _JobKeywords(_TimeoutKeywords, _CommonKeywords, _QuorumKeywords, _PathKeywords, _SchemaKeywords):
     pass
 
 
-class OnceKeywords(_Job, total=False):
+class OnceKeywords(_JobKeywords, total=False):
     """Options of `redbolt.once`."""
 
     blocking_timeout: Seconds | None
 
 
-class LeaderKeywords(_Job, _Fence):
+class LeaderKeywords(_JobKeywords, _FenceKeywords):
     """Options of `redbolt.leader`."""
 
 
-class IdempotentKeywords(_Timeout, LockKeywords):
+class IdempotentKeywords(_TimeoutKeywords, LockKeywords):
     """Options of `redbolt.idempotent`."""
 
 
@@ -174,21 +174,21 @@ class SessionMemberKeywords(TypedDict, total=False):
     on_lost: Callable[[Any, str], object] | None
 
 
-class SessionKeywords(_Blocking, SessionMemberKeywords):
+class SessionKeywords(_BlockingKeywords, SessionMemberKeywords):
     """The options that locks on ZooKeeper and on a database have in common."""
 
 
-class SqlKeywords(SessionKeywords, _Schema):
+class SqlKeywords(SessionKeywords, _SchemaKeywords):
     """Options of a lock on a database."""
 
 
-class SqlConnectKeywords(_Timeout, SqlKeywords):
+class SqlConnectKeywords(_TimeoutKeywords, SqlKeywords):
     """Options of `redbolt.sql.connect`."""
 
 
-class ZooKeeperKeywords(SessionKeywords, _Path):
+class ZooKeeperKeywords(SessionKeywords, _PathKeywords):
     """Options of a lock on ZooKeeper."""
 
 
-class ZooKeeperConnectKeywords(_Timeout, ZooKeeperKeywords):
+class ZooKeeperConnectKeywords(_TimeoutKeywords, ZooKeeperKeywords):
     """Options of `redbolt.zookeeper.connect`."""

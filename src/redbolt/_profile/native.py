@@ -12,21 +12,21 @@ from redbolt._profile.profile import Profile
 if TYPE_CHECKING:
     from redbolt._operations.steps_protocol import LockSteps
 
-__all__ = ["set_up_known", "steps_for"]
+__all__ = ["set_up_from_cache", "steps_for"]
 
 
-def _not_known(*arguments: object) -> bool:
+def _report_cache_miss(*arguments: object) -> bool:
     return False
 
 
-set_up_known: Callable[..., bool] = _not_known
+set_up_from_cache: Callable[..., bool] = _report_cache_miss
 """Initialize a lock from its cached `Profile`. Return False on a cache miss. See ``_core/profiles.pxi``."""
 
 
 def steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
     """Return the Cython implementation of `redbolt._operations.steps` for locks with this `Profile`."""
-    global set_up_known
+    global set_up_from_cache
     core = import_module("redbolt._core")
-    set_up_known = core.set_up_known
+    set_up_from_cache = core.set_up_from_cache
     steps: LockSteps = core.Steps(profile, layout)
     return steps

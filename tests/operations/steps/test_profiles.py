@@ -92,7 +92,7 @@ VARIED = {
 @pytest.mark.parametrize("varied", VARIED)
 def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
     """A leak adds at least one object for each lock."""
-    monkeypatch.setattr(profile, "_MOST", 2)
+    monkeypatch.setattr(profile, "_MAX_PROFILES", 2)
     count, sizes = 400, []
     for batch in range(4):
         for number in range(batch * count, (batch + 1) * count):
