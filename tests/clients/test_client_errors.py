@@ -213,8 +213,10 @@ def test_updates_in_one_queue_get_the_errors_of_their_own_clients(
     engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Callers that shared a commit would share its error."""
-    conclude = Commit._conclude
-    monkeypatch.setattr(Commit, "_conclude", lambda *given: conclude(*given[:-1], "too few replicas have it"))
+    conclude = Commit._record_outcome
+    monkeypatch.setattr(
+        Commit, "_record_outcome", lambda *given: conclude(*given[:-1], "too few replicas have it")
+    )
 
     def update(client: Any) -> bool:
         with pytest.raises(redbolt.ReleaseUnconfirmed) as caught:

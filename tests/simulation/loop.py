@@ -277,8 +277,8 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in users:
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
-        lifecycle._receipt_names.clear()  # made of tokens
-        stack.callback(lifecycle._receipt_names.clear)
+        lifecycle._free_receipt_suffixes.clear()  # made of tokens
+        stack.callback(lifecycle._free_receipt_suffixes.clear)
         outage._outages.clear()  # their times are those of another clock
         stack.callback(outage._outages.clear)
         late_deletes._recent_deletes.clear()  # every run uses the same tokens and times

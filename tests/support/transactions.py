@@ -221,7 +221,7 @@ def user(data, *rules):
 
 def commit_by_hand(server, changes, number=1, seen=None, edit=lambda text: text):
     """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
-    changes.expected = {(item, value, False): None for item, value in (seen or {}).items()}
+    changes.preconditions = {(item, value, False): None for item, value in (seen or {}).items()}
     script = Script(changes, number, (b"receipt",), (b"token", b"", b"", b""), pack_arguments)
     _, keys, packed = script.arguments
     words = packed[4:].split(b"\r\n")[1::2]

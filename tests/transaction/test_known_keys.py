@@ -15,7 +15,7 @@ from tests.support.transactions import in_both
 
 @pytest.fixture(autouse=True)
 def _nothing_known():
-    call._known_reads.clear()
+    call._reads_cache.clear()
 
 
 @in_both
@@ -49,11 +49,11 @@ async def test_further_keys_stay_with_their_transaction(data):
 def test_the_number_and_size_of_known_keys_are_bounded(valkey):
     lock = redbolt.Lock(valkey.url, "lock")
     lock.transaction(*[f"{number:0100}" for number in range(100)])
-    assert not call._known_reads
+    assert not call._reads_cache
 
-    for number in range(3 * call._MAX_KNOWN):
+    for number in range(3 * call._MAX_CACHED_READS):
         lock.transaction(f"stock:{number}")
-        assert 0 < len(call._known_reads) <= call._MAX_KNOWN
+        assert 0 < len(call._reads_cache) <= call._MAX_CACHED_READS
 
 
 @pytest.mark.slow

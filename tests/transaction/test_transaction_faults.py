@@ -103,7 +103,7 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
 def test_a_server_that_does_not_come_back(
     data: Data, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", int(2 * SOON * 1e9))
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_TIMEOUT_NS", int(2 * SOON * 1e9))
 
     @in_both
     async def use(data: Data) -> None:

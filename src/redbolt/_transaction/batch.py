@@ -34,18 +34,18 @@ from redbolt._transaction.transaction import Transaction
 if TYPE_CHECKING:
     from redbolt._transaction.update import Update
 
-__all__ = ["PLAIN_ONLY", "Batch", "Run"]
+__all__ = ["NOT_PLAIN_FUNCTION_MESSAGE", "Batch", "Run"]
 
-PLAIN_ONLY: Final = (
+NOT_PLAIN_FUNCTION_MESSAGE: Final = (
     "update() takes a plain function, not a coroutine or generator function: it may run again, and in another"
     " thread. For code that awaits, use 'async with lock.transaction(...)'"
 )
-_USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
+_DATA_TYPES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
 """Maps each plain write to the command that reads the value back, which stands for the key's data type.
 
 Deleting a key counts as a separate type, `DELETE`.
 """
-_OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+_ORDINARY_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 class Run(Transaction):
@@ -68,14 +68,14 @@ class Run(Transaction):
             result = self._result = self._update.context.run(self._update.function, self)
             if type(result) is CoroutineType:
                 result.close()
-                raise TypeError(PLAIN_ONLY)
+                raise TypeError(NOT_PLAIN_FUNCTION_MESSAGE)
             self._changes.check_size()
         except BaseException as error:
             # An interrupt is meant for this thread, even if the function belongs to another caller.
             if is_interrupt(error):
                 raise
             self._changes = Changes()
-            self._asked = []
+            self._result_indexes = []
             self._error = error
         finally:
             self._data = None
@@ -86,13 +86,13 @@ class Run(Transaction):
         self._expect_unchanged(data)
         self._is_in_batch = True
 
-    def _raise_foreign_error(self, data: Data) -> None:
+    def _raise_injected_error(self, data: Data) -> None:
         """Re-raise an asynchronous exception that hit this thread while it ran another thread's function.
 
         An injected timeout is an example. Such an exception is recognised because it does not come from a
         ``raise`` statement and does not recur when the function is rerun.
         """
-        if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # injected exceptions have no args
+        if isinstance(self._error, _ORDINARY_ERRORS) and self._error.args:  # injected exceptions have no args
             return
         traceback = None if self._error is None else self._error.__traceback__
         while traceback is not None and traceback.tb_next is not None:
@@ -103,10 +103,10 @@ class Run(Transaction):
         errors = []
         # Rerun up to twice, because an asynchronous exception may hit the first rerun as well.
         for _ in range(2):
-            again = Run(self._update, self._commit)
-            again._execute(data)
-            errors.append(again._error)
-            if again._error is None or type(again._error) is type(self._error):
+            rerun = Run(self._update, self._commit)
+            rerun._execute(data)
+            errors.append(rerun._error)
+            if rerun._error is None or type(rerun._error) is type(self._error):
                 break
 
         if self._error is not None and type(errors[-1]) is not type(self._error):
@@ -122,7 +122,7 @@ class Run(Transaction):
         )
 
     def was_written(self) -> Any:
-        return self._update.perform(self._call, self._update.was_written)
+        return self._update.run_operation(self._call, self._update.was_written)
 
 
 class Batch:
@@ -134,10 +134,10 @@ class Batch:
 
     def __init__(self, first: Run) -> None:
         self.changes = Changes()
-        self._uses: dict[bytes, bytes] = {}  # the data type of each written key; see `_USES`
+        self._data_types: dict[bytes, bytes] = {}  # the data type of each written key; see `_DATA_TYPES`
         # The items for which the last `view` call returned a value that this batch has written.
-        self._own: list[Item] = []
-        self._extend(first._changes, _uses_of(first._changes))
+        self._items_from_batch: list[Item] = []
+        self._extend(first._changes, _data_types_of(first._changes))
 
     def view(self, call: TransactionCall, stored: Data) -> Data | None:
         """Return the data that the next caller reads: ``stored`` with the batch's writes so far applied.
@@ -146,22 +146,22 @@ class Batch:
         """
         data: Data = {}
         size = 0
-        self._own = []
+        self._items_from_batch = []
         for item in call.items:
             if item[0] is PTTL:
                 if item in stored:
                     data[item] = stored[item]
                 continue
 
-            use = self._uses.get(item[1])
-            if use is not None and use is not item[0]:
+            data_type = self._data_types.get(item[1])
+            if data_type is not None and data_type is not item[0]:
                 return None
-            value = UNCHANGED if use is None else self.changes.effect_on(item)
+            value = UNCHANGED if data_type is None else self.changes.effect_on(item)
             if value is UNCHANGED:
                 value = stored[item]
             else:
                 assert value is None or isinstance(value, bytes)  # plain writes assign or delete
-                self._own.append(item)
+                self._items_from_batch.append(item)
 
             data[item] = value
             size += len(item[-1]) + len(value or b"")
@@ -173,33 +173,33 @@ class Batch:
         ``data`` is what the function read, as returned by the last `view` call.
         """
         changes = run._changes
-        if run._asked or self.changes.size + changes.size > MAX_BYTES:
+        if run._result_indexes or self.changes.size + changes.size > MAX_BYTES:
             return False
 
         if changes.size:
-            uses = _uses_of(changes)
-            for key, use in uses:
-                if self._uses.get(key, use) is not use:
+            data_types = _data_types_of(changes)
+            for key, data_type in data_types:
+                if self._data_types.get(key, data_type) is not data_type:
                     return False
-            for item in self._own:
-                run._seen.pop(item, None)
-            if run._seen:
+            for item in self._items_from_batch:
+                run._values_read.pop(item, None)
+            if run._values_read:
                 run._expect_unchanged(data)
-            self._extend(changes, uses)
+            self._extend(changes, data_types)
 
         run._is_in_batch = True
         return True
 
-    def _extend(self, changes: Changes, uses: list[tuple[bytes, bytes]]) -> None:
+    def _extend(self, changes: Changes, data_types: list[tuple[bytes, bytes]]) -> None:
         self.changes.extend(changes)
-        for key, use in uses:
-            if self._uses.setdefault(key, use) is not use:
+        for key, data_type in data_types:
+            if self._data_types.setdefault(key, data_type) is not data_type:
                 # The key was written as different data types, so later functions may only delete it.
-                self._uses[key] = DELETE
+                self._data_types[key] = DELETE
 
 
-def _uses_of(changes: Changes) -> list[tuple[bytes, bytes]]:
-    """Return the key and its data type (see `_USES`) for each plain write."""
+def _data_types_of(changes: Changes) -> list[tuple[bytes, bytes]]:
+    """Return the key and its data type (see `_DATA_TYPES`) for each plain write."""
     if changes.commands:
-        return [(command[1], _USES.get(command[0], DELETE)) for command in changes.commands]
+        return [(command[1], _DATA_TYPES.get(command[0], DELETE)) for command in changes.commands]
     return [(key, DELETE if value is None else GET) for key, value in changes.writes.items()]

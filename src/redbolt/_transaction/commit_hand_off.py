@@ -9,7 +9,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender
 from redbolt._redis.quorum import validity_end_ns
-from redbolt._transaction.commands import Words
+from redbolt._transaction.commands import CommandArguments
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import PipelinedCommands, Waiter
 from redbolt.lease import Lease
@@ -46,7 +46,7 @@ class CommitHandOff:
         self._queue = queue
         self._reserved: list[Waiter] = []
 
-    def reserve(self, engine: Sender) -> Words:
+    def reserve(self, engine: Sender) -> CommandArguments:
         """Take the first waiter out of the queue. Return its token and lease length as script arguments."""
         waiter = self.waiter = self._queue.reserve(self._reserved)
         if waiter is None:

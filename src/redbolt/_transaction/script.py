@@ -9,8 +9,15 @@ from hashlib import sha1
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Words, keys_of, types_of
-from redbolt._transaction.replies import as_sent
+from redbolt._transaction.commands import (
+    ASSIGN,
+    DELETE,
+    MAX_BYTES,
+    CommandArguments,
+    keys_of,
+    required_key_types,
+)
+from redbolt._transaction.replies import add_low_bit_reads
 
 __all__ = ["Script"]
 
@@ -25,7 +32,7 @@ def _decimal(number: int) -> bytes:
 
 
 @lru_cache
-def _head_of_check(number: int, command: bytes) -> bytes:
+def _precondition_prefix(number: int, command: bytes) -> bytes:
     """Return the prefix of a precondition: the key's index, and the first letter of its read command."""
     return b"%d:%.1b:" % (number, command)
 
@@ -36,7 +43,7 @@ class Script:
     Args:
         changes: the writes and their preconditions.
         number: the sequence number of this commit among those made with the same lock token.
-        others: the keys of all locks except the first, followed by the receipt key.
+        other_keys: the keys of all locks except the first, followed by the receipt key.
         holders: four arguments per lock: the token, the channel, and the next holder's token and lease
             length.
         pack: `redbolt._redis.packing.pack_arguments`, or its Cython implementation.
@@ -51,7 +58,7 @@ class Script:
         ValueError: the request is too long.
     """
 
-    __slots__ = ("_first", "arguments", "command", "commands", "keys", "receipt_key")
+    __slots__ = ("_first_key_index", "arguments", "command", "commands", "keys", "receipt_key")
 
     command: Command
 
@@ -59,52 +66,52 @@ class Script:
         self,
         changes: Changes,
         number: int,
-        others: Sequence[bytes],
+        other_keys: Sequence[bytes],
         holders: Sequence[bytes],
         pack: Callable[[list[bytes]], bytes],
     ) -> None:
         self.commands = changes.commands
-        self.receipt_key = others[-1]
-        self._first = first = len(others) + 2  # the index of the first data key in KEYS
+        self.receipt_key = other_keys[-1]
+        self._first_key_index = first = len(other_keys) + 2  # the index of the first data key in KEYS
         if changes.commands:
             self.command = RUN_AND_COMMIT
-            numbers, words = _for_commands(changes.commands, first)
+            indexes, arguments = _encode_commands(changes.commands, first)
         else:
             self.command = COMMIT
-            numbers = {}
-            words = []
+            indexes = {}
+            arguments = []
             for key, value in changes.writes.items():
                 if value is not None:
-                    numbers[key] = first + len(words)
-                    words.append(value)
-            if len(numbers) < len(changes.writes):  # the keys that are deleted come last
+                    indexes[key] = first + len(arguments)
+                    arguments.append(value)
+            if len(indexes) < len(changes.writes):  # the keys that are deleted come last
                 for key in changes.writes:
-                    numbers.setdefault(key, first + len(numbers))
+                    indexes.setdefault(key, first + len(indexes))
 
-        self.keys = list(numbers)
+        self.keys = list(indexes)
         checks: list[bytes] = []
         fields: list[bytes] = []
-        for item, value, may_expire in changes.expected:
+        for item, value, may_expire in changes.preconditions:
             digest = value or b""
             # Short numbers are sent unhashed, as their own digest.
             if value is not None and not (len(value) < 16 and value.isdigit()):
                 digest = sha1(value, usedforsecurity=False).hexdigest()[:16].encode()
-            check = _head_of_check(numbers[item[1]], item[0]) + digest
+            check = _precondition_prefix(indexes[item[1]], item[0]) + digest
             checks.append(check + b"?" if may_expire else check)
             fields += item[2:]
 
-        head = _decimal(number), _decimal(len(others)), b" ".join(checks)
-        packed = pack([*others, *self.keys, *head, *holders, *fields, *words])
+        head = _decimal(number), _decimal(len(other_keys)), b" ".join(checks)
+        packed = pack([*other_keys, *self.keys, *head, *holders, *fields, *arguments])
         if len(packed) > MAX_PACKED:
             raise ValueError(
                 f"a transaction may write at most {MAX_BYTES:,} bytes, including the names of its locks and"
                 " of the fields that it has read: nothing was written"
             )
-        self.arguments = holders[0], _decimal(1 + len(others) + len(numbers)), packed
+        self.arguments = holders[0], _decimal(1 + len(other_keys) + len(indexes)), packed
 
-    def key_with(self, number: int) -> bytes:
+    def key_at(self, number: int) -> bytes:
         """Return the data key at this index in the script's KEYS."""
-        return self.keys[number - self._first]
+        return self.keys[number - self._first_key_index]
 
     def keys_of_command(self, number: int) -> list[bytes]:
         """Return the keys of the command with this 1-based index, or all keys for 0."""
@@ -113,19 +120,21 @@ class Script:
         return keys_of(self.commands[number - 1]) if self.commands else [self.keys[number - 1]]
 
 
-def _for_commands(commands: Sequence[Words], first: int) -> tuple[dict[bytes, int], list[bytes]]:
+def _encode_commands(
+    commands: Sequence[CommandArguments], first: int
+) -> tuple[dict[bytes, int], list[bytes]]:
     """Return each key's index in KEYS, and the arguments of ``transaction_run.lua``."""
-    numbers: dict[bytes, int] = {}
-    words: list[bytes] = []
-    at_risk = 0  # how many keys are written before the last command that may fail
+    indexes: dict[bytes, int] = {}
+    arguments: list[bytes] = []
+    keys_at_risk = 0  # how many keys are written before the last command that may fail
     for command in commands:
         if command[0] in (ASSIGN, DELETE):
-            number = numbers.setdefault(command[1], first + len(numbers))
+            number = indexes.setdefault(command[1], first + len(indexes))
             command = (command[0], b"%d" % number, *command[2:])
         else:
-            at_risk = len(numbers)
+            keys_at_risk = len(indexes)
             for key in keys_of(command):
-                numbers.setdefault(key, first + len(numbers))
-            command = as_sent(command)[0]
-        words += (b"%d" % len(command), *command)
-    return numbers, [b"%d" % at_risk, types_of(commands) if at_risk else b"", *words]
+                indexes.setdefault(key, first + len(indexes))
+            command = add_low_bit_reads(command)[0]
+        arguments += (b"%d" % len(command), *command)
+    return indexes, [b"%d" % keys_at_risk, required_key_types(commands) if keys_at_risk else b"", *arguments]

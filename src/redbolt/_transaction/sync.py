@@ -22,7 +22,7 @@ __all__ = ["SyncTransaction", "TransactionCall", "update"]
 T = TypeVar("T")
 
 
-def _perform(call: TransactionCall, operation: Callable[[Sender], Operation[T]]) -> T:
+def _run_operation(call: TransactionCall, operation: Callable[[Sender], Operation[T]]) -> T:
     engine = call.locks[0]._lock_engine
     return run(operation(engine), engine)
 
@@ -48,10 +48,10 @@ class SyncTransaction(BlockTransaction[Text_co]):
             TransactionError: a key holds the wrong data type.
             LockLost, NodesUnavailable: the server did not confirm that the lock is still held.
         """
-        return _perform(self._call, lambda engine: self._fetch(engine, key, more))
+        return _run_operation(self._call, lambda engine: self._fetch(engine, key, more))
 
     def was_written(self) -> bool:
-        return _perform(self._call, self._was_written)
+        return _run_operation(self._call, self._was_written)
 
     def __enter__(self) -> Self:
         bound_exit = exit_of_statement(self)
@@ -65,10 +65,10 @@ class SyncTransaction(BlockTransaction[Text_co]):
                 locks.take_over()
             elif not locks.lock._lock_steps.acquire_lease(locks.lock, locks.lease, call.options, pipelined):
                 run(raise_timeout(locks.lock, engine), engine)
-            if not self._begin_at_once(pipelined):
+            if not self._begin_if_prefetched(pipelined):
                 run(self._begin(engine, pipelined), engine)
             if bound_exit is not None:
-                self._watch = watch_statement(
+                self._exit_watch = watch_statement(
                     bound_exit, get_frame().f_back, locks.lease._caller, self._abort, engine
                 )
             return self
@@ -84,7 +84,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         try:
             operation = self._end(engine, error)
             run(self._release_report().run_and_report(operation) if events.observers else operation, engine)
-            self._watch = None
+            self._exit_watch = None
         except BaseException:
             self._abort(engine)
             raise
@@ -92,7 +92,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
 
 def update(function: Callable[[Transaction], T], call: TransactionCall) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    pending = Update(function, call, _perform)
+    pending = Update(function, call, _run_operation)
     engine = call.locks[0]._lock_engine
     locks = pending.begin(call.locks[0]._lock_steps.calling_thread())
     try:
