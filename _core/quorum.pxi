@@ -16,13 +16,13 @@ cdef enum:
     GRANTED = 1
     REFUSED = 2
 
-cdef enum:              # mirrors redbolt._redis.server_errors.Meaning
+cdef enum:              # mirrors redbolt._redis.server_errors.ErrorCategory
     UNKNOWN = 0
-    VARIANT = 1
-    VARIANT_NOW = 2
-    OTHER_TYPE = 3
-    PASSING = 4
-    OTHER_SERVER = 5
+    UNSUPPORTED = 1
+    FALL_BACK_ONCE = 2
+    WRONG_TYPE = 3
+    TRANSIENT = 4
+    WRONG_SERVER = 5
     SETUP = 6
 
 
@@ -44,7 +44,7 @@ cpdef inline int64_t renewal_due_ns(int64_t ends_ns, int64_t lease_ms) noexcept 
     return ends_ns - lease_ms * 2_000_000 // 3
 
 
-cpdef inline int64_t renewed_life_ms(
+cpdef inline int64_t renewal_ttl_ms(
     int64_t now_ns, int64_t lease_ms, int64_t drift_ns, int64_t until_ns
 ) noexcept nogil:
     if until_ns - now_ns >= lease_ms * 1_000_000:  # return early, because the sum below could overflow
@@ -52,7 +52,7 @@ cpdef inline int64_t renewed_life_ms(
     return min(lease_ms, (until_ns - now_ns + drift_ns) // 1_000_000)
 
 
-cpdef inline int64_t give_up_ns(int64_t valid_until_ns, int64_t lease_ms, EncodedTimeout node_timeout_ns) noexcept nogil:
+cpdef inline int64_t renewal_deadline_ns(int64_t valid_until_ns, int64_t lease_ms, EncodedTimeout node_timeout_ns) noexcept nogil:
     return valid_until_ns - min(node_timeout_ns, lease_ms * 125_000)
 
 
@@ -61,9 +61,9 @@ cpdef inline int64_t renewal_backoff_ns(int failures, int64_t lease_ms) noexcept
     return min(doubled, min(<int64_t>1_000_000_000, lease_ms * 100_000))
 
 
-cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.TABLE
+cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.ERROR_TABLE
     int is_prefix
-    int meaning
+    int category
     size_t length
     const char* bytes
 
@@ -76,13 +76,13 @@ cdef int error_row_count = 0
 
 cdef int load_error_table() except -1:
     global error_row_count
-    for is_prefix, text, meaning in server_errors.TABLE:
+    for is_prefix, text, category in server_errors.ERROR_TABLE:
         if error_row_count == MAX_ROWS:
-            raise ValueError("server_errors.TABLE has too many rows; increase MAX_ROWS")
+            raise ValueError("server_errors.ERROR_TABLE has too many rows; increase MAX_ROWS")
         error_rows[error_row_count].is_prefix = is_prefix
-        error_rows[error_row_count].meaning = meaning
+        error_rows[error_row_count].category = category
         error_rows[error_row_count].length = len(text)
-        error_rows[error_row_count].bytes = text  # `server_errors.TABLE` keeps these bytes alive
+        error_rows[error_row_count].bytes = text  # `server_errors.ERROR_TABLE` keeps these bytes alive
         error_row_count += 1
     return 0
 
@@ -99,7 +99,7 @@ cdef inline bint equals_ignoring_case(const char* text, const char* lower, size_
     return True
 
 
-cdef int meaning_in(const char* text, size_t length) noexcept nogil:
+cdef int category_in(const char* text, size_t length) noexcept nogil:
     """Classify an error reply using the error table."""
     cdef const ErrorRow* row
     cdef size_t offset
@@ -110,7 +110,7 @@ cdef int meaning_in(const char* text, size_t length) noexcept nogil:
             continue
         for offset in range(1 if row.is_prefix else length - row.length + 1):
             if equals_ignoring_case(text + offset, row.bytes, row.length):
-                return row.meaning
+                return row.category
     return UNKNOWN
 
 
@@ -120,26 +120,26 @@ cdef bint is_server_state_text(const char* text, size_t length) noexcept nogil:
     for i in range(error_row_count):
         row = &error_rows[i]
         if row.is_prefix and length >= row.length and equals_ignoring_case(text, row.bytes, row.length):
-            return row.meaning == PASSING or row.meaning == OTHER_SERVER
+            return row.category == TRANSIENT or row.category == WRONG_SERVER
     return False
 
 
-cdef inline bint is_delete_retryable(int meaning, const char* text, size_t length) noexcept nogil:
+cdef inline bint is_delete_retryable(int category, const char* text, size_t length) noexcept nogil:
     if starts_with(text, length, b"MOVED ") or starts_with(text, length, b"ASK "):
         return False
-    return meaning == UNKNOWN or passes(meaning)
+    return category == UNKNOWN or is_transient(category)
 
 
-cpdef inline bint wants_next_variant(int meaning, bint answered) noexcept nogil:
-    return meaning == VARIANT or meaning == VARIANT_NOW or (meaning == UNKNOWN and not answered)
+cpdef inline bint should_try_next_variant(int category, bint answered) noexcept nogil:
+    return category == UNSUPPORTED or category == FALL_BACK_ONCE or (category == UNKNOWN and not answered)
 
 
-cpdef inline bint passes(int meaning) noexcept nogil:
-    return meaning == VARIANT_NOW or meaning == PASSING or meaning == OTHER_SERVER
+cpdef inline bint is_transient(int category) noexcept nogil:
+    return category == FALL_BACK_ONCE or category == TRANSIENT or category == WRONG_SERVER
 
 
-cdef inline bint is_hello_unsupported(int meaning, const char* text, size_t length) noexcept nogil:
-    return meaning != PASSING and not (
+cdef inline bint is_hello_unsupported(int category, const char* text, size_t length) noexcept nogil:
+    return category != TRANSIENT and not (
         starts_with(text, length, b"WRONGPASS") or starts_with(text, length, b"DENIED")
     )
 
@@ -149,21 +149,21 @@ cdef inline bint starts_with(const char* text, size_t length, const char* prefix
     return length >= size and memcmp(text, prefix, size) == 0
 
 
-def meaning_of(bytes error not None):
-    """Expose the C version of `redbolt._redis.server_errors.meaning_of` to the comparison test."""
-    return meaning_in(error, len(error))
+def classify_error(bytes error not None):
+    """Expose the C version of `redbolt._redis.server_errors.classify_error` to the comparison test."""
+    return category_in(error, len(error))
 
 
-def rejects(bytes error not None):
-    """Expose the C version of `redbolt._redis.server_errors.rejects` to the comparison test."""
+def is_server_state_error(bytes error not None):
+    """Expose the C version of `redbolt._redis.server_errors.is_server_state_error` to the comparison test."""
     return bool(is_server_state_text(error, len(error)))
 
 
 def should_retry_delete(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.should_retry_delete` to the comparison test."""
-    return bool(is_delete_retryable(meaning_in(error, len(error)), error, len(error)))
+    return bool(is_delete_retryable(category_in(error, len(error)), error, len(error)))
 
 
 def lacks_hello(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.lacks_hello` to the comparison test."""
-    return bool(is_hello_unsupported(meaning_in(error, len(error)), error, len(error)))
+    return bool(is_hello_unsupported(category_in(error, len(error)), error, len(error)))

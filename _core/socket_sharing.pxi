@@ -85,7 +85,7 @@ cdef bint note_if_rejected(EngineState* e, Connection* conn, const char* cause) 
 cdef void note_first_reply(EngineState* e, Connection* conn, const char* text) noexcept nogil:
     """Record whether the node accepted or refused a ready connection, judging by this reply."""
     cdef NodeState* node = e.node[conn.node]
-    if not turns_away(&conn.reply):
+    if not is_connection_limit_error(&conn.reply):
         note_accepted(node, conn)
     elif not conn.has_refusal:
         conn.has_refusal = 1
@@ -95,10 +95,10 @@ cdef void note_first_reply(EngineState* e, Connection* conn, const char* text) n
         pthread_mutex_unlock(&node.mutex)
 
 
-cdef inline bint turns_away(const rb_reply* reply) noexcept nogil:
+cdef inline bint is_connection_limit_error(const rb_reply* reply) noexcept nogil:
     """Return whether a first reply may mean that the server rejected the connection.
 
-    See `redbolt._redis.server_errors.turns_away`.
+    See `redbolt._redis.server_errors.is_connection_limit_error`.
     """
     if not is_error(reply):
         return False

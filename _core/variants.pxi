@@ -16,7 +16,7 @@ cdef inline int choose_variant(Request* r, Connection* conn) noexcept nogil:
     if preferred == last or is_verified(conn, r.command, preferred):
         return preferred
 
-    if preferred >= prepared[r.command].native:
+    if preferred >= prepared[r.command].native_variants:
         if conn.loaded_scripts[r.command]:
             return preferred
         conn.loaded_scripts[r.command] = 1
@@ -32,10 +32,10 @@ cdef inline int choose_variant(Request* r, Connection* conn) noexcept nogil:
     return safe_variant(conn, r.command)
 
 
-cdef bint retry_preferred_variant(Request* r, Connection* conn, int meaning) noexcept nogil:
+cdef bint retry_preferred_variant(Request* r, Connection* conn, int category) noexcept nogil:
     """If the node rejected a fallback script, send the preferred variant instead and return True."""
     cdef int preferred = r.engine.node[conn.node].variant[r.command]
-    cdef bint is_refused = meaning == VARIANT or (meaning == SETUP and preferred < prepared[r.command].native)
+    cdef bint is_refused = category == UNSUPPORTED or (category == SETUP and preferred < prepared[r.command].native_variants)
     if not is_refused or not r.used_fallback >> conn.node & 1:
         return False
     r.used_fallback &= ~bit_of(conn.node)
@@ -51,8 +51,8 @@ cdef void queue_probe(const Request* r, Connection* conn, int variant) noexcept 
     memcpy(arg, r.arg, sizeof(arg))
     arg[1].bytes = PROBE_TOKEN
     arg[1].length = strlen(PROBE_TOKEN)
-    if prepared[r.command].after:
-        arg[prepared[r.command].after] = arg[1]
+    if prepared[r.command].old_token_index:
+        arg[prepared[r.command].old_token_index] = arg[1]
 
     memset(&pending, 0, sizeof(pending))
     pending.command = <int8_t>r.command
@@ -73,7 +73,7 @@ cdef void handle_probe_reply(NodeState* node, Connection* conn, const PendingRep
     cdef int deleted = 0
     conn.has_probe = 0
     if is_error(&conn.reply):
-        if error_category(&conn.reply) in (VARIANT, UNKNOWN):
+        if error_category(&conn.reply) in (UNSUPPORTED, UNKNOWN):
             note_unsupported_variant(node, conn, probe.command, probe.variant)
     elif decode(&conn.reply, prepared[probe.command].decoder, NULL, &deleted) != INVALID_REPLY:
         conn.verified_variants[probe.command] |= <uint8_t>(1 << probe.variant)

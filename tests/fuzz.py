@@ -136,7 +136,7 @@ def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[in
     name.symlink_to(path)
     engine = engine_for((Node(path=str(name)),), engine_kind)
     votes = engine.votes()
-    if command.tries:
+    if command.is_attempt:
         engine.attempt(votes, KEY, TOKEN, Settings(10_000, 1, 0, LIMIT_NS, command), ARGS[command])
     else:
         engine.request(votes, command, KEY, ARGS[command], 1, LIMIT_NS)

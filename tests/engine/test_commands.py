@@ -25,7 +25,7 @@ from redbolt._redis.commands import (
     REENTRANT_SET_COUNT,
     REENTRANT_UNDO,
     RELEASE,
-    SET_TIME,
+    SET_TTL,
     Command,
 )
 from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
@@ -78,7 +78,7 @@ def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch
     return [
         Use(ACQUIRE_FOREVER, (owner,), plain=(b"SET", key, owner, b"NX")),
         Use(ADD_TIME, (owner, b"-7", b"0", b"1"), call=(b"1", key, owner, b"-7", b"0", b"1")),
-        Use(SET_TIME, (owner, b"777"), call=(b"1", key, owner, b"777")),
+        Use(SET_TTL, (owner, b"777"), call=(b"1", key, owner, b"777")),
         Use(REENTRANT_ACQUIRE, (owner, channel, b"10000"), call=(b"1", key, owner, b"10000")),
         Use(REENTRANT_SET_COUNT, (owner, b"777", b"3"), call=(b"1", key, owner, b"777", b"3")),
         Use(
@@ -95,7 +95,7 @@ def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch
 
 USES = uses()
 SCRIPTS = [use for use in USES if use.call]
-TRIES = [use for use in USES if use.program.tries]
+TRIES = [use for use in USES if use.program.is_attempt]
 USED: dict[Command, Use] = {use.program: use for use in USES}
 
 
@@ -201,7 +201,7 @@ HIDDEN = f"ERR Error running script (call to f_fd758d15): @user_script:1: {WRONG
 BELONGS = "the server's reply does not match the command"
 FLAGS = (
     ADD_TIME,
-    SET_TIME,
+    SET_TTL,
     REENTRANT_ACQUIRE,
     REENTRANT_SET_COUNT,
     REENTRANT_IS_OWNER,
@@ -490,11 +490,11 @@ def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
         with check_of_time():
             assert engine.pending(OWNER)
         assert not engine.pending(b"another")
-        eventually(lambda: len(node.received()) >= (2 if use.program.tries else 1))
+        eventually(lambda: len(node.received()) >= (2 if use.program.is_attempt else 1))
         with check_of_time():
             assert len(node.peers) == 1
         (peer,) = node.peers
-        peer.send(yes_to(use.program) + (b":1\r\n" if use.program.tries else b""))
+        peer.send(yes_to(use.program) + (b":1\r\n" if use.program.is_attempt else b""))
         eventually(lambda: not engine.pending(OWNER))
         engine.close()
 
@@ -622,7 +622,7 @@ def test_add_time_and_set_time_lengthen_what_is_the_tokens_and_has_an_end(
         assert least_ms < raw(node, "PTTL", KEY) <= most_ms
 
     add, put = (b"5000", b"0", b"0"), (b"5000", b"1", b"0")
-    for program, args in ((ADD_TIME, add), (ADD_TIME, put), (SET_TIME, (b"5000",))):
+    for program, args in ((ADD_TIME, add), (ADD_TIME, put), (SET_TTL, (b"5000",))):
         assert said(ask(engine, program, OWNER, *args)) == [NO]
         raw(node, "SET", KEY, "another", "PX", 10_000)
         assert said(ask(engine, program, OWNER, *args)) == [NO]

@@ -11,7 +11,7 @@ import pytest
 from redbolt._engine import Engine, Votes
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import FAULT, NO, YES
-from redbolt._redis.server_errors import Meaning, meaning_of
+from redbolt._redis.server_errors import ErrorCategory, classify_error
 from tests.engine.test_commands import Case, check, name_of
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish
@@ -153,7 +153,7 @@ def test_a_reply_is_read_alike_wherever_it_is_cut(engine_of, case: Case) -> None
 
 def speaks_of_server(case: Case) -> bool:
     """Whether the engine asks again on a new connection, which may lead to the right server."""
-    return meaning_of(case.reply[1:]) == Meaning.OTHER_SERVER
+    return classify_error(case.reply[1:]) == ErrorCategory.WRONG_SERVER
 
 
 @pytest.mark.parametrize("case", IN_A_ROW, ids=str)

@@ -13,7 +13,7 @@ from redbolt._engine import Settings, engine_for
 from redbolt._engine.contract import MAX_VALUE, TOO_LONG
 from redbolt._engine.event_loop import loop_engine
 from redbolt._redis.commands import ACQUIRE, COMMIT, EXISTS, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
-from redbolt._redis.packing import MAX_PACKED, pack_arguments, pack_command
+from redbolt._redis.packing import MAX_PACKED_BYTES, pack_arguments, pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import HasAddress, eventually, raw
@@ -173,10 +173,10 @@ def test_attempt_is_undone_if_its_pipelined_commands_get_no_reply(engine_kind: s
 def test_too_many_bytes_are_refused(engine_kind: str, valkey: Any) -> None:
     engine = engine_of(engine_kind, valkey.url)
     with pytest.raises(ValueError, match="at most"):
-        engine.votes(b"x" * (MAX_PACKED + 1), 1)
+        engine.votes(b"x" * (MAX_PACKED_BYTES + 1), 1)
     with pytest.raises(ValueError, match="at most"):
         engine.request(
-            engine.votes(), COMMIT, KEY, (b"me", b"1", pack_arguments([b"x" * MAX_PACKED])), 1, SECOND
+            engine.votes(), COMMIT, KEY, (b"me", b"1", pack_arguments([b"x" * MAX_PACKED_BYTES])), 1, SECOND
         )
 
 

@@ -12,7 +12,7 @@ import pytest
 from redbolt._redis import quorum as quorum_rules
 from redbolt._redis import server_errors
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, WAITING, drift_ns
-from redbolt._redis.server_errors import TABLE, Meaning
+from redbolt._redis.server_errors import ERROR_TABLE, ErrorCategory
 from tests.engine.test_server_errors_table import TEXTS
 
 core: Any = importlib.import_module("redbolt._core")
@@ -88,7 +88,7 @@ def errors() -> Iterator[bytes]:
     """Known error texts, cut at every length: as they are, in other cases, and after a prefix."""
     for text in (
         *TEXTS,
-        *(words for _, words, _ in TABLE),
+        *(words for _, words, _ in ERROR_TABLE),
         b"WRONGPASS x",
         b"DENIED x",
         b"\0\xffWRONGTYPE\0",
@@ -101,21 +101,21 @@ def errors() -> Iterator[bytes]:
 def test_the_core_reads_errors_as_python_does() -> None:
     seen = set()
     for text in errors():
-        meaning = server_errors.meaning_of(text)
+        meaning = server_errors.classify_error(text)
         seen.add(meaning)
-        assert core.meaning_of(text) == meaning, text
+        assert core.classify_error(text) == meaning, text
         assert core.lacks_hello(text) == server_errors.lacks_hello(text), text
-        assert core.rejects(text) == server_errors.rejects(text), text
+        assert core.is_server_state_error(text) == server_errors.is_server_state_error(text), text
         assert core.should_retry_delete(text) == server_errors.should_retry_delete(text), text
-    assert seen == set(Meaning)
+    assert seen == set(ErrorCategory)
 
 
 def test_the_core_follows_errors_as_python_does() -> None:
-    for meaning in Meaning:
-        assert core.passes(meaning) == server_errors.passes(meaning), meaning
+    for meaning in ErrorCategory:
+        assert core.is_transient(meaning) == server_errors.is_transient(meaning), meaning
         for answered in (False, True):
-            wanted = server_errors.wants_next_variant(meaning, answered)
-            assert core.wants_next_variant(meaning, answered) == wanted, (meaning, answered)
+            wanted = server_errors.should_try_next_variant(meaning, answered)
+            assert core.should_try_next_variant(meaning, answered) == wanted, (meaning, answered)
 
 
 def test_the_core_plans_renewals_as_python_does() -> None:
@@ -125,10 +125,12 @@ def test_the_core_plans_renewals_as_python_does() -> None:
         assert core.renewal_due_ns(time, lease) == quorum_rules.renewal_due_ns(time, lease), (time, lease)
         for limit in (1, 10**6, 50_000_000, 10**12):
             arguments = (time, lease, limit)
-            assert core.give_up_ns(*arguments) == quorum_rules.give_up_ns(*arguments), arguments
+            assert core.renewal_deadline_ns(*arguments) == quorum_rules.renewal_deadline_ns(*arguments), (
+                arguments
+            )
         for left, factor in itertools.product((-(10**10), -1, 0, 1, 999_999, 10**6, 10**10), (0.0, 0.01)):
             life = (time, lease, drift_ns(lease, factor), time + left)
-            assert core.renewed_life_ms(*life) == quorum_rules.renewed_life_ms(*life), life
+            assert core.renewal_ttl_ms(*life) == quorum_rules.renewal_ttl_ms(*life), life
     for failures, lease in itertools.product((*range(15), 100, 2**31 - 1), leases):
         pause = (failures, lease)
         assert core.renewal_backoff_ns(*pause) == quorum_rules.renewal_backoff_ns(*pause), pause
@@ -138,12 +140,12 @@ def test_the_core_plans_renewals_as_python_does() -> None:
 def test_when_a_lease_is_renewed(decider: Any) -> None:
     lease, drift = 30_000, drift_ns(30_000, 0.01)
     assert decider.renewal_due_ns(30_000_000_000, lease) == 10_000_000_000
-    assert decider.renewed_life_ms(0, lease, drift, 1 << 62) == lease
-    assert decider.renewed_life_ms(0, lease, drift, 10_000_000_000) == 10_302
-    assert decider.renewed_life_ms(0, lease, drift, -drift) == 0
-    assert decider.renewed_life_ms(0, lease, drift, -drift - 1) < 0
-    assert decider.give_up_ns(29_698_000_000, lease, 50_000_000) == 29_648_000_000
-    assert decider.give_up_ns(1_000_000_000, 800, 200_000_000) == 900_000_000
+    assert decider.renewal_ttl_ms(0, lease, drift, 1 << 62) == lease
+    assert decider.renewal_ttl_ms(0, lease, drift, 10_000_000_000) == 10_302
+    assert decider.renewal_ttl_ms(0, lease, drift, -drift) == 0
+    assert decider.renewal_ttl_ms(0, lease, drift, -drift - 1) < 0
+    assert decider.renewal_deadline_ns(29_698_000_000, lease, 50_000_000) == 29_648_000_000
+    assert decider.renewal_deadline_ns(1_000_000_000, 800, 200_000_000) == 900_000_000
     pauses = [decider.renewal_backoff_ns(failures, lease) // 1_000_000 for failures in range(9)]
     assert pauses == [10, 20, 40, 80, 160, 320, 640, 1000, 1000]
     assert decider.renewal_backoff_ns(9, 200) == 20_000_000

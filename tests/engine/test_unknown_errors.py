@@ -128,7 +128,7 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
             if command.packed_argument:
                 arguments[-1] = pack_arguments([b"further", b"words"])
             node_timeout_ns = int(2e9 * SLACK)
-            if command.tries:
+            if command.is_attempt:
                 extra = tuple(arguments[1:-1])
                 engine.attempt(
                     votes,

@@ -9,7 +9,7 @@ import pytest
 
 from redbolt._engine import Engine, Settings
 from redbolt._engine.contract import PROBE_TOKEN
-from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TIME, TYPE, Command
+from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TTL, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import names
@@ -209,8 +209,8 @@ def test_a_script_is_sent_whole_on_each_connection(engine_of) -> None:
     with ScriptedNode(answer=by_name()) as node:
         engine = engine_of(node.url)
         for _ in range(2):
-            ask(engine, SET_TIME, TOKEN, b"1000")
-            ask(engine, SET_TIME, TOKEN, b"1000")
+            ask(engine, SET_TTL, TOKEN, b"1000")
+            ask(engine, SET_TTL, TOKEN, b"1000")
             engine.close()
         assert names(node) == ["EVAL", "EVALSHA"] * 2
 

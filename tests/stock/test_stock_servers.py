@@ -155,7 +155,7 @@ def test_no_change_runs_while_its_slot_moves(new_stock, engine_kind, cluster, mo
     move.begin()
     with monkeypatch.context() as patch:
         patch.setattr(script_calls, "max_timeout_ns", lambda timeout_ns: 0)
-        patch.setattr(script_calls, "MOVE_NS", 0)
+        patch.setattr(script_calls, "SLOT_MIGRATION_TIMEOUT_NS", 0)
         patch.setattr(SlotEngine, "next_retry", lambda *_: None)  # as when its time is up
         for name, (call, _) in CHANGES.items():
             with pytest.raises(NodesUnavailable) as caught:

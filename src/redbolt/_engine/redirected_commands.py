@@ -16,7 +16,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
-from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
+from redbolt._redis.server_errors import REDIRECTION, SLOT_MIGRATION_TIMEOUT_NS
 from redbolt.errors import quoted
 
 __all__ = ["redirection", "retry_while_redirected"]
@@ -38,9 +38,9 @@ def retry_while_redirected(
     """Retry a read-only command and the pipelined commands of ``new_votes`` until none is redirected.
 
     Raises:
-        NodesUnavailable: the slot is still moving after `MOVE_NS`.
+        NodesUnavailable: the slot is still moving after `SLOT_MIGRATION_TIMEOUT_NS`.
     """
-    until_ns = now_ns() + MOVE_NS
+    until_ns = now_ns() + SLOT_MIGRATION_TIMEOUT_NS
     while True:
         votes = new_votes()
         yield Request(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)

@@ -12,7 +12,7 @@ from redbolt._engine.contract import (
 from redbolt._engine.drivers import Request
 from redbolt._engine.settings import Grant, Settings
 from redbolt._engine.topology import SlotRouter
-from redbolt._redis.quorum import GRANTED, renewed_life_ms, validity_end_ns
+from redbolt._redis.quorum import GRANTED, renewal_ttl_ms, validity_end_ns
 
 __all__ = ["SlotRenewal"]
 
@@ -75,7 +75,7 @@ class SlotRenewal:
         # Take the start time here: if the request is split by key, `votes` only has the last part's
         # start time.
         started_ns = now_ns()
-        length_ms = renewed_life_ms(started_ns, lease_ms, drift_ns, self._until_ns)
+        length_ms = renewal_ttl_ms(started_ns, lease_ms, drift_ns, self._until_ns)
         if command is None or length_ms <= 0:
             return
 

@@ -12,20 +12,20 @@ from typing import Final
 
 from redbolt._engine.drivers import Request
 from redbolt._redis.commands import (
+    CLUSTER_COMMANDS,
     EXPIRE,
-    IN_CLUSTER,
     MULTI_RELEASE,
     ONCE_RECORD,
     ONCE_RELEASE,
-    PERMIT_END,
+    PERMIT_EXPIRE,
     PERMIT_RELEASE,
     PERMIT_RENEW,
-    PERMIT_SET_END,
+    PERMIT_SET_EXPIRY,
     READ_RENEW,
     RELEASE,
     WRITE_RENEW,
 )
-from redbolt._redis.keys import related_key, tagged
+from redbolt._redis.keys import related_key, with_hash_tag
 from redbolt._redis.quorum import FAULT, GRANTED
 from redbolt._redis.server_errors import REDIRECTION
 
@@ -37,19 +37,19 @@ def _renew_reader(request: Request) -> Iterator[Request]:
     would reduce the lock's TTL to the TTL of that key.
     """
     owner, length_ms = request.args
-    own_key = b"%b:%b:rwlock_timeout:1" % (tagged(request.key), owner)
+    own_key = b"%b:%b:rwlock_timeout:1" % (with_hash_tag(request.key), owner)
     yield request._replace(command=EXPIRE, key=own_key, args=(length_ms,))
     # This shortens the lock's TTL only if the reader is its sole owner.
     yield request._replace(command=WRITE_RENEW)
 
 
 def _renew_permit(request: Request) -> Iterator[Request]:
-    yield request._replace(command=PERMIT_SET_END, key=tagged(request.key) + b":timeout")
+    yield request._replace(command=PERMIT_SET_EXPIRY, key=with_hash_tag(request.key) + b":timeout")
 
 
 def _release_permit(request: Request) -> Iterator[Request]:
     args = request.args[0], related_key("redisson_sc", request.key)
-    yield request._replace(command=PERMIT_END, key=tagged(request.key) + b":timeout", args=args)
+    yield request._replace(command=PERMIT_EXPIRE, key=with_hash_tag(request.key) + b":timeout", args=args)
 
 
 def _release_job(request: Request) -> Iterator[Request]:
@@ -71,7 +71,7 @@ def _release_each(request: Request) -> Iterator[Request]:
 
 
 _SPLITTERS: Final[dict[int, Callable[[Request], Iterator[Request]]]] = {
-    IN_CLUSTER.get(command.index, command).index: parts
+    CLUSTER_COMMANDS.get(command.index, command).index: parts
     for command, parts in (
         (READ_RENEW, _renew_reader),
         (PERMIT_RENEW, _renew_permit),

@@ -11,7 +11,7 @@ from redbolt._limiter.keys import quota_key
 from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
 from redbolt._lock.base import LockBase
 from redbolt._lock.script_calls import ScriptCall, run_script
-from redbolt._redis.commands import RATE_BOOK
+from redbolt._redis.commands import RATE_LIMIT
 from redbolt._redis.packing import pack_arguments
 
 __all__ = ["Reply", "Requests", "parse_reply"]
@@ -60,7 +60,7 @@ class Requests:
         )
 
     def request(self, votes: Votes, arguments: tuple[bytes, ...]) -> Request:
-        return Request(votes, RATE_BOOK, self.key, arguments, 1, self.spec.node_timeout_ns)
+        return Request(votes, RATE_LIMIT, self.key, arguments, 1, self.spec.node_timeout_ns)
 
     def execute(self, arguments: tuple[bytes, ...], first_votes: Votes | None = None) -> Operation[Reply]:
         """Send a request, unless ``first_votes`` already holds its reply. Fail fast if the server is
@@ -68,7 +68,7 @@ class Requests:
 
         If the reply is lost, the request is retried, so the call may count against the limit twice.
         """
-        call = ScriptCall(RATE_BOOK, self.key, arguments)
+        call = ScriptCall(RATE_LIMIT, self.key, arguments)
         return parse_reply(
             (yield from run_script(self.engine, self.spec, self.key, call, first_votes, fails_fast=True))
         )

@@ -31,7 +31,7 @@ from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.release import is_only_queued, release
 from redbolt._operations.steps_protocol import AttemptArguments
 from redbolt._profile.profile import Profile
-from redbolt._redis.commands import MAX_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
+from redbolt._redis.commands import MAX_MULTI_KEYS, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.timeouts import EncodedTimeout
 from redbolt.errors import LockError, LockLost, quoted
@@ -100,7 +100,7 @@ def prepare_joint_attempt(pairs: LockLeasePairs, sender: Sender) -> AttemptArgum
     first = pairs[0][0]
     profile = first._lock_profile
     server = first._lock_engine
-    if not 1 < len(pairs) <= MAX_AT_ONCE or not profile.is_plain or profile.options.fence:
+    if not 1 < len(pairs) <= MAX_MULTI_KEYS or not profile.is_plain or profile.options.fence:
         return None
     if len(server.nodes) > 1 or (_sharded_engines and weakref.ref(server) in _sharded_engines):
         return None
@@ -129,7 +129,7 @@ def prepare_joint_attempt(pairs: LockLeasePairs, sender: Sender) -> AttemptArgum
     votes = spec.votes(sender, reads, len(read_back))
     token = first._lock_steps.new_token(first._token_label) if first._token_label else None
     settings = _settings_for(spec.lease_ms, spec.drift_ns, spec.node_timeout_ns)
-    return votes, key, token, settings, tuple(keys) + (key,) * (MAX_AT_ONCE - 1 - len(keys))
+    return votes, key, token, settings, tuple(keys) + (key,) * (MAX_MULTI_KEYS - 1 - len(keys))
 
 
 def _is_compatible(profile: Profile, plain: Profile) -> bool:
@@ -226,7 +226,7 @@ def jointly_held_leases(locks: Sequence[LockBase], caller: Caller) -> LockLeaseP
 
     All leases must be valid, share one token, and not belong to an open ``with`` block.
     """
-    if not 1 < len(locks) <= MAX_AT_ONCE:
+    if not 1 < len(locks) <= MAX_MULTI_KEYS:
         return ()
 
     pairs = []
@@ -266,7 +266,7 @@ def begin_releases(pairs: LockLeasePairs, sender: Sender, votes: Votes) -> Reque
 
     lease = pairs[0][1]
     key = lease.key
-    arguments = (lease.value, *keys[1:]) + (key,) * (MAX_AT_ONCE - len(keys))
+    arguments = (lease.value, *keys[1:]) + (key,) * (MAX_MULTI_KEYS - len(keys))
     return votes, MULTI_RELEASE, key, arguments, 1, profile.spec.node_timeout_ns, -1
 
 

@@ -17,9 +17,9 @@ from redbolt._operations.queries import query_number
 from redbolt._profile.keywords import UnfencedKeywords
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
-from redbolt._redis.command_definition import DERIVES_KEYS
+from redbolt._redis.command_definition import ALLOW_UNDECLARED_KEYS
 from redbolt._redis.commands import PERMIT_COUNT
-from redbolt._redis.keys import tagged
+from redbolt._redis.keys import with_hash_tag
 from redbolt._redis.packing import pack_command
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -62,8 +62,10 @@ class _CheckedLayout(PermitLayout):
         node = nodes[0]
         self._totals = _totals_seen(node.host, node.port, node.db, _ID_PATTERN.sub(b"0", key), permits)
         if not self._totals:
-            holders_key = tagged(key) + b":timeout"
-            self.reads = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL_SCRIPT, b"1", key, holders_key))
+            holders_key = with_hash_tag(key) + b":timeout"
+            self.reads = pack_command(
+                (b"EVAL", ALLOW_UNDECLARED_KEYS + _TOTAL_SCRIPT, b"1", key, holders_key)
+            )
         if expire_idle:
             self.after_release = PERMIT_COUNT, (b"idle", *self.extra)
 

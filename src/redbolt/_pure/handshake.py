@@ -12,7 +12,7 @@ from redbolt._pure.connection_opener import BROKEN, HANDSHAKE
 from redbolt._pure.request import Request
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
 from redbolt._redis.commands import TYPE
-from redbolt._redis.server_errors import lacks_hello, meaning_of, passes, turns_away
+from redbolt._redis.server_errors import classify_error, is_connection_limit_error, is_transient, lacks_hello
 from redbolt._redis.timeouts import EncodedTimeout, health_check_timeout_ns
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def handle_reply(conn: Connection, request: Request, reply: Reply) -> bool:
     if request is _UPTIME:
         _handle_uptime_reply(conn, reply)
     elif kind == ERROR and conn.is_optional_connect() and isinstance(value, bytes) and request is _PING:
-        if turns_away(value):
+        if is_connection_limit_error(value):
             conn.end(node.config.scrubbed(text_of(value)), BROKEN)
     elif kind == ERROR and request is _SETNAME:
         node.no_client_name = True
@@ -92,7 +92,7 @@ def handle_reply(conn: Connection, request: Request, reply: Reply) -> bool:
     elif kind == ERROR and request is not _PING:
         assert isinstance(value, bytes)
         if request is _TRACKER_HELLO or request is _TRACKING:
-            if not passes(meaning_of(value)) and (request is _TRACKING or lacks_hello(value)):
+            if not is_transient(classify_error(value)) and (request is _TRACKING or lacks_hello(value)):
                 _disable_tracking(conn, request)
         elif request is _HELLO and lacks_hello(value):
             node.no_hello = conn.should_reconnect = True

@@ -192,7 +192,7 @@ class RenewalScheduler:
         if renewal.generation != process.generation:
             return
         self._changed[renewal.ref] = None
-        WATCHDOG.schedule(self, min(renewal.due_ns(), renewal.give_up_ns()))
+        WATCHDOG.schedule(self, min(renewal.due_ns(), renewal.renewal_deadline_ns()))
 
     def wake(self) -> None:
         """Make the watchdog run `do_work` now, if there are connections."""
@@ -242,7 +242,7 @@ class RenewalScheduler:
         with conn.lock:
             conn.conn_set.unfinished = True
             conn.send_pending_undos(now)
-            if conn.has_unverified and request.command.tries:
+            if conn.has_unverified and request.command.is_attempt:
                 conn.resend_unverified()
             conn.postpone_health_check(now)
             conn.defer(request, variant, data)
@@ -309,7 +309,7 @@ class RenewalScheduler:
 
     def _schedule(self, renewal: Renewal) -> None:
         """Compute when to process a lease next, and add a heap entry for it."""
-        when_ns = renewal.give_up_ns()
+        when_ns = renewal.renewal_deadline_ns()
         slack_ns = 0
         if renewal.settings.renew is not None and not renewal.paused and not renewal.is_renewing:
             next_ns = renewal.retry_ns if renewal.failures else renewal.due_ns()
@@ -352,7 +352,7 @@ class RenewalScheduler:
             self._pool.maintenance.do_work()
         now = self.begun_ns = now_ns()
         if any(
-            renewal.settings.renew is not None and not renewal.paused and now < renewal.give_up_ns()
+            renewal.settings.renew is not None and not renewal.paused and now < renewal.renewal_deadline_ns()
             for renewal in due
         ):
             self._connect(now, due[0].node_timeout_ns)
@@ -361,7 +361,7 @@ class RenewalScheduler:
                 self._forget(renewal)
                 continue
             now = now_ns()
-            if now >= renewal.give_up_ns():
+            if now >= renewal.renewal_deadline_ns():
                 self._lose(renewal, self._loss_reason(renewal))
             elif renewal.settings.renew is not None and not renewal.paused and not renewal.is_renewing:
                 self._begin_renewal(renewal, PREPARED[renewal.settings.renew.index], now)
@@ -373,7 +373,7 @@ class RenewalScheduler:
         """Return the loss reason for a lease that was not renewed in time."""
         if renewal.settings.renew is None:
             return RAN_OUT
-        if not renewal.would_extend(renewal.give_up_ns()):
+        if not renewal.would_extend(renewal.renewal_deadline_ns()):
             return HELD_TOO_LONG
         return UNANSWERED if renewal.failures or renewal.is_renewing else RAN_OUT
 

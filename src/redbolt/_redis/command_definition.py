@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 __all__ = [
-    "DERIVES_KEYS",
+    "ALLOW_UNDECLARED_KEYS",
     "KEY",
     "Command",
     "Decoder",
     "Part",
     "Variants",
-    "in_cluster",
+    "cluster_commands",
+    "non_idempotent_script",
     "script",
-    "script_of_any",
     "source_of",
-    "unrepeatable",
+    "variadic_script",
 ]
 
 Part: TypeAlias = bytes | int
@@ -31,12 +31,13 @@ packed argument must be the command's last part and last argument.
 Variants: TypeAlias = tuple[tuple[Part, ...], ...]
 
 KEY = 0
-_LUA = Path(__file__).parent / "lua"
-_INCLUDE = b"-- include "
-DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly needs this flag for undeclared keys
+_LUA_DIRECTORY = Path(__file__).parent / "lua"
+_INCLUDE_PREFIX = b"-- include "
+# Dragonfly needs this flag for undeclared keys.
+ALLOW_UNDECLARED_KEYS = b"--!df flags=allow-undeclared-keys\n"
 
 
-def _read(path: str) -> bytes:
+def _read_package_file(path: str) -> bytes:
     """Read a file from the package, which may be in a zip archive."""
     loader: Any = __spec__.loader
     data: bytes = loader.get_data(path)
@@ -70,11 +71,12 @@ class Command:
     used for that node from then on. The last one works on all servers.
 
     ``writes`` means that the command writes or deletes the token in argument 1. ``deletes`` means that it
-    deletes only a matching token, so it is safe to send at any time, even to an unresponsive node. ``tries``
-    means that it acquires a free lock, or replaces another token. ``undo`` is the index of the delete command
-    to send if the outcome of a write is unknown, or negative if there is none. That command takes the leading
-    arguments of the write. ``after`` is the index of an argument with another token, whose pending writes
-    must run first, or 0 if there is none.
+    deletes only a matching token, so it is safe to send at any time, even to an unresponsive node.
+    ``is_attempt`` means that it acquires a free lock, or replaces another token. ``undo`` is the index of the
+    delete command to send if the outcome of a write is unknown, or negative if there is none. That command
+    takes the leading
+    arguments of the write. ``old_token_index`` is the index of an argument with another token, whose pending
+    writes must run first, or 0 if there is none.
     """
 
     index: int
@@ -83,26 +85,26 @@ class Command:
     variants: Variants
     writes: bool = False
     deletes: bool = False
-    tries: bool = False
+    is_attempt: bool = False
     undo: int = -1
-    after: int = 0
+    old_token_index: int = 0
 
     @property
-    def native(self) -> int:
+    def native_variants(self) -> int:
         """The number of leading variants that are plain commands, not scripts. Once a node has answered such
         a variant, it can be sent without waiting for the reply.
         """
         return sum(variant[0] not in (b"EVALSHA", b"EVAL") for variant in self.variants)
 
     @property
-    def begins(self) -> bool:
+    def acquires_free_lock(self) -> bool:
         """Whether the command acquires only a free lock, and does not replace another token."""
-        return self.tries and not self.after
+        return self.is_attempt and not self.old_token_index
 
     @property
     def argument_count(self) -> int:
         """The number of arguments, including the key."""
-        return 1 + max(abs(part) for form in self.variants for part in form if isinstance(part, int))
+        return 1 + max(abs(part) for variant in self.variants for part in variant if isinstance(part, int))
 
     @property
     def packed_argument(self) -> int:
@@ -115,14 +117,14 @@ def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> Variants:
     return _variants(name, b"%d" % (1 + len(keys)), KEY, *keys, *argv)
 
 
-def unrepeatable(name: str, *argv: Part) -> Variants:
+def non_idempotent_script(name: str, *argv: Part) -> Variants:
     """Return only the ``EVAL`` variant, for a script that must not run twice, such as an increment. A proxy
     may report an error after the server has run the script, and a fallback variant would then run it again.
     """
     return script(name, *argv)[1:]
 
 
-def script_of_any(name: str, *keys: Part) -> Variants:
+def variadic_script(name: str, *keys: Part) -> Variants:
     """Return the variants of a script that takes any number of keys and arguments. Argument 2 is the key
     count, and argument 3 packs the remaining keys and the script's arguments.
     """
@@ -131,34 +133,35 @@ def script_of_any(name: str, *keys: Part) -> Variants:
 
 def source_of(name: str) -> bytes:
     """Return a script's source, for use in a pipelined ``EVAL``."""
-    return _code(f"{name}.lua")
+    return _load_lua(f"{name}.lua")
 
 
-def _variants(name: str, *words: Part) -> Variants:
-    text = _code(f"{name}.lua")
-    return _of_text(DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
+def _variants(name: str, *parts: Part) -> Variants:
+    text = _load_lua(f"{name}.lua")
+    return _variants_of_source(ALLOW_UNDECLARED_KEYS + text if b"is_apart(" in text else text, *parts)
 
 
-def _code(file: str) -> bytes:
+def _load_lua(file: str) -> bytes:
     """Load a Lua file, expand lines such as ``-- include now.lua``, and drop comment lines and blank lines.
     End-of-line comments are kept, so editing one changes the script's SHA-1 digest.
     """
     lines = []
-    for line in _read(str(_LUA / file)).splitlines():  # importlib.resources would take 10 ms to import
-        if line.startswith(_INCLUDE):
-            lines.append(_code(line.removeprefix(_INCLUDE).decode()))
+    # importlib.resources would take 10 ms to import.
+    for line in _read_package_file(str(_LUA_DIRECTORY / file)).splitlines():
+        if line.startswith(_INCLUDE_PREFIX):
+            lines.append(_load_lua(line.removeprefix(_INCLUDE_PREFIX).decode()))
         elif line and not line.lstrip().startswith(b"--"):
             lines.append(line)
     return b"\n".join(lines)
 
 
-def _of_text(text: bytes, *words: Part) -> Variants:
+def _variants_of_source(text: bytes, *parts: Part) -> Variants:
     sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
-    return (b"EVALSHA", sha, *words), (b"EVAL", text, *words)
+    return (b"EVALSHA", sha, *parts), (b"EVAL", text, *parts)
 
 
 _PUBLISH = b"redis.pcall('publish',"
-_PUBLISH_TWICE = b"""\
+_PUBLISH_AND_SPUBLISH = b"""\
 local function publish(channel, message)
   local receivers = redis.pcall('publish', channel, message)
   if redis.acl_check_cmd and redis.acl_check_cmd('spublish', channel, message) then
@@ -167,42 +170,42 @@ local function publish(channel, message)
   return receivers
 end
 """
-_UNLESS_MOVING = b"\nif is_apart('redbolt_commit:', '') then return MOVING end\n"
+_MIGRATION_CHECK = b"\nif is_apart('redbolt_commit:', '') then return MOVING end\n"
 _KEYS_FROM_ARGV = b"local KEYS = {KEYS[1]}\nfor i = 2, %b do KEYS[i] = table.remove(ARGV, 1) end\n"
 
 
-def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
+def cluster_commands(commands: Sequence[Command]) -> dict[int, Command]:
     """Return the cluster versions of the commands that need one, keyed by the original command's index."""
-    found: dict[int, Command] = {}
+    by_index: dict[int, Command] = {}
     for command in commands:
         if variants := _variants_in_cluster(command):
-            found[command.index] = replace(command, index=len(commands) + len(found), variants=variants)
-    for command in found.values():
+            by_index[command.index] = replace(command, index=len(commands) + len(by_index), variants=variants)
+    for command in by_index.values():
         if command.undo >= 0:
-            command.undo = found[command.undo].index
-    return found
+            command.undo = by_index[command.undo].index
+    return by_index
 
 
 def _variants_in_cluster(command: Command) -> Variants:
     """Return a command's variants for a cluster, or an empty tuple if the usual variants work."""
-    _, text, *words = command.variants[-1]
-    if command.tries or not isinstance(text, bytes):
+    _, text, *parts = command.variants[-1]
+    if command.is_attempt or not isinstance(text, bytes):
         return ()
     if command.writes and not command.deletes and b"is_apart(" in text:
         # Reply with ASK instead of TRYAGAIN during a slot migration. The watchdog then leaves the lease's
         # renewal to the background thread that handles cluster redirections.
-        return _of_text(text.replace(b"'TRYAGAIN ", b"'ASK "), *words)
+        return _variants_of_source(text.replace(b"'TRYAGAIN ", b"'ASK "), *parts)
     if _PUBLISH not in text:
         return ()
-    key_count = words[0]
+    key_count = parts[0]
     if command.packed_argument:
         # A commit must wait for a slot migration to end. Otherwise the server would abort the script halfway,
         # when it rewrites a key that it has deleted.
-        text = _code("same_server.lua") + _UNLESS_MOVING + text
+        text = _load_lua("same_server.lua") + _MIGRATION_CHECK + text
     elif key_count != b"1":
         # A migrating slot rejects a script unless all its declared keys exist, and a channel is never an
         # existing key. So declare only the first key.
-        text, words[0] = _KEYS_FROM_ARGV % key_count + text, b"1"
+        text, parts[0] = _KEYS_FROM_ARGV % key_count + text, b"1"
     # In a cluster, Redisson listens only to sharded Pub/Sub (SPUBLISH, since Redis 7).
-    variants = _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
+    variants = _variants_of_source(_PUBLISH_AND_SPUBLISH + text.replace(_PUBLISH, b"publish("), *parts)
     return variants[-len(command.variants) :]

@@ -2,15 +2,15 @@
 
 from redbolt.errors import quoted
 
-__all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key", "tagged"]
+__all__ = ["RESULT_PREFIX", "check_braces", "has_stray_braces", "related_key", "with_hash_tag"]
 
-RESULT = b"redbolt_result:"
+RESULT_PREFIX = b"redbolt_result:"
 """The key prefix for the results of idempotent functions."""
 # Searching bytes for an int with `in` is several times faster than searching for b"{".
 _BRACE = ord("{")
 
 
-def tagged(key: bytes) -> bytes:
+def with_hash_tag(key: bytes) -> bytes:
     """Wrap a key in a hash tag unless it has one, so that names derived from it share its cluster slot."""
     return key if _BRACE in key else b"{%b}" % key
 

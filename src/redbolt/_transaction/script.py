@@ -7,7 +7,7 @@ from functools import lru_cache
 from hashlib import sha1
 
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
-from redbolt._redis.packing import MAX_PACKED
+from redbolt._redis.packing import MAX_PACKED_BYTES
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import (
     ASSIGN,
@@ -102,7 +102,7 @@ class Script:
 
         head = _decimal(number), _decimal(len(other_keys)), b" ".join(checks)
         packed = pack([*other_keys, *self.keys, *head, *holders, *fields, *arguments])
-        if len(packed) > MAX_PACKED:
+        if len(packed) > MAX_PACKED_BYTES:
             raise ValueError(
                 f"a transaction may write at most {MAX_BYTES:,} bytes, including the names of its locks and"
                 " of the fields that it has read: nothing was written"

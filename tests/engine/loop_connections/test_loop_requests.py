@@ -169,13 +169,13 @@ async def test_commands_return_the_same_results_on_a_loop_as_in_a_thread(engine_
     asker = Asker(engine)
 
     def begin(command: Command, key: bytes, args: tuple[bytes, ...]) -> Asked:
-        if command.tries:
+        if command.is_attempt:
             lease = 0.0 if command is ACQUIRE_FOREVER else 10.0
             return asker.attempt(key, args[0], lease=lease, command=command, extra=args[1:])
         return asker.ask(command, *args, key=key)
 
     def by_thread(command: Command, key: bytes, args: tuple[bytes, ...]) -> Votes:
-        if command.tries:
+        if command.is_attempt:
             lease = 0.0 if command is ACQUIRE_FOREVER else 10.0
             return thread_try(engine, command, key=key, token=args[0], lease=lease, extra=args[1:])
         return ask(engine, command, *args, key=key)
@@ -192,7 +192,7 @@ async def test_commands_return_the_same_results_on_a_loop_as_in_a_thread(engine_
     clean()
     assert [found(await begin(*call)) for call in COURSE] == expected
     clean()
-    scripts = [call for call in COURSE if call[0].native == len(call[0].variants)]
+    scripts = [call for call in COURSE if call[0].native_variants == len(call[0].variants)]
     alone = [found(await begin(*call)) for call in scripts]
     clean()
     assert [found(await asked) for asked in [begin(*call) for call in scripts]] == alone

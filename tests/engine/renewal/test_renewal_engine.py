@@ -15,7 +15,7 @@ import pytest
 from redbolt._base import clock as _clock
 from redbolt._engine import Engine
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TIME
+from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TTL
 from redbolt._redis.quorum import YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
@@ -141,7 +141,7 @@ def test_what_is_only_watched_runs_out(one: Engine, valkey: LocalNode, clock: Cl
 
 
 def test_scripts_that_the_servers_have_forgotten(five: Engine, nodes: LocalNodes, clock: Clock) -> None:
-    kept = keep(five, command=SET_TIME)
+    kept = keep(five, command=SET_TTL)
     for times in range(1, 4):
         for node in nodes:
             raw(node, "SCRIPT", "FLUSH")

@@ -14,7 +14,7 @@ from redbolt._base import clock as _clock
 from redbolt._engine import Engine
 from redbolt._engine.contract import GONE, UNANSWERED
 from redbolt._redis.commands import RELEASE
-from redbolt._redis.quorum import give_up_ns
+from redbolt._redis.quorum import renewal_deadline_ns
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
@@ -288,7 +288,7 @@ def test_it_is_lost_in_time_when_all_nodes_are_cut(
     clock(DUE)
     eventually(lambda: renewal.failed >= 3)
     assert (renewal.lost, renewal.renewed, renewal.valid_until_ns) == (0, 0, end_ns)
-    too_late_ns = give_up_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * S))
+    too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * S))
     clock((too_late_ns - _clock.now_ns()) / 1e9)
     assert kept.lost() == UNANSWERED
     assert _clock.now_ns() < end_ns, "it is told before validity ends"

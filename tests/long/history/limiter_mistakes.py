@@ -8,7 +8,7 @@ from functools import partial
 from unittest import mock
 
 from redbolt._limiter import waiting
-from redbolt._redis.commands import RATE_BOOK
+from redbolt._redis.commands import RATE_LIMIT
 from tests.long.history.mistakes import _changed
 
 __all__ = ["LIMITER_MISTAKES"]
@@ -34,8 +34,8 @@ def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
 
 
 LIMITER_MISTAKES = {
-    "short-window": partial(_changed, RATE_BOOK, b"leaving) + period)", b"leaving) + 0.6 * period)"),
-    "unchecked-quota": partial(_changed, RATE_BOOK, b"excess > 0 and", b"index == 1 and excess > 0 and"),
+    "short-window": partial(_changed, RATE_LIMIT, b"leaving) + period)", b"leaving) + 0.6 * period)"),
+    "unchecked-quota": partial(_changed, RATE_LIMIT, b"excess > 0 and", b"index == 1 and excess > 0 and"),
     "wasted-bookings": _wasted_bookings,
     "threads-never-book": _threads_never_book,
 }
