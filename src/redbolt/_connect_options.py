@@ -13,15 +13,15 @@ from redbolt.node import as_node
 
 __all__ = ["checked_defaults"]
 
-_DEFAULTS: Final = frozenset(
+_DEFAULTABLE_OPTIONS: Final = frozenset(
     (*ConnectKeywords.__annotations__, *StockKeywords.__annotations__, *LockedKeywords.__annotations__)
 )
-_OF_ONE_CALL: Final = frozenset((
+_PER_CALL_OPTIONS: Final = frozenset((
     "name", "permits", "quotas", "busy", "otherwise", "lock_class", "every", "cron", "tz", "at_least",
     "at_most", "fingerprint", "codec", "on_change",
 ))  # fmt: skip
 """Parameters that must be passed to each class or decorator. `connect` cannot set a default for them."""
-_OF_CLIENT: Final = frozenset((
+_CLIENT_OPTIONS: Final = frozenset((
     "decode_responses", "encoding", "encoding_errors", "charset", "errors", "socket_timeout",
     "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "socket_read_size",
     "retry_on_timeout", "retry_on_error", "max_connections", "single_connection_client",
@@ -29,7 +29,7 @@ _OF_CLIENT: Final = frozenset((
     "cache_config", "event_dispatcher", "maint_notifications_config", "auto_close_connection_pool",
 ))  # fmt: skip
 """redis-py keywords that affect neither the choice of server nor the credentials."""
-_OF_SERVER: Final = frozenset((
+_SERVER_OPTIONS: Final = frozenset((
     "host", "port", "db", "username", "password", "unix_socket_path", "credential_provider",
     "connection_pool", "connection_class", "redis_connect_func",
 ))  # fmt: skip
@@ -43,22 +43,24 @@ def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Ma
     Raises:
         TypeError: an option is unknown, or conflicts with the server's address or credentials.
     """
-    for name in [name for name in options if name not in _DEFAULTS]:
-        if name in _OF_ONE_CALL:
+    for name in [name for name in options if name not in _DEFAULTABLE_OPTIONS]:
+        if name in _PER_CALL_OPTIONS:
             warn_once(f"{name} has no effect as an option of connect(): move it to the method that takes it")
-        elif name in _OF_CLIENT:
+        elif name in _CLIENT_OPTIONS:
             warn_once(f"{name} has no effect as an option of connect(): move it to the URL or your client")
-        elif name not in _OF_SERVER and name.partition("_")[0] != "ssl":
-            raise unexpected_keyword_error("connect()", [name], _DEFAULTS)
-        elif options[name] not in (None, "") and not all(_has(one, name, options[name]) for one in servers):
+        elif name not in _SERVER_OPTIONS and name.partition("_")[0] != "ssl":
+            raise unexpected_keyword_error("connect()", [name], _DEFAULTABLE_OPTIONS)
+        elif options[name] not in (None, "") and not all(
+            _has_setting(server, name, options[name]) for server in servers
+        ):
             raise TypeError(
                 f"connect() got an unexpected keyword argument {name!r}: put it into the URL, as in"
                 " 'rediss://user:password@host:6379/3', or pass a client with that setting"
             )
-    return {name: value for name, value in options.items() if name in _DEFAULTS}
+    return {name: value for name, value in options.items() if name in _DEFAULTABLE_OPTIONS}
 
 
-def _has(server: Any, name: str, value: object) -> bool:
+def _has_setting(server: Any, name: str, value: object) -> bool:
     """Return whether the server's URL or client already sets the option ``name`` to ``value``.
 
     ``value`` may be the string form of the setting, for example if it comes from an environment variable.

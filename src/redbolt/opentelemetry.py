@@ -60,10 +60,10 @@ def export(
         buckets = {}
 
     label = label_for(group)
-    note = _lock_observer(meter, buckets, label)
-    note_call = _call_observer(meter, buckets)
-    stop = observe(note)
-    stop_calls = observe_calls(note_call)
+    record_event = _lock_observer(meter, buckets, label)
+    record_call = _call_observer(meter, buckets)
+    stop = observe(record_event)
+    stop_calls = observe_calls(record_call)
     stop_waits = _subscribe("wait_observers", _wait_observer(meter, label))
 
     def end() -> None:
@@ -108,7 +108,7 @@ def trace(
     label = label_for(group)
     groups_private_names = names and group is not group_of
 
-    def note(call: Span) -> None:
+    def record_span(call: Span) -> None:
         if call.outcome == "released":
             return
         ended_ns = time.time_ns()
@@ -122,7 +122,7 @@ def trace(
             span.set_status(StatusCode.ERROR, str(call.error) if names and call.error else None)
         span.end(ended_ns)
 
-    stop_spans = _subscribe("span_observers", note)
+    stop_spans = _subscribe("span_observers", record_span)
     # Register a no-op observer, because locks time their calls only while an observer is registered.
     stop = observe(lambda event: None)
 
@@ -158,7 +158,7 @@ def _lock_observer(
     held = meter.create_histogram("redbolt.hold", "s", "How long locks were held", **buckets)
     seen: set[tuple[str, str]] = set()
 
-    def note(event: Event) -> None:
+    def record_event(event: Event) -> None:
         key = label(event.name), event.type
         values = {"lock": key[0], "type": key[1]}
         if key not in seen:
@@ -177,7 +177,7 @@ def _lock_observer(
         for node in event.faults:
             faults.add(1, {"node": node})
 
-    return note
+    return record_event
 
 
 def _call_observer(meter: Meter, buckets: dict[str, Any]) -> Callable[[Call], None]:
@@ -188,7 +188,7 @@ def _call_observer(meter: Meter, buckets: dict[str, Any]) -> Callable[[Call], No
     )
     seen_methods: set[tuple[str, str]] = set()
 
-    def note_call(call: Call) -> None:
+    def record_call(call: Call) -> None:
         values = {"type": call.type, "method": call.method}
         if (call.type, call.method) not in seen_methods:
             seen_methods.add((call.type, call.method))
@@ -198,4 +198,4 @@ def _call_observer(meter: Meter, buckets: dict[str, Any]) -> Callable[[Call], No
         calls.add(1, values | {"outcome": call.outcome})
         durations.record(call.seconds, values)
 
-    return note_call
+    return record_call

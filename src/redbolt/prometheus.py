@@ -55,10 +55,10 @@ def export(
     """
     metrics = _Metrics(registry)
     label = label_for(group)
-    note = _lock_observer(metrics, label)
-    note_call = _call_observer(metrics)
-    stop = observe(note)
-    stop_calls = observe_calls(note_call)
+    record_event = _lock_observer(metrics, label)
+    record_call = _call_observer(metrics)
+    stop = observe(record_event)
+    stop_calls = observe_calls(record_call)
     stop_waits = _subscribe("wait_observers", _wait_observer(metrics, label))
 
     def end() -> None:
@@ -89,7 +89,7 @@ class _Metrics:
         self._created.append(metric)
         return metric
 
-    def times(self, name: str, text: str, labels: tuple[str, ...] = _LOCK_LABELS) -> Histogram:
+    def histogram(self, name: str, text: str, labels: tuple[str, ...] = _LOCK_LABELS) -> Histogram:
         metric = Histogram(f"redbolt_{name}_seconds", text, labels, buckets=BOUNDS, registry=self._registry)
         self._created.append(metric)
         return metric
@@ -109,8 +109,8 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
     }
     renewed = metrics.counter("renewed", "Lease renewals, counted when the lease ends")
     faults = metrics.counter("node_faults", "How often a server could not answer", ("node",))
-    waited = metrics.times("wait", "How long callers have waited for a lock that they got")
-    held = metrics.times("hold", "How long locks were held")
+    waited = metrics.histogram("wait", "How long callers have waited for a lock that they got")
+    held = metrics.histogram("hold", "How long locks were held")
 
     @cache
     def series(*values: str) -> tuple[Histogram, Histogram]:
@@ -119,7 +119,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
             counted.labels(*values)
         return waited.labels(*values), held.labels(*values)
 
-    def note(event: Event) -> None:
+    def record_event(event: Event) -> None:
         what, name, kind, seconds, renewals, nodes, _ = event
         name = label(name)
         waits, holds = series(name, kind)
@@ -134,7 +134,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
         for node in nodes:
             faults.labels(node).inc()
 
-    return note
+    return record_event
 
 
 def _wait_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[WaitChange], None]:
@@ -146,7 +146,9 @@ def _wait_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
 def _call_observer(metrics: _Metrics) -> Callable[[Call], None]:
     """Create the metrics of stocks and rate limiters, and return the function that records a call."""
     calls = metrics.counter("calls", "Calls of stocks and rate limiters", ("type", "method", "outcome"))
-    durations = metrics.times("call", "How long calls of stocks and rate limiters took", ("type", "method"))
+    durations = metrics.histogram(
+        "call", "How long calls of stocks and rate limiters took", ("type", "method")
+    )
 
     @cache
     def call_series(kind: str, method: str) -> tuple[dict[str, Counter], Histogram]:
@@ -154,9 +156,9 @@ def _call_observer(metrics: _Metrics) -> Callable[[Call], None]:
         outcomes: dict[str, Counter] = {outcome: calls.labels(kind, method, outcome) for outcome in OUTCOMES}
         return outcomes, durations.labels(kind, method)
 
-    def note_call(call: Call) -> None:
+    def record_call(call: Call) -> None:
         outcomes, seconds = call_series(call.type, call.method)
         outcomes[call.outcome].inc()
         seconds.observe(call.seconds)
 
-    return note_call
+    return record_call

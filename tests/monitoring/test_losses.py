@@ -140,7 +140,7 @@ def test_code_without_a_lock(lock_losses) -> None:
 
 
 def test_redis_py_outside_the_folders_of_the_interpreter(lock_losses, valkey: LocalNode, monkeypatch) -> None:
-    monkeypatch.setattr("redbolt._lock_losses._OTHERS", (sysconfig.get_path("stdlib"),))
+    monkeypatch.setattr("redbolt._lock_losses._LIBRARY_PATHS", (sysconfig.get_path("stdlib"),))
 
     def read() -> None:
         with redbolt.Lock(valkey.url, "lock:chairs"):

@@ -17,9 +17,9 @@ def test_a_late_name_is_imported_once(package, monkeypatch):
         return import_module(module)
 
     monkeypatch.setattr(package, "import_module", counted_import)
-    assert "Stock" in package._LATER
+    assert "Stock" in package._LAZY_IMPORTS
 
-    for name, module in package._LATER.items():
+    for name, module in package._LAZY_IMPORTS.items():
         monkeypatch.delitem(vars(package), name, raising=False)
         imported.clear()
 

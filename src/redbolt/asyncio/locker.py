@@ -7,7 +7,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._operations.by_key import acquire_key
 from redbolt._profile.options import DRIFT_FACTOR
-from redbolt.locker import _TRIES, Keys, token_of
+from redbolt.locker import _DEFAULT_TRIES, Keys, token_of
 
 __all__ = ["Locker"]
 
@@ -31,7 +31,7 @@ class Locker(Keys):
         self,
         key: str | bytes,
         timeout: Seconds = 30,
-        retry_times: int = _TRIES,
+        retry_times: int = _DEFAULT_TRIES,
         retry_delay: Seconds = 0.1,
         *,
         blocking_timeout: Seconds | None = None,

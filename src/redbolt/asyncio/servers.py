@@ -11,8 +11,8 @@ from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import SessionClient
 from redbolt._clients.urls import as_server_list
+from redbolt._connect_decorators import leader_method
 from redbolt._connect_options import checked_defaults
-from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
 from redbolt.asyncio.election import leader
 from redbolt.asyncio.latch import CountDownLatch

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, ClassVar, Unpack
 
 from redbolt._base.signatures import lists_options
-from redbolt._connected_calls import leader_method
+from redbolt._connect_decorators import leader_method
 from redbolt._profile.keywords import ZooKeeperConnectKeywords
 from redbolt._sessions.lock_algorithms import hold_count
 from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock
