@@ -17,43 +17,43 @@ import redis
 
 import redbolt
 from bench.cycles import aio
-from bench.cycles.lock_types import LockTypes, LockTypesOnNodes
+from bench.cycles.lock_types import LockTypes, MultiNodeLockTypes
 from bench.cycles.scenarios import (
-    Imports,
+    ImportTime,
     ManyNodes,
     OneNode,
-    OneStopped,
+    OneNodeStopped,
     Result,
     Scenario,
     Setup,
-    ThreadsOnKeys,
+    ThreadsOnSeparateKeys,
 )
 from bench.harness import environments, user_servers
-from bench.harness.cores import HOW, Cores, can_pin
+from bench.harness.cpu_pinning import PINNING_MODES, CpuPinning, can_pin
 from bench.harness.report import (
     Progress,
     draw,
-    head,
     json_file,
-    picture,
+    plot_data,
     publish,
-    unwritable,
+    report_header,
+    why_unwritable,
 )
 from bench.harness.runner import Plan
 from bench.peers import PEERS
-from bench.usage import blocks, rates, sales
+from bench.usage import lock_patterns, rate_limiters, sales
 from bench.usage.table import Table
 from bench.workers import tables as workers
 from redbolt.local import LocalNodes
 
-FULL = Plan(passes=30, seconds=0.25)
-QUICK = Plan(passes=12, seconds=0.09)
+FULL_PLAN = Plan(passes=30, seconds=0.25)
+QUICK_PLAN = Plan(passes=12, seconds=0.09)
 FULL_WORKERS, QUICK_WORKERS = Plan(passes=3, seconds=1.0), Plan(passes=1, seconds=0.5)
-EMBEDDED = 5
-OPEN_FILES = 4096
-OF_OVERVIEW = {"tables", "quick", "nodes", "engine"}
+EMBEDDED_SERVERS = 5
+MIN_OPEN_FILES = 4096
+OVERVIEW_OPTIONS = {"tables", "quick", "nodes", "engine"}
 """Without a command, these options run the overview; any other option selects the detailed tables."""
-COMMANDS = """\
+COMMANDS_HELP = """\
 commands:
   overview      the main comparisons, in under two minutes (the default). Accepts --nodes and
                 --engine; when given explicitly, also --json, --rows and --seconds
@@ -73,11 +73,11 @@ commands with their own options:
 """
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench",
         description=__doc__,
-        epilog=COMMANDS,
+        epilog=COMMANDS_HELP,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
@@ -90,7 +90,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add(
         "--rows",
-        type=pattern,
+        type=rows_pattern,
         metavar="REGEX",
         help='run only the redbolt rows whose "table: row" name matches, and their reference rows; '
         "with overview, run only the matching sections (the progress messages show their names)",
@@ -141,7 +141,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--unix", action="store_true", help="connect to the embedded servers over Unix sockets")
     add(
         "--pin",
-        choices=HOW,
+        choices=PINNING_MODES,
         help="CPU pinning: servers on separate cores (apart), all on one core (together), none (free), "
         "or chosen per scenario (best); default: best, with embedded servers",
     )
@@ -149,13 +149,13 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--passes",
         type=int,
         metavar="N",
-        help=f"how many times each row is measured; default: {FULL.passes}; quick: {QUICK.passes}",
+        help=f"how many times each row is measured; default: {FULL_PLAN.passes}; quick: {QUICK_PLAN.passes}",
     )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"length of one measurement slice; default: {FULL.seconds}; quick: {QUICK.seconds}",
+        help=f"length of one measurement slice; default: {FULL_PLAN.seconds}; quick: {QUICK_PLAN.seconds}",
     )
     add(
         "--cycles",
@@ -178,9 +178,9 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     args = parser.parse_args(argv)
     given = {name for name, value in vars(args).items() if value != parser.get_default(name)}
-    if args.tables == "overview" and (unknown := given - OF_OVERVIEW - {"json", "seconds", "rows"}):
+    if args.tables == "overview" and (unknown := given - OVERVIEW_OPTIONS - {"json", "seconds", "rows"}):
         parser.error(f"overview does not take --{min(unknown)}")
-    args.is_overview = args.tables == "overview" or (not args.tables and given <= OF_OVERVIEW)
+    args.is_overview = args.tables == "overview" or (not args.tables and given <= OVERVIEW_OPTIONS)
     if args.tables in ("overview", "tables"):
         args.tables = None
     if args.rows and not (args.tables or args.is_overview):
@@ -202,12 +202,12 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         value is not None and not 0 < value < math.inf for value in (args.passes, args.seconds, args.cycles)
     ):
         parser.error("--passes, --seconds and --cycles must be above 0 and finite")
-    if args.plot and (why := unfit(args.plot)):
-        parser.error(f"--plot {args.plot}: {why}")
+    if args.plot and (reason := why_invalid_plot_path(args.plot)):
+        parser.error(f"--plot {args.plot}: {reason}")
     return args
 
 
-def pattern(text: str) -> re.Pattern[str]:
+def rows_pattern(text: str) -> re.Pattern[str]:
     """Compile the ``--rows`` pattern. It also matches literally, because row names contain parentheses."""
     try:
         return re.compile(f"{text}|{re.escape(text)}", re.IGNORECASE)
@@ -215,22 +215,24 @@ def pattern(text: str) -> re.Pattern[str]:
         raise argparse.ArgumentTypeError(f"{text!r} is not a regular expression: {error}") from None
 
 
-def allow_open_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit of open files: the rows with 256 threads need more than the usual 1,024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < OPEN_FILES:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < OPEN_FILES else OPEN_FILES, hard))
+    if 0 <= soft < MIN_OPEN_FILES:
+        resource.setrlimit(
+            resource.RLIMIT_NOFILE, (hard if 0 <= hard < MIN_OPEN_FILES else MIN_OPEN_FILES, hard)
+        )
 
 
-def unfit(plot: Path) -> str:
+def why_invalid_plot_path(plot: Path) -> str:
     """Return an error message if the plot cannot be written to this path, or else an empty string."""
     if plot.suffix != ".svg":
         return "the name must end in .svg"
-    return unwritable(plot)
+    return why_unwritable(plot)
 
 
 def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
-    base = base or (QUICK if args.quick or args.tables else FULL)
+    base = base or (QUICK_PLAN if args.quick or args.tables else FULL_PLAN)
     return Plan(args.passes or base.passes, args.seconds or base.seconds, args.cycles or base.limit)
 
 
@@ -244,9 +246,9 @@ def worker_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Scenario]:
 
 def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
     """Return the ``usage`` or ``sales`` tables that the command line selects."""
-    tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
+    tables = [sales.Sales(setup)] if args.tables == "sales" else lock_patterns.tables(setup)
     if args.tables == "usage":  # rate limiters run only on request, because they install other libraries
-        tables = [*tables, rates.Rates(setup)]
+        tables = [*tables, rate_limiters.RateLimiters(setup)]
     return tables
 
 
@@ -256,108 +258,114 @@ def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
     if len(setup.urls) > 1:
         yield ManyNodes(setup)
     if nodes:
-        yield OneStopped(setup, nodes)
-    yield ThreadsOnKeys(setup)
+        yield OneNodeStopped(setup, nodes)
+    yield ThreadsOnSeparateKeys(setup)
 
 
-def choose(
+def select_scenarios(
     args: argparse.Namespace, setup: Setup, nodes: LocalNodes | None, stack: ExitStack
 ) -> Iterator[Scenario]:
     """Yield the selected scenarios that can run on these servers. ``stack`` closes them."""
 
-    def closed(scenario: Scenario) -> Scenario:
+    def close_later(scenario: Scenario) -> Scenario:
         return stack.enter_context(closing(scenario))
 
     if args.asyncio is not None:
         for make in aio.scenarios(setup, args.asyncio, args.quick):
-            yield closed(make())
+            yield close_later(make())
         return
     if args.zookeeper:
-        from bench.cycles.zookeeper import OnZooKeeper
+        from bench.cycles.zookeeper import ZooKeeperLocks
 
-        yield closed(OnZooKeeper(setup))
+        yield close_later(ZooKeeperLocks(setup))
         return
     if args.sql:
         from bench.cycles import sql
 
-        yield from (closed(sql.OnDatabase(setup, server)) for server in sql.SERVERS)
+        yield from (close_later(sql.SqlLocks(setup, server)) for server in sql.SERVERS)
         return
     if args.ways:
-        from bench.cycles.connections import FarAway, Ways
+        from bench.cycles.connections import AddedLatency, ConnectionTypes
 
-        yield closed(Ways(setup))
-        yield closed(FarAway(setup))
+        yield close_later(ConnectionTypes(setup))
+        yield close_later(AddedLatency(setup))
         return
     if args.types:
-        yield closed(LockTypes(setup))
+        yield close_later(LockTypes(setup))
         if len(setup.urls) > 1:
-            yield closed(LockTypesOnNodes(setup))
+            yield close_later(MultiNodeLockTypes(setup))
         return
     if args.tables == "workers":
         yield from worker_tables(args, setup)
         return
-    yield from (table for table in map(closed, usage_tables(args, setup)) if table.rows)
+    yield from (table for table in map(close_later, usage_tables(args, setup)) if table.rows)
     if args.tables:
         return
-    yield from map(closed, lock_cycles(setup, nodes))
+    yield from map(close_later, lock_cycles(setup, nodes))
     if not args.cycles:
         yield from worker_tables(args, setup)
-    yield closed(Imports(setup))
+    yield close_later(ImportTime(setup))
 
 
 def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all scenarios and print the report."""
     user_servers.check(args.nodes or ())
-    allow_open_files()
+    raise_open_file_limit()
     plotter = environments.python("matplotlib") if args.plot else None
     with ExitStack() as stack:
-        nodes = None if args.nodes else stack.enter_context(LocalNodes(EMBEDDED))
+        nodes = None if args.nodes else stack.enter_context(LocalNodes(EMBEDDED_SERVERS))
         urls = args.nodes or [node.unix_url if args.unix else node.url for node in nodes or ()]
         stack.callback(redbolt.close)
         pin = args.pin or ("best" if nodes and can_pin() else None)
-        cores = stack.enter_context(closing(Cores(urls))) if pin else None
+        cores = stack.enter_context(closing(CpuPinning(urls))) if pin else None
         engines = ("native", "pure") if args.engine == "both" else (args.engine,)
-        setup = Setup(urls, engines, plan(args), forced=args.engine != "both")
+        setup = Setup(urls, engines, plan(args), is_engine_forced=args.engine != "both")
         if args.peers or args.types or args.zookeeper or args.asyncio is not None:
-            setup.peers, setup.required = PEERS, not args.quick
+            setup.peers, setup.requires_peers = PEERS, not args.quick
         setup.rows = args.rows or setup.rows
-        scenarios = list(choose(args, setup, nodes, stack))
+        scenarios = list(select_scenarios(args, setup, nodes, stack))
         if args.tables and not scenarios:
             raise environments.Unavailable("--rows matches no redbolt row; omit it to see the row names")
 
-        where = f"{len(urls)} by {'--nodes' if args.nodes else 'unix socket' if args.unix else 'TCP'}"
+        servers_label = f"{len(urls)} by {'--nodes' if args.nodes else 'unix socket' if args.unix else 'TCP'}"
         peers = dict.fromkeys(version for scenario in scenarios for version in scenario.versions if version)
-        released_by = next((each.released_by for each in scenarios if each.released_by), "each as it does")
-        top = head(urls, where, released_by, argv, [*peers])
+        release_command = next(
+            (each.release_command for each in scenarios if each.release_command), "each as it does"
+        )
+        header = report_header(urls, servers_label, release_command, argv, [*peers])
         progress = Progress(sum(scenario.steps for scenario in scenarios))
         results: list[Result] = []
-        stopped = False
+        interrupted = False
         for scenario in scenarios:
-            if cores and pin and scenario.fastest:
-                how = scenario.fastest if pin == "best" else pin
+            if cores and pin and scenario.best_pinning:
+                how = scenario.best_pinning if pin == "best" else pin
                 cores.pin(how)
                 scenario.title += f" ({'not pinned' if how == 'free' else f'pinned {how}'})"
             progress.begin(scenario.title)
             try:
-                results.append(scenario.outcome(progress.step))
+                results.append(scenario.run_catching_errors(progress.step))
             except KeyboardInterrupt:  # still report the finished scenarios
-                stopped = True
+                interrupted = True
                 break
         progress.end()
 
         notes = [] if args.asyncio is None else [aio.NOTE]
         notes += dict.fromkeys(each.note for each in scenarios if hasattr(each, "note"))
-        publish(top, results, args.json, *notes, targets=args.targets)
-        if stopped:
+        publish(header, results, args.json, *notes, targets=args.targets)
+        if interrupted:
             return 130
         if plotter and args.tables == "usage":
-            draw(plotter, picture(top, [(results[0], blocks.plotted(scenarios[0].slices))]), args.plot)
+            draw(
+                plotter,
+                plot_data(header, [(results[0], lock_patterns.plotted(scenarios[0].slices))]),
+                args.plot,
+            )
         elif plotter and args.tables:
-            draw(plotter, {**top, "curves": workers.curves(scenarios)}, args.plot)
+            draw(plotter, {**header, "curves": workers.curves(scenarios)}, args.plot)
         elif plotter:
             each = zip(results, scenarios, strict=True)
-            panels = [(result, scenario.slices) for result, scenario in each if scenario.drawn]
-            draw(plotter, picture(top, panels), args.plot)
+            panels = [(result, scenario.slices) for result, scenario in each if scenario.is_plotted]
+            draw(plotter, plot_data(header, panels), args.plot)
     return int(any(row.get("wrong") for result in results for row in result["rows"]))
 
 
@@ -368,7 +376,7 @@ def overview(args: argparse.Namespace, argv: Sequence[str]) -> int:
     if args.engine != "both":
         os.environ["REDBOLT_ENGINE"] = args.engine
     try:
-        scale = (args.seconds or sections.BUSY_SECONDS) / sections.BUSY_SECONDS
+        scale = (args.seconds or sections.CONTENDED_SECONDS) / sections.CONTENDED_SECONDS
         return command.run(args.nodes or (), scale, args.rows, args.json, argv)
     except (redis.RedisError, RuntimeError) as error:  # a server or a worker reported an error
         raise environments.Unavailable(" ".join(str(error).split())) from error
@@ -395,7 +403,7 @@ def main(argv: Sequence[str]) -> int:
         from bench.instructions import command as instructions
 
         return instructions.main(list(argv[1:]))
-    args = arguments(argv)
+    args = parse_arguments(argv)
     try:
         return overview(args, argv) if args.is_overview else measure(args, argv)
     except environments.Unavailable as error:

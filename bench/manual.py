@@ -17,8 +17,8 @@ from typing import Any
 
 from bench.harness import environments
 from bench.harness.report import draw
-from bench.overview import front_page
-from bench.switch.shapes import WAYS
+from bench.overview import readme_figures
+from bench.switch.client_types import MIGRATION_PATHS
 from bench.workers.saturated import LOADS
 from bench.workers.shop import LUA_WITH_ID
 
@@ -41,25 +41,31 @@ RUNS = {
     "server": "instructions --rows ^server:",
     "workers": "workers --passes 2 --seconds 2 --rows ^32|workers?:.(Lock|Stock.take)$ --plot workers.svg",
 }
-TRIALS = {**dict.fromkeys(OVERVIEWS, "--seconds 0.4"), "switch": "--passes 1 --seconds 1", "server": ""}
+TRIAL_OPTIONS = {
+    **dict.fromkeys(OVERVIEWS, "--seconds 0.4"),
+    "switch": "--passes 1 --seconds 1",
+    "server": "",
+}
 """The ``--trial`` options for the benchmarks that do not use the default trial options."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
-LEFT_OUT = re.compile(r"url|connect|lock_class|kept|acquire|max_hold|on_lost|with,|fingerprint|await|async @")
+OMITTED_ROWS = re.compile(
+    r"url|connect|lock_class|kept|acquire|max_hold|on_lost|with,|fingerprint|await|async @"
+)
 """Matches the ``usage`` rows that the manual omits, because their results duplicate other rows."""
 PLAIN_LOCK = "with Lock(client, name)"
 NATIVE_LOCK, NATIVE_REDLOCK = "redbolt Lock, native", "redbolt RedLock, native"
 PLAIN_CONNECTION = "redbolt, plain, to the same primary"
 VS_LOCK = "time vs. a plain `Lock`"
-BARE = "two bare statements"
-ON_DATABASES = {
-    BARE: "the two statements alone, by the same driver",
+RAW_STATEMENTS_ROW = "two bare statements"
+SQL_ROW_LABELS = {
+    RAW_STATEMENTS_ROW: "the two statements alone, by the same driver",
     "redbolt Lock": "`redbolt.sql.Lock`",
     "redbolt Lock, new names": "`redbolt.sql.Lock`, a new name each time",
     "sqlalchemy-dlock": "sqlalchemy-dlock",
     "django-pglock": "django-pglock",
 }
 """The rows of ``--sql``, and their labels in the manual."""
-ON_THE_SERVER = {
+SERVER_ROW_LABELS = {
     "script": "Lua script, no lock",
     "script with an id": LUA_WITH_ID,
     "take": "`Stock.take` with an order id",
@@ -71,7 +77,7 @@ ON_THE_SERVER = {
     "hot Lock, with a GET and a SET": "a `GET` and a `SET` under a contended `Lock`",
 }
 """Maps the ``instructions`` rows that measure a sale to their labels in the manual."""
-ORIGIN = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
+METHOD_PARAGRAPH = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
 """The paragraph that says when and where the figures were measured."""
 READMES = "README.md", "README.zh-CN.md"
 PERFORMANCE = "docs/performance.md"
@@ -82,9 +88,9 @@ Cells = Sequence[str]
 
 def measure(name: str, trial: bool) -> None:
     """Run one benchmark. Its figures, report and plot go to `FOLDER`."""
-    brief = TRIALS.get(name, "--passes 1 --seconds 0.05")
-    words = f"{RUNS[name]} {brief if trial else ''} --json {name}.part".split()
-    arguments = [str(FOLDER / word) if word.endswith((".svg", ".part")) else word for word in words]
+    brief = TRIAL_OPTIONS.get(name, "--passes 1 --seconds 0.05")
+    options = f"{RUNS[name]} {brief if trial else ''} --json {name}.part".split()
+    arguments = [str(FOLDER / option) if option.endswith((".svg", ".part")) else option for option in options]
     with (FOLDER / f"{name}.txt").open("w") as report:
         subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report, check=True)
     # Rename last, so that --resume repeats a failed run.
@@ -116,26 +122,30 @@ def markdown(head: Cells, body: Iterable[Cells]) -> str:
     return "\n".join([first, rule, *others, ""])
 
 
-def times(title: str, found: Rows) -> str:
+def times_table(title: str, all_rows: Rows) -> str:
     """Return a table of median durations."""
-    return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in found.items()))
+    return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in all_rows.items()))
 
 
-def relative_times(head: Cells, found: Rows, unit: str, without: str = "^$") -> str:
-    """Return a table of durations as multiples of the row ``unit``, which the overview already measures."""
-    shown = {name: row for name, row in found.items() if name != unit and not re.search(without, name)}
+def relative_times(head: Cells, all_rows: Rows, reference: str, without: str = "^$") -> str:
+    """Return a table of durations as multiples of the row ``reference``, which the overview already
+    measures.
+    """
+    shown = {
+        name: row for name, row in all_rows.items() if name != reference and not re.search(without, name)
+    }
     return markdown(
-        head, ((name, f"{row['p50_us'] / found[unit]['p50_us']:.1f}") for name, row in shown.items())
+        head, ((name, f"{row['p50_us'] / all_rows[reference]['p50_us']:.1f}") for name, row in shown.items())
     )
 
 
-def speeds(head: Cells, shown: Rows, found: Rows, figure: str) -> str:
+def speeds(head: Cells, shown: Rows, all_rows: Rows, figure: str) -> str:
     """Return a table with each shown row's ``figure`` value, and its speedup over its reference row."""
 
     def speed(row: Mapping[str, Any]) -> str:
         if "peer" not in row:
             return ""
-        ratio = round(row[figure]) / round(found[row["peer"]][figure])
+        ratio = round(row[figure]) / round(all_rows[row["peer"]][figure])
         return f"{ratio if figure == 'sales' else 1 / ratio:.1f}"
 
     return markdown(head, ((name, f"{row[figure]:,.0f}", speed(row)) for name, row in shown.items()))
@@ -146,14 +156,14 @@ def usage_tables() -> Iterator[str]:
 
     A plain `Lock` is compared with redis-py's lock only in the ``make bench`` overview.
     """
-    found = rows("usage", "a new lock")
-    shown = {name: row for name, row in found.items() if not LEFT_OUT.search(name)}
-    plain_peer = found[PLAIN_LOCK]["peer"]
+    all_rows = rows("usage", "a new lock")
+    shown = {name: row for name, row in all_rows.items() if not OMITTED_ROWS.search(name)}
+    plain_peer = all_rows[PLAIN_LOCK]["peer"]
     variants = {name: row for name, row in shown.items() if row.get("peer") == plain_peer}
     yield relative_times(("a new lock each time", VS_LOCK), variants, PLAIN_LOCK)
 
     others = {name: row for name, row in shown.items() if name not in {*variants, plain_peer, "C baseline"}}
-    yield speeds(("other uses", "µs", "speed vs. redis-py"), others, found, "p50_us")
+    yield speeds(("other uses", "µs", "speed vs. redis-py"), others, all_rows, "p50_us")
 
 
 def workers() -> str:
@@ -181,36 +191,37 @@ def saturated() -> str:
 
 def lock_types() -> str:
     """Return the table that compares each lock type with its Redisson equivalent."""
-    found = rows("types", "types of locks, one")
+    all_rows = rows("types", "types of locks, one")
     body = []
-    for name, row in found.items():
+    for name, row in all_rows.items():
         if "speed_redisson" in row:
             ours = round(row["p50_us"])
-            theirs = round(found[row["peer"]]["p50_us"])
+            theirs = round(all_rows[row["peer"]]["p50_us"])
             label = name.removeprefix("redbolt ").removesuffix(", native")
             body.append((label, f"{ours:,}", f"{theirs:,}", f"{theirs / ours:.1f}"))
     return markdown(("type", "redbolt, µs", "Redisson, µs", "speed vs. Redisson"), body)
 
 
-def switching() -> str:
+def migration_table() -> str:
     """Return the table of migration paths, for the clients that ``make bench`` does not measure."""
-    ways = (way if " " in way else f"`{way}`" for way in WAYS)
+    paths = (path if " " in path else f"`{path}`" for path in MIGRATION_PATHS)
     body = (
-        (kind, *(f"{row[way]:.1f}" if way in row else "" for way in WAYS))
+        (kind, *(f"{row[path]:.1f}" if path in row else "" for path in MIGRATION_PATHS))
         for kind, row in read("switch")["clients"].items()
         if kind != "plain"
     )
-    return markdown(("speed vs. redis-py on the same client", *ways), body)
+    return markdown(("speed vs. redis-py on the same client", *paths), body)
 
 
 def server_costs() -> str:
     """Return the table of server CPU instructions per sale."""
     counted = read("server")["rows"]
     costs = {
-        label: round(counted[f"server: {name}"]["instructions"], -3) for name, label in ON_THE_SERVER.items()
+        label: round(counted[f"server: {name}"]["instructions"], -3)
+        for name, label in SERVER_ROW_LABELS.items()
     }
-    unit = costs[LUA_WITH_ID]
-    body = ((label, f"{cost:,}", f"{cost / unit:.1f}") for label, cost in costs.items())
+    reference = costs[LUA_WITH_ID]
+    body = ((label, f"{cost:,}", f"{cost / reference:.1f}") for label, cost in costs.items())
     return markdown(("one sale", "instructions", "cost vs. the script with an order id"), body)
 
 
@@ -221,11 +232,11 @@ def databases() -> str:
         if name not in column:
             return ""
         took = round(column[name]["p50_us"])
-        return f"{took:,} ({took / round(column[BARE]['p50_us']):.1f})"
+        return f"{took:,} ({took / round(column[RAW_STATEMENTS_ROW]['p50_us']):.1f})"
 
     servers = "PostgreSQL", "MariaDB"
     columns = [rows("sql", server) for server in servers]
-    body = ((label, *(cell(column, name) for column in columns)) for name, label in ON_DATABASES.items())
+    body = ((label, *(cell(column, name) for column in columns)) for name, label in SQL_ROW_LABELS.items())
     return markdown(("µs (time vs. the statements alone)", *servers), body)
 
 
@@ -233,13 +244,13 @@ def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, in their order."""
     yield saturated()
     yield from usage_tables()
-    yield switching()
+    yield migration_table()
     yield workers()
     yield server_costs()
     sales = rows("sales", "100")
     shown = {name: row for name, row in sales.items() if "kept" not in name}
     yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
-    yield times("a granted call", rows("usage", "a granted call"))
+    yield times_table("a granted call", rows("usage", "a granted call"))
     yield relative_times(
         ("one server", VS_LOCK), rows("peers", "one node"), NATIVE_LOCK, "eentrant|compat|^redis-py|^C "
     )
@@ -261,7 +272,7 @@ def is_optimised() -> bool:
     return is_debians or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
 
 
-def circumstances() -> str:
+def describe_run() -> str:
     """Return when and where the figures were measured."""
     head = read("overview")["head"]
     build = "an optimised build" if is_optimised() else "not an optimised build"
@@ -270,13 +281,13 @@ def circumstances() -> str:
     return f"on {head['date'][:10]}: {head['machine']}; {head['python']}, {build}; {server}; {clients}."
 
 
-def origin(old: str, only_overview: bool) -> str:
+def method_paragraph(old: str, only_overview: bool) -> str:
     """Return the paragraph that says when and where the figures were measured, to replace ``old``."""
-    text = f"All figures on this page and in the README were measured {circumstances()}"
+    text = f"All figures on this page and in the README were measured {describe_run()}"
     if only_overview:
-        of_tables = " ".join(old.split()).rpartition(" were measured ")[2]
-        text = f"The first section and the README were measured {circumstances()}"
-        text += f" All other figures were measured {of_tables}"
+        earlier_run = " ".join(old.split()).rpartition(" were measured ")[2]
+        text = f"The first section and the README were measured {describe_run()}"
+        text += f" All other figures were measured {earlier_run}"
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
@@ -287,14 +298,14 @@ def performance(page: str, only_overview: bool) -> str:
     else:
         *prose, end = TABLE.split(page)
         page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
-    [old_origin] = ORIGIN.findall(page)
-    return page.replace(old_origin, origin(old_origin, only_overview))
+    [old_paragraph] = METHOD_PARAGRAPH.findall(page)
+    return page.replace(old_paragraph, method_paragraph(old_paragraph, only_overview))
 
 
 def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write docs/performance.md and the READMEs, with updated figures, under the folder ``into``."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
-    new = {name: front_page.with_figures(old[name], overview()) for name in READMES}
+    new = {name: readme_figures.with_figures(old[name], overview()) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
 
     (into / "docs").mkdir(exist_ok=True)
@@ -305,7 +316,7 @@ def write_pages(into: Path, only_overview: bool = False) -> None:
 def write_plots(into: Path) -> None:
     """Draw the overview plot, and copy all plots from this run to the docs folder under ``into``."""
     results = overview()
-    picture = {**results["head"], "bars": front_page.panels(results)}
+    picture = {**results["head"], "bars": readme_figures.panels(results)}
     draw(environments.python("matplotlib"), picture, FOLDER / "overview.svg")
     for plot in FOLDER.glob("*.svg"):
         shutil.copy(plot, into / "docs")

@@ -26,7 +26,7 @@ from redbolt._redis.commands import (
     RELEASE,
     Part,
 )
-from redbolt._redis.commands import Command as Form
+from redbolt._redis.commands import Command as RedisCommand
 
 __all__ = [
     "TOKEN",
@@ -35,17 +35,17 @@ __all__ = [
     "ReentrantBaseline",
     "build",
     "connect",
-    "fill",
-    "known_form",
+    "fill_variant",
     "pack",
-    "packed",
+    "supported_variant",
+    "to_c_command",
 ]
 
 SOURCE = Path(__file__).with_name("baseline.c")
 BUILD_DIR = SOURCE.parents[2] / "build" / "bench"
 FLAGS = ("-std=c11", "-D_GNU_SOURCE", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC")
 TOKEN = b"0" * 32
-CYCLES_PER_SECOND = 200_000
+MAX_CYCLES_PER_SECOND = 200_000
 """An upper bound on the cycle rate of one connection, used to size the buffer of durations."""
 
 
@@ -83,21 +83,21 @@ class _Baseline(ctypes.Structure):
 def build(build_dir: Path = BUILD_DIR, source: Path = SOURCE) -> Path:
     """Compile baseline.c (or another source) if it has changed, and return the path of the library."""
     command = [*shlex.split(os.environ.get("CC", "cc")), *FLAGS]
-    made_from = source.read_bytes() + repr((command, platform.platform())).encode()
-    library = build_dir / f"{source.stem}-{hashlib.sha256(made_from).hexdigest()[:16]}.so"
+    build_inputs = source.read_bytes() + repr((command, platform.platform())).encode()
+    library = build_dir / f"{source.stem}-{hashlib.sha256(build_inputs).hexdigest()[:16]}.so"
     if not library.exists():
         build_dir.mkdir(parents=True, exist_ok=True)
-        fresh = library.with_suffix(f".{os.getpid()}")
+        temporary = library.with_suffix(f".{os.getpid()}")
         try:
-            subprocess.run([*command, str(source), "-o", str(fresh)], check=True)
+            subprocess.run([*command, str(source), "-o", str(temporary)], check=True)
         except FileNotFoundError as error:
             error.add_note("the baseline needs a C compiler: install cc, or set the CC environment variable")
             raise
-        fresh.replace(library)
+        temporary.replace(library)
     return library
 
 
-def _load() -> ctypes.CDLL:
+def _load_library() -> ctypes.CDLL:
     library = ctypes.CDLL(str(build()))
     library.baseline_run.argtypes = (
         ctypes.POINTER(_Baseline),
@@ -111,12 +111,14 @@ def _load() -> ctypes.CDLL:
     return library
 
 
-def pack(words: Sequence[bytes]) -> bytes:
+def pack(arguments: Sequence[bytes]) -> bytes:
     """Encode a command for the wire."""
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+    return b"*%d\r\n" % len(arguments) + b"".join(
+        b"$%d\r\n%s\r\n" % (len(argument), argument) for argument in arguments
+    )
 
 
-def packed(data: bytes, buffers: list[ctypes.Array[ctypes.c_char]]) -> Command:
+def to_c_command(data: bytes, buffers: list[ctypes.Array[ctypes.c_char]]) -> Command:
     """Copy encoded commands into a buffer in which the C code can overwrite the lock token.
 
     The buffer is appended to ``buffers`` to keep it alive.
@@ -126,9 +128,9 @@ def packed(data: bytes, buffers: list[ctypes.Array[ctypes.c_char]]) -> Command:
     return Command(ctypes.cast(buffer, ctypes.c_char_p), len(data), data.rfind(TOKEN))
 
 
-def fill(form: Sequence[Part], *args: bytes) -> list[bytes]:
+def fill_variant(variant: Sequence[Part], *args: bytes) -> list[bytes]:
     """Return the arguments of a command variant, with ``args`` filled in."""
-    return [args[part] if isinstance(part, int) else part for part in form]
+    return [args[part] if isinstance(part, int) else part for part in variant]
 
 
 def connect(client: redis.Redis) -> socket.socket:
@@ -145,27 +147,28 @@ def connect(client: redis.Redis) -> socket.socket:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setblocking(True)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", 2, 0))
-    hello: list[list[str]] = []
+    handshake: list[list[str]] = []
     if options.get("password"):
-        hello.append(["AUTH", *filter(None, (options.get("username"), options["password"]))])
+        handshake.append(["AUTH", *filter(None, (options.get("username"), options["password"]))])
     if options.get("db"):
-        hello.append(["SELECT", str(options["db"])])
-    for words in hello:
-        sock.sendall(pack([word.encode() for word in words]))
+        handshake.append(["SELECT", str(options["db"])])
+    for arguments in handshake:
+        sock.sendall(pack([argument.encode() for argument in arguments]))
         if sock.recv(512) != b"+OK\r\n":
-            raise ConnectionError(f"the server rejected the C baseline's {words[0]} command")
+            raise ConnectionError(f"the server rejected the C baseline's {arguments[0]} command")
     return sock
 
 
-def known_form(client: redis.Redis, command: Form, *args: bytes) -> Sequence[Part]:
+def supported_variant(client: redis.Redis, command: RedisCommand, *args: bytes) -> Sequence[Part]:
     """Return the first command variant that the server supports, which is the variant that redbolt uses."""
-    client.execute_command(*fill(command.variants[-1], *args))  # the last variant loads the Lua script
-    for form in command.variants:
+    # The last variant loads the Lua script.
+    client.execute_command(*fill_variant(command.variants[-1], *args))
+    for variant in command.variants:
         try:
-            client.execute_command(*fill(form, *args))
+            client.execute_command(*fill_variant(variant, *args))
         except redis.ResponseError:
             continue
-        return form
+        return variant
     raise RuntimeError(f"the server supports no variant of the command {command.name!r}")
 
 
@@ -178,7 +181,7 @@ class Baseline:
     released = b":1\r\n"
 
     def __init__(self, urls: Sequence[str], key: str) -> None:
-        self._library = _load()
+        self._library = _load_library()
         self._baseline = _Baseline(
             count=len(urls),
             quorum=len(urls) // 2 + 1,
@@ -188,32 +191,32 @@ class Baseline:
         )
         self._buffers: list[ctypes.Array[ctypes.c_char]] = []
         self._sockets: list[socket.socket] = []
-        self.released_by = ""
+        self.release_command = ""
         for node, url in zip(self._baseline.nodes, urls, strict=False):
             with redis.Redis.from_url(url) as client:
-                acquire, release = self.cycle(client, key.encode())
+                acquire, release = self.cycle_commands(client, key.encode())
                 self._sockets.append(connect(client))
             node.fd = self._sockets[-1].fileno()
-            self._baseline.acquire = packed(b"".join(map(pack, acquire)), self._buffers)
-            node.release = packed(pack(release), self._buffers)
-            self.released_by = self.released_by or release[0].decode()
+            self._baseline.acquire = to_c_command(b"".join(map(pack, acquire)), self._buffers)
+            node.release = to_c_command(pack(release), self._buffers)
+            self.release_command = self.release_command or release[0].decode()
 
-    def cycle(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
+    def cycle_commands(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
         """Return the acquire commands (the same for all servers) and the release command for this server."""
-        acquire = fill(ACQUIRE.variants[0], key, TOKEN, b"%d" % LEASE_MS)
-        return [acquire], fill(known_form(client, RELEASE, key, TOKEN), key, TOKEN)
+        acquire = fill_variant(ACQUIRE.variants[0], key, TOKEN, b"%d" % LEASE_MS)
+        return [acquire], fill_variant(supported_variant(client, RELEASE, key, TOKEN), key, TOKEN)
 
     def run(self, seconds: float, limit: int) -> Slice:
         """Run cycles for ``seconds``, at most ``limit`` of them."""
-        room = min(limit, int(seconds * CYCLES_PER_SECOND) + 1)
-        took_ns = array("q", bytes(8 * room))
+        capacity = min(limit, int(seconds * MAX_CYCLES_PER_SECOND) + 1)
+        took_ns = array("q", bytes(8 * capacity))
         address, _ = took_ns.buffer_info()
         start = perf_counter_ns()
-        done = self._library.baseline_run(self._baseline, int(seconds * 1e9), room, address)
+        completed = self._library.baseline_run(self._baseline, int(seconds * 1e9), capacity, address)
         elapsed_ns = perf_counter_ns() - start
-        if done < 0:
+        if completed < 0:
             raise RuntimeError(f"the baseline failed: {self._baseline.error.decode(errors='replace')}")
-        return Slice(took_ns[:done], done / elapsed_ns * 1e9)
+        return Slice(took_ns[:completed], completed / elapsed_ns * 1e9)
 
     def close(self) -> None:
         for sock in self._sockets:
@@ -226,10 +229,10 @@ class ReentrantBaseline(Baseline):
     name = "C baseline, reentrant"
     acquired = b":?\r\n:1\r\n"
 
-    def cycle(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
+    def cycle_commands(self, client: redis.Redis, key: bytes) -> tuple[list[list[bytes]], list[bytes]]:
         channel, latch = b"redisson_lock__channel:{%s}" % key, b"redisson_unlock_latch:{%s}:0" % key
         acquire = (key, TOKEN, channel, b"%d" % LEASE_MS)
         release = (key, TOKEN, channel, latch, b"%d" % (2 * LEASE_MS))
-        taken = fill(known_form(client, REENTRANT_ACQUIRE, *acquire), *acquire)
-        given_back = fill(known_form(client, REENTRANT_RELEASE, *release), *release)
-        return [fill(DELETE_RECEIPT.variants[0], latch), taken], given_back
+        acquire_command = fill_variant(supported_variant(client, REENTRANT_ACQUIRE, *acquire), *acquire)
+        release_command = fill_variant(supported_variant(client, REENTRANT_RELEASE, *release), *release)
+        return [fill_variant(DELETE_RECEIPT.variants[0], latch), acquire_command], release_command

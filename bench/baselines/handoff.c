@@ -29,18 +29,18 @@
 enum {
     MAX_NODES = 16,
     TOKEN = 32,                 /* token length: 128 random bits as hex digits */
-    MAX_TOLD = 256,
+    MAX_NOTIFICATION = 256,
     REPLY_TIMEOUT_MS = 2000,
     MAX_TRIES = 100,
 };
 
 #define MILLISECONDS INT64_C(1000000)
-#define WAITS_NS (3 * MILLISECONDS)
+#define MIN_WAIT_NS (3 * MILLISECONDS)
 #define DELAY_AFTER_RELEASE_NS (2 * MILLISECONDS)
 #define TIMEOUT_NS (30000 * MILLISECONDS)
 
 /* Indexes into the board, the shared-memory array that handoff_board.py describes. */
-enum { HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS };
+enum { HELD, REQUESTED, REQUESTED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS };
 
 struct command {
     char *bytes;
@@ -55,18 +55,18 @@ struct node {
     int32_t yes;                /* whether all replies to the current request were positive so far */
     int32_t line_length;        /* length of the partly received reply */
     char line[32];
-    struct command drop;        /* deletes the key if it contains our token */
-    struct command pass_on;     /* like `drop`; on the first node it also notifies the waiter */
+    struct command release;     /* deletes the key if it contains our token */
+    struct command release_and_notify;  /* on the first node, this also notifies the waiter */
 };
 
 struct contender {
     int32_t number;
     int32_t count;
     int32_t quorum;
-    int32_t told_by;            /* the connection that receives notifications */
-    struct command take;
-    struct command track;       /* sent on `told_by` before each wait; may be empty */
-    struct command told;        /* the expected notification */
+    int32_t notify_fd;          /* the connection that receives notifications */
+    struct command acquire;
+    struct command before_wait; /* sent on `notify_fd` before each wait; may be empty */
+    struct command notification;    /* the expected notification */
     struct node nodes[MAX_NODES];
     int64_t retries;            /* number of acquire attempts that failed after a notification */
     char error[160];
@@ -107,15 +107,16 @@ static int fresh_token(struct contender *c)
         token[2 * i] = hex[random[i] >> 4];
         token[2 * i + 1] = hex[random[i] & 15];
     }
-    memcpy(c->take.bytes + c->take.token_at, token, TOKEN);
+    memcpy(c->acquire.bytes + c->acquire.token_at, token, TOKEN);
     for (int i = 0; i < c->count; i++) {
-        memcpy(c->nodes[i].drop.bytes + c->nodes[i].drop.token_at, token, TOKEN);
-        memcpy(c->nodes[i].pass_on.bytes + c->nodes[i].pass_on.token_at, token, TOKEN);
+        memcpy(c->nodes[i].release.bytes + c->nodes[i].release.token_at, token, TOKEN);
+        memcpy(c->nodes[i].release_and_notify.bytes + c->nodes[i].release_and_notify.token_at,
+               token, TOKEN);
     }
     return 0;
 }
 
-static int give(struct contender *c, int i, int fd, const struct command *command)
+static int send_command(struct contender *c, int i, int fd, const struct command *command)
 {
     ssize_t sent;
     do
@@ -127,7 +128,7 @@ static int give(struct contender *c, int i, int fd, const struct command *comman
 }
 
 /* Returns 1 if the received reply reports success, 0 for a refusal, or -1 for an unexpected reply. */
-static int judge(struct contender *c, int i)
+static int classify_reply(struct contender *c, int i)
 {
     struct node *n = &c->nodes[i];
     if (!strcmp(n->line, "+OK") || !strcmp(n->line, ":1"))
@@ -140,7 +141,7 @@ static int judge(struct contender *c, int i)
 }
 
 /* Reads the available replies of a node, and counts its vote when all replies have arrived. */
-static int take(struct contender *c, int i, int flags, int *yes, int *no)
+static int read_replies(struct contender *c, int i, int flags, int *yes, int *no)
 {
     struct node *n = &c->nodes[i];
     char bytes[512];
@@ -164,7 +165,7 @@ static int take(struct contender *c, int i, int flags, int *yes, int *no)
         n->line_length = 0;
         if (n->unanswered-- == 0)
             return fail(c, i, "unsolicited reply", 0);
-        int answer = judge(c, i);
+        int answer = classify_reply(c, i);
         if (answer < 0)
             return -1;
         if (n->unanswered < n->expected)
@@ -185,8 +186,9 @@ static int run_round(struct contender *c, enum round what)
     struct pollfd polled[MAX_NODES];
     for (int i = c->count - 1; i >= 0; i--) {
         struct node *n = &c->nodes[i];
-        const struct command *command = what == TAKE ? &c->take : what == PASS_ON ? &n->pass_on : &n->drop;
-        if (give(c, i, n->fd, command) < 0)
+        const struct command *command =
+            what == TAKE ? &c->acquire : what == PASS_ON ? &n->release_and_notify : &n->release;
+        if (send_command(c, i, n->fd, command) < 0)
             return -1;
         n->expected = what == PASS_ON && i == 0 ? 2 : 1;
         n->unanswered += n->expected;
@@ -195,7 +197,7 @@ static int run_round(struct contender *c, enum round what)
     }
     while (what == DROP ? yes + no < c->count : yes < c->quorum && no <= c->count - c->quorum) {
         if (c->count == 1) {
-            if (take(c, 0, 0, &yes, &no) < 0)
+            if (read_replies(c, 0, 0, &yes, &no) < 0)
                 return -1;
             continue;
         }
@@ -205,7 +207,7 @@ static int run_round(struct contender *c, enum round what)
         if (ready < 0 && errno != EINTR)
             return fail(c, 0, "poll", errno);
         for (int i = 0; ready > 0 && i < c->count; i++)
-            if (polled[i].revents && take(c, i, MSG_DONTWAIT, &yes, &no) < 0)
+            if (polled[i].revents && read_replies(c, i, MSG_DONTWAIT, &yes, &no) < 0)
                 return -1;
     }
     return yes >= c->quorum;
@@ -222,19 +224,19 @@ static int try_once(struct contender *c)
     return granted;
 }
 
-static int await_word(struct contender *c)
+static int await_notification(struct contender *c)
 {
-    char bytes[MAX_TOLD];
+    char bytes[MAX_NOTIFICATION];
     int32_t length = 0;
-    while (length < c->told.length) {
-        ssize_t got = recv(c->told_by, bytes + length, (size_t)(c->told.length - length), 0);
+    while (length < c->notification.length) {
+        ssize_t got = recv(c->notify_fd, bytes + length, (size_t)(c->notification.length - length), 0);
         if (got < 0 && errno == EINTR)
             continue;
         if (got <= 0)
             return fail(c, 0, "no notification received", got < 0 ? errno : 0);
         length += (int32_t)got;
     }
-    if (memcmp(bytes, c->told.bytes, (size_t)length))
+    if (memcmp(bytes, c->notification.bytes, (size_t)length))
         return fail(c, 0, "unexpected notification", 0);
     return 0;
 }
@@ -242,7 +244,7 @@ static int await_word(struct contender *c)
 /* ---- alternating with the other contender ---- */
 
 /* Returns whether the thread with this system-wide id is sleeping.  Without /proc, always returns true. */
-static int asleep(int64_t thread)
+static int is_asleep(int64_t thread)
 {
     char path[40], bytes[512];
     snprintf(path, sizeof path, "/proc/%lld/stat", (long long)thread);
@@ -285,7 +287,8 @@ static int await_waiter(struct contender *c, board b, int64_t hold_index)
     if (hold_index >= b[LAST])
         return 0;
     int64_t end = now_ns() + TIMEOUT_NS;
-    while (b[ASKED] != hold_index + 1 || now_ns() - b[ASKED_NS] < WAITS_NS || !asleep(b[WAITER])) {
+    while (b[REQUESTED] != hold_index + 1 || now_ns() - b[REQUESTED_NS] < MIN_WAIT_NS
+           || !is_asleep(b[WAITER])) {
         if (now_ns() > end)
             return fail(c, 0, "timed out waiting for the other contender to request the lock", 0);
         sleep_ns(MILLISECONDS / 2);
@@ -305,12 +308,12 @@ static int64_t acquire(struct contender *c, board b, int64_t hold_index)
     int granted = try_once(c);
     if (granted)
         return granted < 0 ? -1 : fail(c, 0, "both contenders held the lock at once", 0);
-    if (c->track.length && give(c, 0, c->told_by, &c->track) < 0)
+    if (c->before_wait.length && send_command(c, 0, c->notify_fd, &c->before_wait) < 0)
         return -1;
     b[WAITER] = this_thread();
-    b[ASKED_NS] = now_ns();
-    b[ASKED] = hold_index;
-    if (await_word(c) < 0)
+    b[REQUESTED_NS] = now_ns();
+    b[REQUESTED] = hold_index;
+    if (await_notification(c) < 0)
         return -1;
     for (int tries = 0; (granted = try_once(c)) == 0; tries++) {
         c->retries++;
@@ -322,7 +325,7 @@ static int64_t acquire(struct contender *c, board b, int64_t hold_index)
         return -1;
     if (b[RELEASED] != hold_index - 1 || took_ns < 0)
         return fail(c, 0, "both contenders held the lock at once", 0);
-    if (b[RELEASED_NS] - b[ASKED_NS] < WAITS_NS)
+    if (b[RELEASED_NS] - b[REQUESTED_NS] < MIN_WAIT_NS)
         return fail(c, 0, "the lock was released before this contender was waiting", 0);
     return took_ns;
 }

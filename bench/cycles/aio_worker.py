@@ -16,13 +16,15 @@ from contextlib import ExitStack
 from time import perf_counter_ns
 from typing import Any, TextIO
 
-from bench.harness.aio_locks import LIBRARIES, Holder, loop_factory, versions
-from bench.harness.runner import FAILURE_BACKOFF, Failures, Slice, quiet
+from bench.harness.aio_lock_adapters import LIBRARIES, LockLike, loop_factory, versions
+from bench.harness.runner import FAILURE_BACKOFF, Failures, Slice, gc_disabled
 
-__all__ = ["crowd", "cycles", "main", "serve"]
+__all__ = ["cycles", "main", "run_tasks", "serve"]
 
 
-async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -> tuple[array[int], int, int]:
+async def cycles(
+    lock: LockLike, seconds: float, limit: int, failures: Failures
+) -> tuple[array[int], int, int]:
     """Acquire and release repeatedly, like `bench.harness.runner.cycles` but with an asyncio lock.
 
     Return the duration of each cycle, the start time and the end time.
@@ -51,7 +53,7 @@ async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -
     return took_ns, begin, now
 
 
-async def crowd(locks: Sequence[Holder], seconds: float, limit: int) -> Slice:
+async def run_tasks(locks: Sequence[LockLike], seconds: float, limit: int) -> Slice:
     """Run a task for each lock, all at the same time."""
     failures = Failures()
     done = await asyncio.gather(*(cycles(lock, seconds, limit, failures) for lock in locks))
@@ -62,37 +64,37 @@ async def crowd(locks: Sequence[Holder], seconds: float, limit: int) -> Slice:
     return Slice(took_ns, len(took_ns) / wall_ns * 1e9, failures.count, failures.cause)
 
 
-async def make(begin: dict[str, Any]) -> list[Holder]:
+async def create_locks(config: dict[str, Any]) -> list[LockLike]:
     """Create one lock per task. This is a coroutine so that the locks are created in a running event loop."""
-    urls = [node["url"] for node in begin["nodes"]]
-    library = LIBRARIES[begin["library"]](urls, begin["options"])
-    key, tasks = begin["key"], begin["tasks"]
+    urls = [node["url"] for node in config["nodes"]]
+    library = LIBRARIES[config["library"]](urls, config["options"])
+    key, tasks = config["key"], config["tasks"]
     return [library.lock(key if tasks == 1 else f"{key}:{number:02d}") for number in range(tasks)]
 
 
-def serve(runner: asyncio.Runner, locks: Sequence[Holder], asked: TextIO, answers: TextIO) -> None:
+def serve(runner: asyncio.Runner, locks: Sequence[LockLike], requests: TextIO, replies: TextIO) -> None:
     """Run one timed slice for each JSON request from the parent process, and reply with the timings."""
-    for line in asked:
-        want = json.loads(line)
-        with quiet():
-            done = runner.run(crowd(locks, want["seconds"], want["limit"]))
-        print(json.dumps({**vars(done), "took_ns": done.took_ns.tolist()}), file=answers, flush=True)
+    for line in requests:
+        request = json.loads(line)
+        with gc_disabled():
+            done = runner.run(run_tasks(locks, request["seconds"], request["limit"]))
+        print(json.dumps({**vars(done), "took_ns": done.took_ns.tolist()}), file=replies, flush=True)
 
 
 def main() -> None:
-    answers = os.fdopen(os.dup(1), "w")
+    replies = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # redirect library output to stderr, so that it cannot corrupt the JSON replies
-    begin = json.loads(sys.stdin.readline())
+    config = json.loads(sys.stdin.readline())
     with ExitStack() as stack:
         try:
-            runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory(begin["loop"])))
-            locks = runner.run(make(begin))
+            runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory(config["loop"])))
+            locks = runner.run(create_locks(config))
         except ImportError as error:
-            print(json.dumps({"missing": str(error)}), file=answers, flush=True)
+            print(json.dumps({"missing": str(error)}), file=replies, flush=True)
             return
-        told = versions(begin["library"], begin["loop"])
-        print(json.dumps({"versions": told}), file=answers, flush=True)
-        serve(runner, locks, sys.stdin, answers)
+        package_versions = versions(config["library"], config["loop"])
+        print(json.dumps({"versions": package_versions}), file=replies, flush=True)
+        serve(runner, locks, sys.stdin, replies)
 
 
 if __name__ == "__main__":

@@ -8,20 +8,20 @@ from statistics import median
 
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
 from bench.harness.environments import Unavailable
-from bench.harness.runner import Slice, figures, ratios, summary
-from bench.peers import MULTI, Redbolt
+from bench.harness.runner import Slice, latency_percentiles, ratios, summary
+from bench.peers import MULTI_LOCK_SIZE, RedboltRow
 from tests.support.peers import PeerDied, PeerProcess
 from tests.support.redisson import JavaPeer, JavaRedisson, missing
 
-__all__ = ["LockTypes", "LockTypesOnNodes"]
+__all__ = ["LockTypes", "MultiNodeLockTypes"]
 
-OF_REDISSON = {
+REDISSON_TYPES = {
     "ReentrantLock": "lock",
     "ReadWriteLock, read": "read",
     "ReadWriteLock, write": "write",
     "FairLock": "fair",
     "FencedLock": "fenced",
-    f"MultiLock of {MULTI}": "multi",
+    f"MultiLock of {MULTI_LOCK_SIZE}": "multi",
     "Semaphore": "permits",
     "PlainSemaphore": "semaphore",
     "CountDownLatch": "latch",
@@ -32,7 +32,7 @@ OF_REDISSON = {
 WARM_UP = 3.0
 
 
-class _Redisson:
+class _RedissonRow:
     """Runs Redisson lock cycles. All rows share one JVM, which is pinned to the cores of this process."""
 
     def __init__(self, java: PeerProcess, client: JavaRedisson, type: str, key: str) -> None:
@@ -62,56 +62,58 @@ class _Redisson:
         """Do nothing: the scenario stops the shared JVM."""
 
 
-class _Types(Scenario):
-    """Compares each lock type with the reference type, ``beside``, on the same engine."""
+class _LockTypeScenario(Scenario):
+    """Compares each lock type with the reference type, ``reference_type``, on the same engine."""
 
-    beside = "Lock"
-    most = 1.5
+    reference_type = "Lock"
+    max_ratio = 1.5
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        mine = slices[name]
-        result: Result = {"row": name, **figures(mine), "targets": []}
-        what, _, engine = name.removeprefix("redbolt ").rpartition(", ")
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row_slices = slices[name]
+        result: Result = {"row": name, **latency_percentiles(row_slices), "targets": []}
+        lock_type, _, engine = name.removeprefix("redbolt ").rpartition(", ")
         native = engine == "native"
-        plain = Redbolt.title(self.beside, engine)
+        plain = RedboltRow.title(self.reference_type, engine)
         if name != plain and plain in slices:
-            result["of_lock"] = summary(ratios(mine, slices[plain]))
+            result["of_lock"] = summary(ratios(row_slices, slices[plain]))
             if native:
-                result["targets"].append(at_most(self.most, self.beside, median(ratios(mine, slices[plain]))))
-        java = f"Redisson, {OF_REDISSON.get(what, '')}"
+                result["targets"].append(
+                    at_most(self.max_ratio, self.reference_type, median(ratios(row_slices, slices[plain])))
+                )
+        java = f"Redisson, {REDISSON_TYPES.get(lock_type, '')}"
         if java in slices and java != name:
             result["peer"] = java
-            speed = result["speed_redisson"] = summary(ratios(slices[java], mine))
+            speed = result["speed_redisson"] = summary(ratios(slices[java], row_slices))
             if native:
                 result["targets"].append(at_least(2.0, "as fast as Redisson", speed["median"]))
         return result
 
 
-class LockTypes(_Types):
+class LockTypes(_LockTypeScenario):
     """Measures every single-server lock type."""
 
-    fastest = "together"
+    best_pinning = "together"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "types of locks, one node")
         urls = setup.urls[:1]
         self._java: PeerProcess | None = None
-        for what in (self.beside, *OF_REDISSON):
-            self.add_redbolt(what, urls)
-        why = missing()
-        if why is None:
+        for lock_type in (self.reference_type, *REDISSON_TYPES):
+            self.add_redbolt(lock_type, urls)
+        reason = missing()
+        if reason is None:
             try:
                 self._start_redisson(urls[0])
             except (Unavailable, PeerDied, RuntimeError, TimeoutError) as error:
-                why = str(error).splitlines()[0]
-        if why is not None:
-            self.leave_out("Redisson", why)
+                reason = str(error).splitlines()[0]
+        if reason is not None:
+            self.skip_peer("Redisson", reason)
 
     def _start_redisson(self, url: str) -> None:
         self._java = JavaPeer(tuning=["-XX:+UseSerialGC"])
         client = JavaRedisson(self._java, url)
-        for type in OF_REDISSON.values():
-            self.rows.append(_Redisson(self._java, client, type, self.setup.key()))
+        for type in REDISSON_TYPES.values():
+            self.rows.append(_RedissonRow(self._java, client, type, self.setup.key()))
 
     def close(self) -> None:
         """Close all connections, and stop the JVM that runs Redisson."""
@@ -126,12 +128,12 @@ class LockTypes(_Types):
         return [f"Redisson {self._java.version}"] if self._java else []
 
 
-class LockTypesOnNodes(_Types):
+class MultiNodeLockTypes(_LockTypeScenario):
     """Compares ReentrantRedLock with RedLock."""
 
-    beside = "RedLock"
+    reference_type = "RedLock"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"types of locks, {len(setup.urls)} nodes")
-        for what in (self.beside, "ReentrantRedLock"):
-            self.add_redbolt(what, setup.urls)
+        for lock_type in (self.reference_type, "ReentrantRedLock"):
+            self.add_redbolt(lock_type, setup.urls)

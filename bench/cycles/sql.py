@@ -16,21 +16,21 @@ import pytest
 import redbolt.sql
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
 from bench.harness import environments
-from bench.harness.runner import LEASE, Slice, figures, ratios, summary
-from bench.peers.in_process import Python
+from bench.harness.runner import LEASE, Slice, latency_percentiles, ratios, summary
+from bench.peers.in_process import LockRow
 from tests.support.databases import MariaDB, PostgreSQL
 
-__all__ = ["SERVERS", "OnDatabase"]
+__all__ = ["SERVERS", "SqlLocks"]
 
 SERVERS = PostgreSQL, MariaDB
-BARE = "two bare statements"
+RAW_STATEMENTS_ROW = "two bare statements"
 
 
-class Bare:
+class RawStatements:
     """Runs the acquire and release statements directly on a driver cursor, without library overhead."""
 
     def __init__(self, connection: Any, statements: Any) -> None:
-        self._cursor, self._take, self._release = (
+        self._cursor, self._acquire, self._release = (
             connection.cursor(),
             statements.acquire[0],
             statements.release,
@@ -43,14 +43,14 @@ class Bare:
         self._values = {**row, "heir": b"none", "length": LEASE * 10**6, "record": None}
 
     def acquire(self, *, blocking: bool) -> bool:
-        self._cursor.execute(self._take, self._values)
+        self._cursor.execute(self._acquire, self._values)
         return self._cursor.rowcount == 1
 
     def release(self) -> None:
         self._cursor.execute(self._release, self._values)
 
 
-class EachTime:
+class NewLockPerAcquire:
     """An adapter that creates a new lock object for each acquire, as applications typically do."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
@@ -64,18 +64,18 @@ class EachTime:
         self._lock.__exit__(None, None, None)
 
 
-class OnDatabase(Scenario):
+class SqlLocks(Scenario):
     """Compares redbolt's SQL lock with its raw statements and with other libraries' advisory locks."""
 
-    fastest = ""
+    best_pinning = ""
 
     def __init__(self, setup: Setup, kind: type[PostgreSQL | MariaDB]) -> None:
         super().__init__(setup, kind.__name__)
         self._stack = stack = ExitStack()
         try:
             server = stack.enter_context(kind(fsync=True))
-        except pytest.skip.Exception as why:
-            self.leave_out(kind.__name__, str(why))
+        except pytest.skip.Exception as reason:
+            self.skip_peer(kind.__name__, str(reason))
             return
         stack.callback(redbolt.close)
         with redbolt.sql.Lock(server.url, "bare") as lock:  # the first acquire creates the table and row
@@ -85,16 +85,17 @@ class OnDatabase(Scenario):
             connection.prepare_threshold = None  # prepared statements fail behind a pooler
         numbers = count()
         self.rows += [
-            Python(BARE, Bare(connection, statements)),
-            Python("redbolt Lock", EachTime(lambda: redbolt.sql.Lock(server.url, "bench"))),
-            Python(
-                "redbolt Lock, new names", EachTime(lambda: redbolt.sql.Lock(server.url, f"{next(numbers)}"))
+            LockRow(RAW_STATEMENTS_ROW, RawStatements(connection, statements)),
+            LockRow("redbolt Lock", NewLockPerAcquire(lambda: redbolt.sql.Lock(server.url, "bench"))),
+            LockRow(
+                "redbolt Lock, new names",
+                NewLockPerAcquire(lambda: redbolt.sql.Lock(server.url, f"{next(numbers)}")),
             ),
         ]
         try:
             sys.path.append(environments.site_packages("sql-peers"))
-        except environments.Unavailable as why:
-            self.leave_out("django-pglock and sqlalchemy-dlock", str(why))
+        except environments.Unavailable as reason:
+            self.skip_peer("django-pglock and sqlalchemy-dlock", str(reason))
         else:
             self._add_peers(server)
 
@@ -109,25 +110,25 @@ class OnDatabase(Scenario):
         self._stack.callback(engine.dispose)
         connection = self._stack.enter_context(engine.connect())
         # Without a timeout, sqlalchemy-dlock's `with` statement fails on MariaDB.
-        dlock = EachTime(
+        dlock = NewLockPerAcquire(
             lambda: create_sadlock(
                 connection, "dlock", contextual_timeout=LEASE if driver == "pymysql" else None
             )
         )
-        self.rows.append(Python("sqlalchemy-dlock", dlock))
+        self.rows.append(LockRow("sqlalchemy-dlock", dlock))
         if server.kind == "postgresql":
-            login = {"NAME": "shop", "USER": "shop", "PASSWORD": "secret", "HOST": "127.0.0.1"}
-            database = {"ENGINE": "django.db.backends.postgresql", "PORT": server.port, **login}
+            credentials = {"NAME": "shop", "USER": "shop", "PASSWORD": "secret", "HOST": "127.0.0.1"}
+            database = {"ENGINE": "django.db.backends.postgresql", "PORT": server.port, **credentials}
             settings.configure(DATABASES={"default": database}, INSTALLED_APPS=["pgactivity", "pglock"])
             django.setup()
             import pglock
 
-            self.rows.append(Python("django-pglock", EachTime(lambda: pglock.advisory("pglock"))))
+            self.rows.append(LockRow("django-pglock", NewLockPerAcquire(lambda: pglock.advisory("pglock"))))
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        times = ratios(slices[name], slices[BARE])
-        targets = [at_most(1.25, BARE, median(times))] if name == "redbolt Lock" else []
-        return {"row": name, **figures(slices[name]), "ratio": summary(times), "targets": targets}
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        times = ratios(slices[name], slices[RAW_STATEMENTS_ROW])
+        targets = [at_most(1.25, RAW_STATEMENTS_ROW, median(times))] if name == "redbolt Lock" else []
+        return {"row": name, **latency_percentiles(slices[name]), "ratio": summary(times), "targets": targets}
 
     def close(self) -> None:
         """Close all connections, and stop the server."""

@@ -23,23 +23,23 @@ from statistics import median
 from typing import Any
 
 from bench.baselines.baseline import build
-from bench.baselines.handoff_baseline import SOURCE, TOLD_BY
+from bench.baselines.handoff_baseline import NOTIFICATION_METHODS, SOURCE
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
-from bench.handoff.run import BETWEEN, Pair, Program
-from bench.harness.cores import HOW, Cores, can_pin
+from bench.handoff.contender_pair import CONTENDERS_BY_MODE, ContenderPair, WorkerProgram
+from bench.harness.cpu_pinning import PINNING_MODES, CpuPinning, can_pin
 from bench.harness.environments import Unavailable
-from bench.harness.report import Progress, head, json_file, publish
-from bench.harness.runner import Plan, Slice, figures, ratios, summary
-from bench.peers import CONTENDING, Contending
+from bench.harness.report import Progress, json_file, publish, report_header
+from bench.harness.runner import Plan, Slice, latency_percentiles, ratios, summary
+from bench.peers import CONTENTION_PEERS, ContentionPeer
 from redbolt.local import LocalNodes
 
 __all__ = ["BASELINE", "Handoff", "main"]
 
 FULL = Plan(passes=10, seconds=2.5, limit=100)
 QUICK = Plan(passes=3, seconds=1.5, limit=50)
-BASELINE = TOLD_BY["message"]
+BASELINE = NOTIFICATION_METHODS["message"]
 
-BOUNDS = {("processes", 1): 2.5, ("processes", 5): 1.15}
+MAX_BASELINE_RATIOS = {("processes", 1): 2.5, ("processes", 5): 1.15}
 """The native engine's maximum latency ratio to the C baseline, by contender type and server count."""
 NOTE = """\
 Of each hand-off: from just before release() is called until acquire() has returned to the other contender.
@@ -47,7 +47,7 @@ x baseline: times "pub/sub + SET" between the same two, on the same nodes.
 A row that polls has fewer samples."""
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench handoff",
         description=__doc__,
@@ -57,7 +57,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--nodes", choices=("1", "5", "both"), default="both", help="number of servers; default: both")
     add(
         "--between",
-        choices=(*BETWEEN, "both"),
+        choices=(*CONTENDERS_BY_MODE, "both"),
         default="both",
         help="run the two contenders as processes or as threads; default: both",
     )
@@ -89,7 +89,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add(
         "--pin",
-        choices=HOW[1:],
+        choices=PINNING_MODES[1:],
         help="CPU pinning: servers and contenders on separate cores (apart), all on one core (together), "
         "or none (free); default: together, where supported",
     )
@@ -114,7 +114,7 @@ def plan(args: argparse.Namespace) -> Plan:
 class Handoff(Scenario):
     """Hand-offs between two processes or two threads."""
 
-    def __init__(self, setup: Setup, between: str, peers: Sequence[Contending] = ()) -> None:
+    def __init__(self, setup: Setup, between: str, peers: Sequence[ContentionPeer] = ()) -> None:
         count = len(setup.urls)
         nodes = "1 node" if count == 1 else f"{count} nodes"
         super().__init__(setup, f"hand-off between {between}, {nodes}")
@@ -122,45 +122,55 @@ class Handoff(Scenario):
         self.bounds: dict[str, float] = {}
         lock = "Lock" if count == 1 else "RedLock"
         try:
-            for told_by, title in TOLD_BY.items():
-                self.pair(title, Program("baseline", {"told_by": told_by}))
+            for notify_method, title in NOTIFICATION_METHODS.items():
+                self.add_pair(title, WorkerProgram("baseline", {"notify_method": notify_method}))
             for engine in setup.engines:
-                self.pair(f"redbolt {lock}, {engine}", Program("redbolt", {"engine": engine}), setup.forced)
-            if (between, count) in BOUNDS:
-                self.bounds[f"redbolt {lock}, native"] = BOUNDS[between, count]
+                self.add_pair(
+                    f"redbolt {lock}, {engine}",
+                    WorkerProgram("redbolt", {"engine": engine}),
+                    setup.is_engine_forced,
+                )
+            if (between, count) in MAX_BASELINE_RATIOS:
+                self.bounds[f"redbolt {lock}, native"] = MAX_BASELINE_RATIOS[between, count]
             if count == 1:
-                self.pair("redis-py Lock", Program("redis-py", polls=0.1))
+                self.add_pair("redis-py Lock", WorkerProgram("redis-py", poll_interval=0.1))
             else:
-                self.pair("redlock-py", Program("redlock-py", polls=0.2))
+                self.add_pair("redlock-py", WorkerProgram("redlock-py", poll_interval=0.2))
             for peer in peers:
-                if between == "processes" and peer.many_nodes == (count > 1):
-                    self.peer(peer)
+                if between == "processes" and peer.is_multi_node == (count > 1):
+                    self.add_peer(peer)
         except BaseException:
             self.close()  # __init__ failed, so the caller has no object to close
             raise
 
-    def pair(self, title: str, program: Program, forced: bool = False) -> None:
+    def add_pair(self, title: str, program: WorkerProgram, is_engine_forced: bool = False) -> None:
         """Add a row in which two contenders run ``program``."""
-        self.add(title, lambda: Pair(title, program, self.between, self.setup.urls, self.setup.key()), forced)
+        self.add(
+            title,
+            lambda: ContenderPair(title, program, self.between, self.setup.urls, self.setup.key()),
+            is_engine_forced,
+        )
 
-    def peer(self, peer: Contending) -> None:
+    def add_peer(self, peer: ContentionPeer) -> None:
         """Add a row for a peer library, installing the library in its own environment if needed."""
         try:
-            started = peer.program("handoff_worker")
-            self.pair(peer.name, Program(peer.library, {}, peer.polls, peer.packages, started))
+            command_and_env = peer.program("handoff_worker")
+            self.add_pair(
+                peer.name, WorkerProgram(peer.library, {}, peer.poll_interval, peer.packages, command_and_env)
+            )
         except Unavailable as error:
-            self.leave_out(peer.name, str(error))
+            self.skip_peer(peer.name, str(error))
 
     @property
     def versions(self) -> list[str]:
-        return [row.versions for row in self.rows if isinstance(row, Pair) and row.versions]
+        return [row.versions for row in self.rows if isinstance(row, ContenderPair) and row.versions]
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        mine = slices[name]
-        measured = figures(mine)
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row_slices = slices[name]
+        measured = latency_percentiles(row_slices)
         row: Result = {"row": name, "samples": measured.pop("cycles"), **measured, "targets": []}
         if BASELINE in slices:
-            ratio = row["baseline"] = summary(ratios(mine, slices[BASELINE]))
+            ratio = row["baseline"] = summary(ratios(row_slices, slices[BASELINE]))
             if name in self.bounds:
                 row["targets"].append(at_most(self.bounds[name], BASELINE, median(ratio["per_pass"])))
         return row
@@ -169,7 +179,7 @@ class Handoff(Scenario):
 def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all scenarios and print the report."""
     counts = (1, 5) if args.nodes == "both" else (int(args.nodes),)
-    betweens: Iterable[str] = BETWEEN if args.between == "both" else (args.between,)
+    modes: Iterable[str] = CONTENDERS_BY_MODE if args.between == "both" else (args.between,)
     engines = ("native", "pure") if args.engine == "both" else (args.engine,)
     build(source=SOURCE)
     with ExitStack() as stack:
@@ -177,32 +187,34 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         urls = [node.url for node in nodes]
         pin = args.pin or ("together" if can_pin() else "free")
         if can_pin():
-            stack.enter_context(closing(Cores(urls))).pin(pin)
-        every = Setup(urls, engines, plan(args), args.engine != "both", required=not args.quick)
+            stack.enter_context(closing(CpuPinning(urls))).pin(pin)
+        base_setup = Setup(urls, engines, plan(args), args.engine != "both", requires_peers=not args.quick)
         # The copies share one key counter, so every row gets a different key.
-        setups = [replace(every, urls=urls[:count]) for count in counts]
-        peers = CONTENDING if args.peers else ()
+        setups = [replace(base_setup, urls=urls[:count]) for count in counts]
+        peers = CONTENTION_PEERS if args.peers else ()
         scenarios = [
             stack.enter_context(closing(Handoff(setup, between, peers)))
             for setup in setups
-            for between in betweens
+            for between in modes
         ]
         versions = dict.fromkeys(version for scenario in scenarios for version in scenario.versions)
-        top = head(urls, f"{len(urls)} by TCP", "each as it does", ["handoff", *argv], [*versions])
+        header = report_header(
+            urls, f"{len(urls)} by TCP", "each as it does", ["handoff", *argv], [*versions]
+        )
         progress = Progress(sum(scenario.steps for scenario in scenarios))
         results: list[dict[str, Any]] = []
         for scenario in scenarios:
             scenario.title += " (cores as they come)" if pin == "free" else f" (pinned {pin})"
             progress.begin(scenario.title)
-            results.append(scenario.outcome(progress.step))
+            results.append(scenario.run_catching_errors(progress.step))
         progress.end()
 
-    publish(top, results, args.json, NOTE, targets=args.targets)
+    publish(header, results, args.json, NOTE, targets=args.targets)
     return int(any(row.get("wrong") for result in results for row in result["rows"]))
 
 
 def main(argv: Sequence[str]) -> int:
-    args = arguments(argv)
+    args = parse_arguments(argv)
     try:
         return measure(args, argv)
     except Unavailable as error:

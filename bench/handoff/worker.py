@@ -29,78 +29,86 @@ from importlib.metadata import version
 from typing import Any
 
 from bench.baselines.handoff_board import DELAY_AFTER_RELEASE, Board
-from bench.harness.contenders import LIBRARIES, Holder, Library, Lines, Unfit, granted, warm_up
+from bench.harness.lock_adapters import (
+    LIBRARIES,
+    Library,
+    LockLike,
+    RequestReader,
+    Unsupported,
+    try_acquire,
+    warm_up,
+)
 
-__all__ = ["Tally", "contend"]
+__all__ = ["ContenderStats", "contend"]
 
 
 @dataclass
-class Tally:
+class ContenderStats:
     """The measurements of one contender."""
 
     took_ns: array[int] = field(default_factory=lambda: array("q"))
     gave_up: int = 0
 
 
-Contender = Callable[[], Tally]
+Contender = Callable[[], ContenderStats]
 
 
-def contend(lock: Holder, library: Library, board: Board, number: int) -> Tally:
+def contend(lock: LockLike, library: Library, board: Board, number: int) -> ContenderStats:
     """Alternate with the other contender, and time each hand-off; see `bench.baselines.handoff_board`."""
-    tally = Tally()
+    stats = ContenderStats()
     clock = time.monotonic_ns
     hold_index = number
     while hold_index <= board.last:
         if hold_index:
-            board.ask(hold_index)
-        while not granted(lock, library):
-            tally.gave_up += 1
-        took_ns = board.hold(hold_index, clock())
+            board.record_waiting(hold_index)
+        while not try_acquire(lock, library):
+            stats.gave_up += 1
+        took_ns = board.record_acquired(hold_index, clock())
         if hold_index > 1:
-            tally.took_ns.append(took_ns)
+            stats.took_ns.append(took_ns)
         board.await_waiter(hold_index)
-        board.release(hold_index)
+        board.record_release(hold_index)
         lock.release()
         time.sleep(DELAY_AFTER_RELEASE)
         hold_index += 2
-    return tally
+    return stats
 
 
-def contender(begun: Mapping[str, Any], board: Board, number: int) -> Contender:
+def make_contender(config: Mapping[str, Any], board: Board, number: int) -> Contender:
     """Create a contender and warm it up."""
-    urls = [node["url"] for node in begun["nodes"]]
-    key, options = begun["key"], begun["options"]
-    if begun["library"] == "baseline":
+    urls = [node["url"] for node in config["nodes"]]
+    key, options = config["key"], config["options"]
+    if config["library"] == "baseline":
         from bench.baselines.handoff_baseline import Baseline
 
-        baseline = Baseline(urls, key, number, options["told_by"])
-        return lambda: Tally(baseline.run(board))
-    library = LIBRARIES[begun["library"]](urls, options)
+        baseline = Baseline(urls, key, number, options["notify_method"])
+        return lambda: ContenderStats(baseline.run(board))
+    library = LIBRARIES[config["library"]](urls, options)
     warm_up(library.lock(f"{key}:{number}"), library)
     lock = library.lock(key)
     return lambda: contend(lock, library, board, number)
 
 
 def main() -> None:
-    lines = Lines()
+    lines = RequestReader()
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # redirect library output to stderr
 
-    def tell(what: dict[str, Any]) -> None:
-        print(json.dumps(what), file=out, flush=True)
+    def reply(message: dict[str, Any]) -> None:
+        print(json.dumps(message), file=out, flush=True)
 
-    begun = json.loads(lines.next())
-    board = Board(begun["board"])
-    numbers: list[int] = begun["contenders"]
+    config = json.loads(lines.next())
+    board = Board(config["board"])
+    numbers: list[int] = config["contenders"]
     try:
-        contenders = [contender(begun, board, number) for number in numbers]
-    except (ImportError, Unfit) as error:
-        tell({"missing": str(error)})
+        contenders = [make_contender(config, board, number) for number in numbers]
+    except (ImportError, Unsupported) as error:
+        reply({"missing": str(error)})
         return
     with ThreadPoolExecutor(len(numbers)) as pool:
-        tell({"versions": ", ".join(f"{package} {version(package)}" for package in begun["packages"])})
+        reply({"versions": ", ".join(f"{package} {version(package)}" for package in config["packages"])})
 
-        def one(run_holds: Contender) -> Tally:
+        def run_or_exit(run_holds: Contender) -> ContenderStats:
             try:
                 return run_holds()
             except BaseException:
@@ -111,10 +119,10 @@ def main() -> None:
             lines.next()
             gc.collect()
             gc.disable()
-            tallies = list(pool.map(one, contenders))
+            all_stats = list(pool.map(run_or_exit, contenders))
             gc.enable()
-            took_ns = [ns for tally in tallies for ns in tally.took_ns]
-            tell({"took_ns": took_ns, "gave_up": sum(tally.gave_up for tally in tallies)})
+            took_ns = [ns for stats in all_stats for ns in stats.took_ns]
+            reply({"took_ns": took_ns, "gave_up": sum(stats.gave_up for stats in all_stats)})
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ def serve(listener: socket.socket, port: int, seconds: float) -> None:
             threading.Thread(target=forward, args=ends, daemon=True).start()
 
 
-def delayed(stack: ExitStack, seconds: float, ports: Sequence[str]) -> list[str]:
+def start_delay_proxy(stack: ExitStack, seconds: float, ports: Sequence[str]) -> list[str]:
     """Start a delaying proxy in front of these server ports, and return the proxy URLs."""
     argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
     process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

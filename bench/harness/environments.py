@@ -29,7 +29,7 @@ def python(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> Path:
     requirements = pins / f"{name}.txt"
     folder = build_dir / name
     interpreter = folder / "bin" / "python"
-    with _fresh(folder, [requirements], sys.version, sys.base_prefix) as stale:
+    with _rebuild_if_stale(folder, [requirements], sys.version, sys.base_prefix) as stale:
         if stale or not interpreter.exists():
             _clear(folder)
             _run("venv", [sys.executable, "-m", "venv", "--without-pip", str(folder)])
@@ -52,7 +52,7 @@ def node_modules(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> P
     folder = build_dir / name
     modules = folder / "node_modules"
     files = [pins / name / "package.json", pins / name / "package-lock.json"]
-    with _fresh(folder, files) as stale:
+    with _rebuild_if_stale(folder, files) as stale:
         if stale or not modules.exists():
             _clear(folder)
             for file in files:
@@ -66,12 +66,12 @@ def node_modules(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> P
 
 
 @contextmanager
-def _fresh(folder: Path, files: Sequence[Path], *made_with: str) -> Iterator[bool]:
+def _rebuild_if_stale(folder: Path, files: Sequence[Path], *build_inputs: str) -> Iterator[bool]:
     """Yield whether the environment must be rebuilt, and mark it as up to date if the block succeeds.
 
     A second process that needs the same environment waits until the first one has created it.
     """
-    key = repr((platform.platform(), made_with, [file.read_bytes() for file in files])).encode()
+    key = repr((platform.platform(), build_inputs, [file.read_bytes() for file in files])).encode()
     digest = hashlib.sha256(key).hexdigest()
     folder.parent.mkdir(parents=True, exist_ok=True)
     stamp = folder / ".made-from"
@@ -87,10 +87,10 @@ def _clear(folder: Path) -> None:
     folder.mkdir()
 
 
-def _run(what: str, command: Sequence[str], folder: Path | None = None) -> None:
+def _run(tool: str, command: Sequence[str], folder: Path | None = None) -> None:
     """Run an installation command, and raise `Unavailable` if it fails or times out."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             cwd=folder,
             stdin=subprocess.DEVNULL,
@@ -101,9 +101,9 @@ def _run(what: str, command: Sequence[str], folder: Path | None = None) -> None:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise Unavailable(f"{what} took longer than {INSTALL_TIMEOUT} s") from None
-    if done.returncode:
-        said = [line.strip() for line in done.stdout.splitlines() if line.strip()] or ["no output"]
-        errors = [line for line in said if line.startswith(("ERROR", "npm error"))]
-        why = "; ".join(line[:100] for line in errors[:2] or said[-1:])
-        raise Unavailable(f"{what} failed: {why}")
+        raise Unavailable(f"{tool} took longer than {INSTALL_TIMEOUT} s") from None
+    if result.returncode:
+        lines = [line.strip() for line in result.stdout.splitlines() if line.strip()] or ["no output"]
+        errors = [line for line in lines if line.startswith(("ERROR", "npm error"))]
+        reason = "; ".join(line[:100] for line in errors[:2] or lines[-1:])
+        raise Unavailable(f"{tool} failed: {reason}")

@@ -23,16 +23,19 @@ from bench.instructions.callgrind import Batch
 from bench.instructions.rows import CLIENT, ROWS, SERVER, Row, with_peers
 from bench.instructions.shares import Count
 
-RECOUNTS = 2
+MAX_RECOUNTS = 2
 """How many times a contended row is measured again before it is reported as a regression."""
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench instructions", description=__doc__, epilog="Rows: " + "; ".join(ROWS)
     )
     parser.add_argument(
-        "--rows", type=matching, metavar="REGEX", help="measure only matching rows and their reference rows"
+        "--rows",
+        type=matching_rows,
+        metavar="REGEX",
+        help="measure only matching rows and their reference rows",
     )
     parser.add_argument(
         "--json",
@@ -76,7 +79,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def matching(text: str) -> list[Row]:
+def matching_rows(text: str) -> list[Row]:
     """Return the row that has this name, or else those that match this regular expression."""
     if text in ROWS:
         return [ROWS[text]]
@@ -91,7 +94,7 @@ def matching(text: str) -> list[Row]:
 
 
 def one_row(text: str) -> Row:
-    rows = matching(text)
+    rows = matching_rows(text)
     if len(rows) > 1:
         raise argparse.ArgumentTypeError(
             f"{text!r} matches several rows: {'; '.join(row.name for row in rows)}"
@@ -99,7 +102,7 @@ def one_row(text: str) -> Row:
     return rows[0]
 
 
-def installed(row: Row) -> bool:
+def try_install(row: Row) -> bool:
     """Install the package that a row needs. If that fails, print the reason and return False."""
     try:
         row.add_package()
@@ -115,9 +118,9 @@ def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
     with tempfile.TemporaryDirectory(prefix="redbolt-instructions-") as name:
         folder = Path(name)
         with client.counting([row for row in rows if row.side == CLIENT], folder) as wait_for_client:
-            of_server = server.count([row for row in rows if row.side == SERVER], folder)
-            of_client = wait_for_client()
-        yield of_client | of_server
+            server_batches = server.count([row for row in rows if row.side == SERVER], folder)
+            client_batches = wait_for_client()
+        yield client_batches | server_batches
 
 
 def instructions_of(rows: list[Row]) -> dict[str, int]:
@@ -127,13 +130,15 @@ def instructions_of(rows: list[Row]) -> dict[str, int]:
 
 def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
     """Remeasure failing contended rows, whose counts depend on scheduling, and keep the best result."""
-    for _ in range(RECOUNTS):
-        rows = [count.row for count in counts.values() if count.row.contended and count.fails(accepted)]
+    for _ in range(MAX_RECOUNTS):
+        rows = [
+            count.row for count in counts.values() if count.row.contended and count.is_regression(accepted)
+        ]
         if not rows:
             return
 
         print(f"bench: counting again: {'; '.join(row.name for row in rows)}", file=sys.stderr)
-        again = shares.of(instructions_of(with_peers(rows)))
+        again = shares.compute(instructions_of(with_peers(rows)))
         for row in rows:
             counts[row.name] = min(counts[row.name], again[row.name], key=lambda count: count.share)
 
@@ -152,9 +157,9 @@ def publish(counts: Mapping[str, Count], accepted: Mapping[str, float], json_to:
 
 
 def check(counts: Mapping[str, Count], accepted: Mapping[str, float]) -> int:
-    failed = [count for count in counts.values() if count.fails(accepted)]
+    failed = [count for count in counts.values() if count.is_regression(accepted)]
     for count in failed:
-        print(f"bench: {report.failure(count, accepted)}", file=sys.stderr)
+        print(f"bench: {report.failure_message(count, accepted)}", file=sys.stderr)
     if shares.reference() != shares.interpreter():
         print(
             f"bench: the accepted shares are not enforced: they were recorded with {shares.reference()},"
@@ -187,26 +192,26 @@ def run(args: argparse.Namespace) -> int:
     if args.check or args.lower or args.raises:
         rows = [row for row in rows if row.peer]  # redbolt's rows need no extra packages
     else:
-        rows = [row for row in rows if installed(row)]
+        rows = [row for row in rows if try_install(row)]
     if not rows:
         raise environments.Unavailable("no rows left to measure; select a redbolt row with --rows")
 
     accepted = shares.read()
-    counts = shares.of(instructions_of(with_peers(rows)))
+    counts = shares.compute(instructions_of(with_peers(rows)))
     if args.check:
         count_again(counts, accepted)
     publish(counts, accepted, args.json)
 
     own = shares.read(shares.interpreter())
     if args.lower:
-        record(own, shares.lowered(own, counts.values()))
+        record(own, shares.with_improvements(own, counts.values()))
     elif args.raises:
-        record(own, shares.raised(own, counts.values()))
+        record(own, shares.with_regressions(own, counts.values()))
     return check(counts, accepted) if args.check else 0
 
 
 def main(argv: Sequence[str]) -> int:
-    args = arguments(argv)
+    args = parse_arguments(argv)
     try:
         return run(args)
     except environments.Unavailable as error:

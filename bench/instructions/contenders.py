@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.harness.environments import Unavailable
-from bench.instructions.rows import ROWS, SOLD, Row, Shop
+from bench.instructions.rows import ROWS, SOLD_KEY, Row, Shop
 
 ROOT = Path(__file__).parents[2]
 CONTENDERS = 3
@@ -41,9 +41,9 @@ def contending(row: Row, url: str) -> Iterator[None]:
 
 def hold_once(row: Row, shop: Shop) -> None:
     with row.contender_lock(shop):
-        sold = int(shop.client.get(SOLD) or 0)
+        sold = int(shop.client.get(SOLD_KEY) or 0)
         time.sleep(HOLD)
-        shop.client.set(SOLD, sold + 1)
+        shop.client.set(SOLD_KEY, sold + 1)
 
 
 def main(name: str, url: str) -> None:

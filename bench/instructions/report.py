@@ -12,7 +12,7 @@ from bench.instructions.callgrind import Batch
 from bench.instructions.shares import Count, interpreter
 from redbolt.local import find_server, server_version
 
-FUNCTIONS = 40
+MAX_PROFILE_FUNCTIONS = 40
 """The number of functions that a profile lists."""
 
 
@@ -34,7 +34,7 @@ def table(counts: Iterable[Count], accepted: Mapping[str, float]) -> Iterator[st
         yield line.rstrip()
 
 
-def failure(count: Count, accepted: Mapping[str, float]) -> str:
+def failure_message(count: Count, accepted: Mapping[str, float]) -> str:
     name = count.row.name
     if name not in accepted:
         return f"{name} has no accepted share; --lower records one"
@@ -66,10 +66,10 @@ def profile(name: str, batches: list[Batch]) -> Iterator[str]:
     yield f"{name}: {total // calls:,} instructions in the mean call. {builds()}"
     yield ""
     yield f"{'own':>9}{'':7}{'with callees':>14}  function"
-    for function, cost in own.most_common(FUNCTIONS):
+    for function, cost in own.most_common(MAX_PROFILE_FUNCTIONS):
         yield f"{cost // calls:9,}{cost / total:7.1%}{(cost + called[function]) // calls:14,}  {function}"
 
-    rest = sum(cost for _, cost in own.most_common()[FUNCTIONS:])
+    rest = sum(cost for _, cost in own.most_common()[MAX_PROFILE_FUNCTIONS:])
     yield f"{rest // calls:9,}{rest / total:7.1%}{'':14}  all others"
     yield ""
     yield "A name that ends in '2 is a recursive call. With callees, a recursive function may count twice."

@@ -18,9 +18,9 @@ from bench.harness import environments
 
 CLIENT = "client"
 SERVER = "server"
-HOT = "hot"
+HOT_LOCK_NAME = "hot"
 """The name of the lock in the contended rows."""
-SOLD = "sold"
+SOLD_KEY = "sold"
 TIMEOUT = 20
 """The request timeout in seconds. Under valgrind on a busy machine, the default would cause retries."""
 TASK_CALLS = 10
@@ -46,7 +46,7 @@ def enter_and_leave(lock: AbstractContextManager[Any]) -> None:
 
 
 def add_one(tx: Any) -> None:
-    tx[SOLD] = int(tx[SOLD] or 0) + 1
+    tx[SOLD_KEY] = int(tx[SOLD_KEY] or 0) + 1
 
 
 class Shop:
@@ -75,16 +75,16 @@ class Shop:
         self.stock.add({"chair": 10**9, "ticket": 10**9})
         self.stock.reserve({"ticket": 1}, id="open", ttl=3600)
 
-    def new(self, kind: Any = redbolt.Lock, *arguments: Any, **options: Any) -> Any:
+    def new_lock(self, kind: Any = redbolt.Lock, *arguments: Any, **options: Any) -> Any:
         """Return a lock with a new name."""
         return kind(self.client, next(self.names), *arguments, node_timeout=TIMEOUT, **options)
 
     def new_redlock(self) -> redbolt.RedLock:
         return redbolt.RedLock(self.clients, next(self.names), node_timeout=TIMEOUT)
 
-    def nest(self, **options: Any) -> None:
+    def enter_nested(self, **options: Any) -> None:
         """Acquire a new reentrant lock, re-enter it once, and release it."""
-        lock = self.new(redbolt.ReentrantLock, **options)
+        lock = self.new_lock(redbolt.ReentrantLock, **options)
         with lock:
             enter_and_leave(lock)
 
@@ -95,22 +95,22 @@ class Shop:
         return self.client.lock(next(self.names), 30)
 
     def hot_lock(self) -> redbolt.Lock:
-        return redbolt.Lock(self.client, HOT, node_timeout=TIMEOUT)
+        return redbolt.Lock(self.client, HOT_LOCK_NAME, node_timeout=TIMEOUT)
 
     def hot_reentrant_lock(self) -> redbolt.ReentrantLock:
-        return redbolt.ReentrantLock(self.client, HOT, node_timeout=TIMEOUT)
+        return redbolt.ReentrantLock(self.client, HOT_LOCK_NAME, node_timeout=TIMEOUT)
 
     def hot_python_redis_lock(self) -> Any:
         import redis_lock
 
-        return redis_lock.Lock(self.client, HOT, expire=30)
+        return redis_lock.Lock(self.client, HOT_LOCK_NAME, expire=30)
 
-    def sell_under(self, lock: AbstractContextManager[Any]) -> None:
+    def sell_under_lock(self, lock: AbstractContextManager[Any]) -> None:
         with lock:
-            self.client.set(SOLD, int(self.client.get(SOLD) or 0) + 1)
+            self.client.set(SOLD_KEY, int(self.client.get(SOLD_KEY) or 0) + 1)
 
     def sell_in_transaction(self, lock: redbolt.Lock) -> None:
-        with lock.transaction(SOLD) as tx:
+        with lock.transaction(SOLD_KEY) as tx:
             add_one(tx)
 
     def take(self, stock: Any, item: str = "chair") -> Any:
@@ -183,74 +183,79 @@ class Row:
             sys.path.append(environments.site_packages(self.package))
 
 
-def _with(make: Callable[[Shop], Any]) -> Callable[[Shop], None]:
+def _with_block(make: Callable[[Shop], Any]) -> Callable[[Shop], None]:
     return lambda shop: enter_and_leave(make(shop))
 
 
 def _three_locks(shop: Shop) -> redbolt.MultiLock:
-    return redbolt.MultiLock(shop.new(), shop.new(), shop.new())
+    return redbolt.MultiLock(shop.new_lock(), shop.new_lock(), shop.new_lock())
 
 
-_LOCK = "redis-py lock"
-_SALE = "redis-py sale"
-_SCRIPT = "redis-py script"
+_LOCK_PEER = "redis-py lock"
+_SALE_PEER = "redis-py sale"
+_SCRIPT_PEER = "redis-py script"
 
 # A contended row is compared with an uncontended reference row, so that only one of the two instruction
 # counts varies between runs.
 _ROWS = [
-    Row(CLIENT, _LOCK, _with(Shop.redis_py_lock)),
-    Row(CLIENT, "Lock", _with(Shop.new), _LOCK),
-    Row(CLIENT, "Lock, pure", _with(lambda shop: shop.new(engine="pure")), _LOCK),
-    Row(CLIENT, "Lock, fence", _with(lambda shop: shop.new(fence=True)), _LOCK),
-    Row(CLIENT, "ReentrantLock", _with(lambda shop: shop.new(redbolt.ReentrantLock)), _LOCK),
-    Row(CLIENT, "nested block", Shop.nest, _LOCK),
-    Row(CLIENT, "nested block, unconfirmed", lambda shop: shop.nest(confirm_reentry=False), _LOCK),
-    Row(CLIENT, "RedLock", _with(Shop.new_redlock), _LOCK),
-    Row(CLIENT, "read lock", _with(lambda shop: shop.new(redbolt.ReadWriteLock).read), _LOCK),
-    Row(CLIENT, "Semaphore", _with(lambda shop: shop.new(redbolt.Semaphore, 10)), _LOCK),
-    Row(CLIENT, "MultiLock of three", _with(_three_locks), _LOCK),
-    Row(CLIENT, "Lock, task", lambda shop: shop.in_task(shop.lock_in_task), _LOCK, TASK_CALLS),
-    Row(CLIENT, _SALE, lambda shop: shop.sell_under(shop.redis_py_lock())),
-    Row(CLIENT, "transaction", lambda shop: shop.sell_in_transaction(shop.new()), _SALE),
-    Row(CLIENT, "update", lambda shop: shop.new().update(add_one, SOLD), _SALE),
-    Row(CLIENT, _SCRIPT, lambda shop: shop.decrement(["other"])),
-    Row(CLIENT, "take", lambda shop: shop.take(shop.stock), _SCRIPT),
-    Row(CLIENT, "take, new Stock", lambda shop: shop.take(shop.new_stock()), _SCRIPT),
+    Row(CLIENT, _LOCK_PEER, _with_block(Shop.redis_py_lock)),
+    Row(CLIENT, "Lock", _with_block(Shop.new_lock), _LOCK_PEER),
+    Row(CLIENT, "Lock, pure", _with_block(lambda shop: shop.new_lock(engine="pure")), _LOCK_PEER),
+    Row(CLIENT, "Lock, fence", _with_block(lambda shop: shop.new_lock(fence=True)), _LOCK_PEER),
+    Row(CLIENT, "ReentrantLock", _with_block(lambda shop: shop.new_lock(redbolt.ReentrantLock)), _LOCK_PEER),
+    Row(CLIENT, "nested block", Shop.enter_nested, _LOCK_PEER),
+    Row(
+        CLIENT, "nested block, unconfirmed", lambda shop: shop.enter_nested(confirm_reentry=False), _LOCK_PEER
+    ),
+    Row(CLIENT, "RedLock", _with_block(Shop.new_redlock), _LOCK_PEER),
+    Row(CLIENT, "read lock", _with_block(lambda shop: shop.new_lock(redbolt.ReadWriteLock).read), _LOCK_PEER),
+    Row(CLIENT, "Semaphore", _with_block(lambda shop: shop.new_lock(redbolt.Semaphore, 10)), _LOCK_PEER),
+    Row(CLIENT, "MultiLock of three", _with_block(_three_locks), _LOCK_PEER),
+    Row(CLIENT, "Lock, task", lambda shop: shop.in_task(shop.lock_in_task), _LOCK_PEER, TASK_CALLS),
+    Row(CLIENT, _SALE_PEER, lambda shop: shop.sell_under_lock(shop.redis_py_lock())),
+    Row(CLIENT, "transaction", lambda shop: shop.sell_in_transaction(shop.new_lock()), _SALE_PEER),
+    Row(CLIENT, "update", lambda shop: shop.new_lock().update(add_one, SOLD_KEY), _SALE_PEER),
+    Row(CLIENT, _SCRIPT_PEER, lambda shop: shop.decrement(["other"])),
+    Row(CLIENT, "take", lambda shop: shop.take(shop.stock), _SCRIPT_PEER),
+    Row(CLIENT, "take, new Stock", lambda shop: shop.take(shop.new_stock()), _SCRIPT_PEER),
     Row(
         CLIENT,
         "take, task",
         lambda shop: shop.in_task(lambda: shop.take(shop.task_stock)),
-        _SCRIPT,
+        _SCRIPT_PEER,
         TASK_CALLS,
     ),
     Row(
-        CLIENT, "RateLimiter, new name", lambda shop: shop.new(redbolt.RateLimiter, "5/s").acquire(), _SCRIPT
+        CLIENT,
+        "RateLimiter, new name",
+        lambda shop: shop.new_lock(redbolt.RateLimiter, "5/s").acquire(),
+        _SCRIPT_PEER,
     ),
-    Row(CLIENT, "hot Lock", _with(Shop.hot_lock), _LOCK, contender_lock=Shop.hot_lock),
+    Row(CLIENT, "hot Lock", _with_block(Shop.hot_lock), _LOCK_PEER, contender_lock=Shop.hot_lock),
     Row(
         CLIENT,
         "hot ReentrantLock",
-        _with(Shop.hot_reentrant_lock),
-        _LOCK,
+        _with_block(Shop.hot_reentrant_lock),
+        _LOCK_PEER,
         contender_lock=Shop.hot_reentrant_lock,
     ),
     Row(
         CLIENT,
         "hot transaction",
         lambda shop: shop.sell_in_transaction(shop.hot_lock()),
-        _SALE,
+        _SALE_PEER,
         contender_lock=Shop.hot_lock,
     ),
     Row(
         CLIENT,
         "hot python-redis-lock",
-        _with(Shop.hot_python_redis_lock),
+        _with_block(Shop.hot_python_redis_lock),
         contender_lock=Shop.hot_python_redis_lock,
         package="python-redis-lock",
     ),
     Row(SERVER, "GET", lambda shop: shop.client.get("stock:chair")),
-    Row(SERVER, _LOCK, _with(Shop.redis_py_lock)),
-    Row(SERVER, "Lock", _with(Shop.new), _LOCK),
+    Row(SERVER, _LOCK_PEER, _with_block(Shop.redis_py_lock)),
+    Row(SERVER, "Lock", _with_block(Shop.new_lock), _LOCK_PEER),
     Row(SERVER, "script", lambda shop: shop.script(["stock:chair"], [1])),
     Row(SERVER, "script with an id", Shop.take_by_script_with_id),
     Row(SERVER, "take", lambda shop: shop.take(shop.stock), "script"),
@@ -263,8 +268,8 @@ _ROWS = [
     Row(
         SERVER,
         "hot Lock, with a GET and a SET",
-        lambda shop: shop.sell_under(shop.hot_lock()),
-        _LOCK,
+        lambda shop: shop.sell_under_lock(shop.hot_lock()),
+        _LOCK_PEER,
         contender_lock=Shop.hot_lock,
     ),
 ]

@@ -9,7 +9,7 @@ from bench.harness.environments import Unavailable
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
 from bench.instructions.contenders import CONTENDERS, contending
-from bench.instructions.rows import SOLD, Row, Shop
+from bench.instructions.rows import SOLD_KEY, Row, Shop
 from redbolt.local import LocalNodes, find_server
 
 BATCHES = 5
@@ -22,13 +22,13 @@ OPTIONS = (
 )
 
 
-class Laps:
+class BatchRunner:
     """Runs batches of calls, and makes callgrind dump the server's instruction counts after each batch."""
 
     def __init__(self, shop: Shop, dumps: Path) -> None:
         self._shop = shop
         self._dumps = dumps
-        self._number = 0
+        self._dump_count = 0
         self._sold = 0
 
     def run(self, row: Row) -> Batch:
@@ -37,11 +37,11 @@ class Laps:
             row.run(self._shop)
 
         sold_before = self._sold
-        sold, _ = self._shop.client.pipeline(transaction=False).get(SOLD).echo("dump").execute()
+        sold, _ = self._shop.client.pipeline(transaction=False).get(SOLD_KEY).echo("dump").execute()
         self._sold = int(sold or 0)
-        self._number += 1
+        self._dump_count += 1
 
-        dump = callgrind.dump(self._dumps, self._number)
+        dump = callgrind.dump(self._dumps, self._dump_count)
         if not dump.exists():
             raise Unavailable("callgrind cannot find the function echoCommand in this build of the server")
         return Batch(self._sold - sold_before if row.contended else CALLS, dump)
@@ -62,10 +62,10 @@ def count(rows: list[Row], folder: Path) -> dict[str, list[Batch]]:
     batches = {}
     with LocalNodes(server=program, config=("--hz", "1"), start_timeout=120) as (node,):
         shop = Shop(node.url)
-        laps = Laps(shop, dumps)
+        runner = BatchRunner(shop, dumps)
         for row in rows:
             shop.restock()
             with contending(row, node.url):
-                laps.run(row)  # the first batch is a warm-up, and is discarded
-                batches[row.name] = [laps.run(row) for _ in range(BATCHES)]
+                runner.run(row)  # the first batch is a warm-up, and is discarded
+                batches[row.name] = [runner.run(row) for _ in range(BATCHES)]
     return batches

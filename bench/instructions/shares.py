@@ -31,7 +31,7 @@ class Count:
     instructions: int
     share: float | None
 
-    def fails(self, accepted: Mapping[str, float]) -> bool:
+    def is_regression(self, accepted: Mapping[str, float]) -> bool:
         """Return whether ``share`` exceeds its accepted value plus the margin, or has no accepted value."""
         if self.share is None:
             return False
@@ -41,7 +41,7 @@ class Count:
         margin = CONTENDED_MARGIN if self.row.contended else MARGIN
         return self.share > accepted[self.row.name] * (1 + margin)
 
-    def gains(self, accepted: Mapping[str, float]) -> bool:
+    def is_improvement(self, accepted: Mapping[str, float]) -> bool:
         """Return whether ``share`` is below its accepted value by more than the measurement noise."""
         if self.share is None or self.row.name not in accepted:
             return False
@@ -50,7 +50,7 @@ class Count:
         return self.share < accepted[self.row.name] * (1 - noise)
 
 
-def of(instructions: Mapping[str, int]) -> dict[str, Count]:
+def compute(instructions: Mapping[str, int]) -> dict[str, Count]:
     """Return a `Count` for each row. ``instructions`` must also include each row's reference row."""
     counts = {}
     for name, count in instructions.items():
@@ -60,13 +60,13 @@ def of(instructions: Mapping[str, int]) -> dict[str, Count]:
     return counts
 
 
-def lowered(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
+def with_improvements(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
     """Return the accepted shares, updated with clear improvements and new rows."""
-    better = [count for count in counts if count.gains(accepted) or count.row.name not in accepted]
+    better = [count for count in counts if count.is_improvement(accepted) or count.row.name not in accepted]
     return {**accepted, **{count.row.name: count.share for count in better if count.share is not None}}
 
 
-def raised(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
+def with_regressions(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
     """Return the accepted shares, updated wherever the measured share is higher."""
     shares = {count.row.name: count.share for count in counts if count.share is not None}
     return {**accepted, **{name: max(share, accepted.get(name, 0)) for name, share in shares.items()}}

@@ -10,11 +10,11 @@ import redbolt
 from redbolt._engine import choose
 from redbolt.local import LocalNodes
 
-KINDS = ("native", "pure")
+ENGINES = ("native", "pure")
 
 
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=ENGINES)
+def engine_kind(request: pytest.FixtureRequest) -> str:
     """Return each engine name in turn. A missing engine is an error."""
     name: str = request.param
     choose(name)

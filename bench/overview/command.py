@@ -17,53 +17,60 @@ from rich.console import Console
 
 import redbolt
 from bench.harness import environments
-from bench.harness.cores import Cores, can_pin
-from bench.harness.delay import delayed
+from bench.harness.cpu_pinning import CpuPinning, can_pin
+from bench.harness.delay import start_delay_proxy
 from bench.harness.names import section_id
-from bench.harness.report import head
+from bench.harness.report import report_header
 from bench.overview.screen import WIDTH, Section, draw, verdict
-from bench.overview.sections import Run
-from bench.switch.requests import IDLE_TIME
+from bench.overview.sections import OverviewRun
+from bench.switch.request_rows import IDLE_TIME
 from redbolt.local import LocalNodes
 
 __all__ = ["run"]
 
-DELAY = 0.0005  # the added round-trip time in seconds
-FOOT = "Shorter is better, except for sales. +RTT: added round-trip time. More: `python -m bench --help`."
+ADDED_RTT = 0.0005  # the added round-trip time in seconds
+FOOTER = "Shorter is better, except for sales. +RTT: added round-trip time. More: `python -m bench --help`."
 
 Steps = dict[str, Callable[[], Section]]
 """Maps each section's name, as used by progress messages and ``--rows``, to its measuring function."""
 
 
 def run(
-    urls: Sequence[str], scale: float, only: re.Pattern[str] | None, json_to: str | None, argv: Sequence[str]
+    urls: Sequence[str],
+    scale: float,
+    selection: re.Pattern[str] | None,
+    json_to: str | None,
+    argv: Sequence[str],
 ) -> int:
     """Measure and print the overview.
 
     If ``urls`` is empty, embedded servers are started. ``scale`` multiplies the measurement time.
     """
     with ExitStack() as stack:
-        measuring = Run(f"redbolt-bench:{os.urandom(6).hex()}:", _peer(), scale)
+        overview = OverviewRun(f"redbolt-bench:{os.urandom(6).hex()}:", _install_peer(), scale)
         if urls:
-            stack.enter_context(_cleaned(urls, measuring.prefix))
-            steps = _on_own_servers(measuring, urls)
+            stack.enter_context(_deleting_keys_on_exit(urls, overview.prefix))
+            steps = _steps_for_user_servers(overview, urls)
         else:
             nodes = stack.enter_context(LocalNodes(5))
             urls = [node.url for node in nodes]
             stack.callback(redbolt.close)
-            steps = _on_embedded_servers(measuring, nodes, stack)
-        sections = _measure(steps, only)
-        top = head(urls, "", "", argv)
+            steps = _steps_for_embedded_servers(overview, nodes, stack)
+        sections = _measure(steps, selection)
+        header = report_header(urls, "", "", argv)
 
-    lines = f"redbolt {top['redbolt']}; {top['python']}; {top['servers'].partition(';')[0]}", top["machine"]
+    lines = (
+        f"redbolt {header['redbolt']}; {header['python']}; {header['servers'].partition(';')[0]}",
+        header["machine"],
+    )
     draw(
         Console(file=sys.stderr if json_to == "-" else sys.stdout, width=WIDTH),
         lines,
         [*sections.values()],
-        FOOT,
+        FOOTER,
     )
     if json_to:
-        _write(json_to, top, sections)
+        _write_json(json_to, header, sections)
 
     rows = [row for section in sections.values() for row in section.rows]
     if failed := [row for row in rows if row.kind == "ours" and row.value is None]:
@@ -74,16 +81,16 @@ def run(
     return int(bool(failed))
 
 
-def _peer() -> str:
+def _install_peer() -> str:
     try:
         return environments.site_packages("python-redis-lock")
     except environments.Unavailable:
         return ""
 
 
-def _measure(steps: Steps, only: re.Pattern[str] | None) -> dict[str, Section]:
+def _measure(steps: Steps, selection: re.Pattern[str] | None) -> dict[str, Section]:
     """Measure the selected sections, announce each on stderr, and return them by id."""
-    names = [name for name in steps if only is None or only.search(name)]
+    names = [name for name in steps if selection is None or selection.search(name)]
     if not names:
         raise environments.Unavailable(f"--rows matches none of the sections: {'; '.join(steps)}")
 
@@ -94,37 +101,39 @@ def _measure(steps: Steps, only: re.Pattern[str] | None) -> dict[str, Section]:
     return sections
 
 
-def _on_embedded_servers(measuring: Run, nodes: LocalNodes, stack: ExitStack) -> Steps:
+def _steps_for_embedded_servers(overview: OverviewRun, nodes: LocalNodes, stack: ExitStack) -> Steps:
     urls = [node.url for node in nodes]
-    distant = delayed(stack, DELAY, [str(node.port) for node in nodes])
-    near, far = "on loopback", f"+{DELAY * 1000} ms RTT"
+    delayed_urls = start_delay_proxy(stack, ADDED_RTT, [str(node.port) for node in nodes])
+    loopback, with_rtt = "on loopback", f"+{ADDED_RTT * 1000} ms RTT"
 
     def pinned(measure: Callable[..., Section], *arguments: object) -> Section:
         # Pin everything to one core, because waking an idle core can cost more than a round trip.
         with ExitStack() as pinning:
             if can_pin():
-                pinning.enter_context(closing(Cores(urls))).pin("together")
+                pinning.enter_context(closing(CpuPinning(urls))).pin("together")
             return measure(*arguments)
 
     return {
-        "uncontended lock on loopback": partial(pinned, measuring.uncontended_lock, urls[0], near, 0),
-        "uncontended lock": partial(measuring.uncontended_lock, distant[0], far, IDLE_TIME),
-        "occasional lock": partial(measuring.occasional_lock, distant[0], far),
-        "nested blocks": partial(measuring.nested_blocks, distant[0], far, is_private=True),
-        "uncontended RedLock on loopback": partial(pinned, measuring.quorum, urls, near, nodes[-1]),
-        "uncontended RedLock": partial(measuring.distant_quorum, distant, far),
-        **_contended(measuring, distant, far),
+        "uncontended lock on loopback": partial(pinned, overview.uncontended_lock, urls[0], loopback, 0),
+        "uncontended lock": partial(overview.uncontended_lock, delayed_urls[0], with_rtt, IDLE_TIME),
+        "occasional lock": partial(overview.occasional_lock, delayed_urls[0], with_rtt),
+        "nested blocks": partial(overview.nested_blocks, delayed_urls[0], with_rtt, is_private=True),
+        "uncontended RedLock on loopback": partial(
+            pinned, overview.uncontended_redlock, urls, loopback, nodes[-1]
+        ),
+        "uncontended RedLock": partial(overview.redlock_with_rtt, delayed_urls, with_rtt),
+        **_contended_steps(overview, delayed_urls, with_rtt),
     }
 
 
-def _on_own_servers(measuring: Run, urls: Sequence[str]) -> Steps:
-    where = "on your server"
+def _steps_for_user_servers(overview: OverviewRun, urls: Sequence[str]) -> Steps:
+    network = "on your server"
     steps: Steps = {
-        "uncontended lock": partial(measuring.uncontended_lock, urls[0], where, IDLE_TIME),
-        "occasional lock": partial(measuring.occasional_lock, urls[0], where),
-        "nested blocks": partial(measuring.nested_blocks, urls[0], where),
-        "uncontended RedLock": partial(measuring.quorum, urls, "from --nodes"),
-        **_contended(measuring, urls, where),
+        "uncontended lock": partial(overview.uncontended_lock, urls[0], network, IDLE_TIME),
+        "occasional lock": partial(overview.occasional_lock, urls[0], network),
+        "nested blocks": partial(overview.nested_blocks, urls[0], network),
+        "uncontended RedLock": partial(overview.uncontended_redlock, urls, "from --nodes"),
+        **_contended_steps(overview, urls, network),
     }
     if len(urls) == 1:
         steps["uncontended RedLock"] = partial(Section, "A RedLock needs several URLs: not run")
@@ -132,17 +141,17 @@ def _on_own_servers(measuring: Run, urls: Sequence[str]) -> Steps:
     return steps
 
 
-def _contended(measuring: Run, urls: Sequence[str], where: str) -> Steps:
+def _contended_steps(overview: OverviewRun, urls: Sequence[str], network: str) -> Steps:
     return {
-        "wait for a contended lock": partial(measuring.contended_lock, urls[0], where),
-        "sales under a lock": partial(measuring.lock_sales, urls[0], where),
-        "sales under a RedLock": partial(measuring.quorum_sales, urls, where),
-        "sales without a lock": partial(measuring.stock_sales, urls[0], where),
+        "wait for a contended lock": partial(overview.contended_lock, urls[0], network),
+        "sales under a lock": partial(overview.lock_sales, urls[0], network),
+        "sales under a RedLock": partial(overview.redlock_sales, urls, network),
+        "sales without a lock": partial(overview.stock_sales, urls[0], network),
     }
 
 
 @contextmanager
-def _cleaned(urls: Sequence[str], prefix: str) -> Iterator[None]:
+def _deleting_keys_on_exit(urls: Sequence[str], prefix: str) -> Iterator[None]:
     """When the block exits, delete every key whose name contains ``prefix``."""
     try:
         yield
@@ -155,7 +164,7 @@ def _cleaned(urls: Sequence[str], prefix: str) -> Iterator[None]:
                     client.delete(*keys[start : start + 1000])
 
 
-def _write(json_to: str, top: dict[str, str], sections: dict[str, Section]) -> None:
+def _write_json(json_to: str, header: dict[str, str], sections: dict[str, Section]) -> None:
     figures = [
         {
             "id": name,
@@ -164,7 +173,7 @@ def _write(json_to: str, top: dict[str, str], sections: dict[str, Section]) -> N
         }
         for name, section in sections.items()
     ]
-    text = json.dumps({"head": top, "sections": figures}, indent=1)
+    text = json.dumps({"head": header, "sections": figures}, indent=1)
     if json_to == "-":
         print(text)
     else:

@@ -16,9 +16,10 @@ from rich.text import Text
 __all__ = ["Row", "Section", "draw", "verdict"]
 
 WIDTH = 100
-EVEN = 1.05  # two results whose ratio is below this count as equal
+EQUAL_BELOW_RATIO = 1.05  # two results whose ratio is below this count as equal
 STANDARD_ERRORS = 3  # a difference within this many standard errors counts as noise
-UNEVEN = 1.5  # results that differ by this factor or more are never reported as equal, even in a noisy run
+# Results that differ by this factor or more are never reported as equal, even in a noisy run.
+UNEQUAL_FROM_RATIO = 1.5
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
@@ -55,25 +56,29 @@ def verdict(section: Section, row: Row) -> str:
     if row.kind != "ours" or not row.value or not peers or row in peers:
         return ""
 
-    def lead_over(peer: Row) -> float:
+    def speedup_over(peer: Row) -> float:
         assert row.value and peer.value  # noqa: PT018
         return row.value / peer.value if section.more_is_better else peer.value / row.value
 
     distinct = [peer for peer in peers if not _is_noise(row, peer)]
-    if better := [peer for peer in distinct if lead_over(peer) < 1]:
-        return f"loses to {min(better, key=lead_over).name}"
+    if better := [peer for peer in distinct if speedup_over(peer) < 1]:
+        return f"loses to {min(better, key=speedup_over).name}"
 
-    first, lead = peers[0], lead_over(peers[0])
+    first, speedup = peers[0], speedup_over(peers[0])
     if first in distinct:
-        return f"{lead:.1f} x {first.name}"
-    return f"about equal to {first.name}" if 1 / UNEVEN < lead < UNEVEN else "too noisy to compare"
+        return f"{speedup:.1f} x {first.name}"
+    return (
+        f"about equal to {first.name}"
+        if 1 / UNEQUAL_FROM_RATIO < speedup < UNEQUAL_FROM_RATIO
+        else "too noisy to compare"
+    )
 
 
 def _is_noise(row: Row, peer: Row) -> bool:
     """Return whether the difference between two rows is too small or too variable to be significant."""
     assert row.value and peer.value  # noqa: PT018
     larger, smaller = (row, peer) if row.value > peer.value else (peer, row)
-    if 1 / EVEN < row.value / peer.value < EVEN:
+    if 1 / EQUAL_BELOW_RATIO < row.value / peer.value < EQUAL_BELOW_RATIO:
         return True
 
     pairs = zip(larger.per_pass, smaller.per_pass, strict=True)
@@ -81,9 +86,9 @@ def _is_noise(row: Row, peer: Row) -> bool:
     return len(gaps) > 1 and mean(gaps) <= STANDARD_ERRORS * stdev(gaps) / math.sqrt(len(gaps))
 
 
-def draw(console: Console, head: Sequence[str], sections: Sequence[Section], foot: str) -> None:
+def draw(console: Console, header: Sequence[str], sections: Sequence[Section], footer: str) -> None:
     """Print the whole screen."""
-    for line in head:
+    for line in header:
         console.print(Text(line), no_wrap=True, overflow="ellipsis")
     for section in sections:
         console.print()
@@ -91,7 +96,7 @@ def draw(console: Console, head: Sequence[str], sections: Sequence[Section], foo
         if section.rows:
             console.print(_table(section, can_draw=not console.options.ascii_only))
     console.print()
-    console.print(Text(foot), no_wrap=True, overflow="ellipsis")
+    console.print(Text(footer), no_wrap=True, overflow="ellipsis")
 
 
 def _table(section: Section, can_draw: bool) -> Table:
@@ -109,9 +114,12 @@ def _table(section: Section, can_draw: bool) -> Table:
             if can_draw
             else Text("#" * max(round(13 * share), share > 0))
         )
-        said = verdict(section, row)
-        figure, remark = ("not run", row.text) if row.value is None else (row.text, said)
+        comparison = verdict(section, row)
+        figure, remark = ("not run", row.text) if row.value is None else (row.text, comparison)
         table.add_row(
-            Text(f"  {row.name}"), bar, Text(figure), Text(f" {remark}", "red" if "loses" in said else "")
+            Text(f"  {row.name}"),
+            bar,
+            Text(figure),
+            Text(f" {remark}", "red" if "loses" in comparison else ""),
         )
     return table

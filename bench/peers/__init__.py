@@ -1,19 +1,19 @@
 """Benchmark rows for redbolt and for other lock libraries (peers), run in-process or in subprocesses."""
 
-from bench.peers.apart import PEERS, Peer, Process, Worker
-from bench.peers.contending import CONTENDING, Contending
-from bench.peers.in_process import MULTI, Redbolt, RedisPy, RedlockPy, Threads
+from bench.peers.contention_peers import CONTENTION_PEERS, ContentionPeer
+from bench.peers.in_process import MULTI_LOCK_SIZE, RedboltRow, RedisPyRow, RedlockPyRow, ThreadedRow
+from bench.peers.out_of_process import PEERS, Peer, Process, Worker
 
 __all__ = [
-    "CONTENDING",
-    "MULTI",
+    "CONTENTION_PEERS",
+    "MULTI_LOCK_SIZE",
     "PEERS",
-    "Contending",
+    "ContentionPeer",
     "Peer",
     "Process",
-    "Redbolt",
-    "RedisPy",
-    "RedlockPy",
-    "Threads",
+    "RedboltRow",
+    "RedisPyRow",
+    "RedlockPyRow",
+    "ThreadedRow",
     "Worker",
 ]

@@ -5,8 +5,8 @@ const fs = require("node:fs");
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warmUp } = require("./node_redlock.js");
 
 // Indexes into the shared-memory array. They must match bench/baselines/handoff_board.py.
-const [HELD, ASKED, ASKED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS] = Array(9).keys();
-const WAITS_NS = 3_000_000;
+const [HELD, REQUESTED, REQUESTED_NS, WAITER, RELEASED, RELEASED_NS, LAST, UNTIL_NS, JITTER_NS] = Array(9).keys();
+const MIN_WAIT_NS = 3_000_000;
 const TIMEOUT_MS = 30_000;
 
 class Board {
@@ -24,8 +24,8 @@ class Board {
   }
   waits(holdIndex) {
     return (
-      this.get(ASKED) === holdIndex &&
-      Number(clock()) - this.get(ASKED_NS) >= WAITS_NS &&
+      this.get(REQUESTED) === holdIndex &&
+      Number(clock()) - this.get(REQUESTED_NS) >= MIN_WAIT_NS &&
       / S [^)]*$/.test(fs.readFileSync(`/proc/${this.get(WAITER)}/stat`, "latin1"))
     );
   }
@@ -46,15 +46,15 @@ async function contend(lock, board, number) {
     if (holdIndex) {
       await until(() => board.get(HELD) >= holdIndex - 1, 1);
       board.set(WAITER, process.pid);
-      board.set(ASKED_NS, clock());
-      board.set(ASKED, holdIndex);
+      board.set(REQUESTED_NS, clock());
+      board.set(REQUESTED, holdIndex);
     }
     while (!(await lock.acquire())) gaveUp += 1;
     const now = Number(clock());
     if (holdIndex) {
       const released = board.get(RELEASED_NS);
       if (board.get(RELEASED) !== holdIndex - 1 || released > now) throw new Error("two holders at once");
-      if (released - board.get(ASKED_NS) < WAITS_NS) throw new Error("the lock was released too early");
+      if (released - board.get(REQUESTED_NS) < MIN_WAIT_NS) throw new Error("the lock was released too early");
       if (holdIndex > 1) took.push(now - released);
     }
     board.set(HELD, holdIndex);

@@ -12,16 +12,16 @@ import redis
 from redis.utils import HIREDIS_AVAILABLE
 
 import redbolt
-from bench.harness.runner import LEASE, LEASE_MS, Holder, Row, Slice, attempt, cycles
+from bench.harness.runner import LEASE, LEASE_MS, LockLike, Row, Slice, cycles, run_slice
 from redbolt.compat import redis_py
 
-__all__ = ["MULTI", "Python", "Redbolt", "RedisPy", "RedlockPy", "Threads"]
+__all__ = ["MULTI_LOCK_SIZE", "LockRow", "RedboltRow", "RedisPyRow", "RedlockPyRow", "ThreadedRow"]
 
 
-class Python:
+class LockRow:
     """A row that repeatedly acquires and releases one lock object."""
 
-    def __init__(self, name: str, lock: Holder) -> None:
+    def __init__(self, name: str, lock: LockLike) -> None:
         self.name = name
         self._lock = lock
 
@@ -32,10 +32,10 @@ class Python:
         pass
 
 
-class Redbolt(Python):
+class RedboltRow(LockRow):
     """A row that measures a redbolt lock on the given engine. Only RedLock types use several servers."""
 
-    makers: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
+    factories: Mapping[str, Callable[[Sequence[str], str, str], LockLike]] = {
         "Lock": lambda urls, key, engine: redbolt.Lock(urls[0], key, LEASE, engine=engine),
         "RedLock": lambda urls, key, engine: redbolt.RedLock(urls, key, LEASE, engine=engine),
         "ReentrantLock": lambda urls, key, engine: redbolt.ReentrantLock(urls[0], key, LEASE, engine=engine),
@@ -44,19 +44,19 @@ class Redbolt(Python):
         ),
     }
 
-    def __init__(self, what: str, urls: Sequence[str], key: str, engine: str) -> None:
-        make = self.makers.get(what) or OTHER_TYPES[what]
-        super().__init__(self.title(what, engine), make(urls, key, engine))
+    def __init__(self, lock_type: str, urls: Sequence[str], key: str, engine: str) -> None:
+        make = self.factories.get(lock_type) or OTHER_TYPES[lock_type]
+        super().__init__(self.title(lock_type, engine), make(urls, key, engine))
 
     @staticmethod
-    def title(what: str, engine: str) -> str:
-        return f"redbolt {what}, {engine}"
+    def title(lock_type: str, engine: str) -> str:
+        return f"redbolt {lock_type}, {engine}"
 
 
-def _semaphore(urls: Sequence[str], key: str, engine: str) -> Holder:
+def _semaphore(urls: Sequence[str], key: str, engine: str) -> LockLike:
     semaphore = redbolt.PlainSemaphore(urls[0], key, engine=engine)
     semaphore.set_permits(1)
-    return cast(Holder, semaphore)
+    return cast(LockLike, semaphore)
 
 
 class _Latch:
@@ -72,8 +72,8 @@ class _Latch:
         self._latch.count_down()
 
 
-MULTI = 3  # the number of locks in the measured MultiLock
-OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
+MULTI_LOCK_SIZE = 3  # the number of locks in the measured MultiLock
+OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], LockLike]] = {
     "ReadWriteLock, read": lambda urls, key, engine: (
         redbolt.ReadWriteLock(urls[0], key, LEASE, engine=engine).read
     ),
@@ -85,15 +85,15 @@ OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], Holder]] = {
     "Semaphore": lambda urls, key, engine: redbolt.Semaphore(urls[0], key, 1, LEASE, engine=engine),
     "PlainSemaphore": _semaphore,
     "CountDownLatch": _Latch,
-    f"MultiLock of {MULTI}": lambda urls, key, engine: redbolt.MultiLock(
-        *(redbolt.Lock(urls[0], f"{key}{number}", LEASE, engine=engine) for number in range(MULTI))
+    f"MultiLock of {MULTI_LOCK_SIZE}": lambda urls, key, engine: redbolt.MultiLock(
+        *(redbolt.Lock(urls[0], f"{key}{number}", LEASE, engine=engine) for number in range(MULTI_LOCK_SIZE))
     ),
     "ReentrantRedLock": lambda urls, key, engine: redbolt.ReentrantRedLock(urls, key, LEASE, engine=engine),
 }
 """Lock factories for `python -m bench --types`."""
 
 
-class RedisPy(Python):
+class RedisPyRow(LockRow):
     """redis-py's own Lock."""
 
     title = f"redis-py Lock, {'hiredis' if HIREDIS_AVAILABLE else 'without hiredis'}"
@@ -106,16 +106,16 @@ class RedisPy(Python):
         self._client.close()
 
 
-class RedlockPy(Python):
+class RedlockPyRow(LockRow):
     """redlock-py (the module `redlock`)."""
 
     title = "redlock-py"
 
     def __init__(self, urls: Sequence[str], key: str) -> None:
-        super().__init__(self.title, _RedlockPyHolder(urls, key))
+        super().__init__(self.title, _RedlockPyAdapter(urls, key))
 
 
-class _RedlockPyHolder:
+class _RedlockPyAdapter:
     def __init__(self, urls: Sequence[str], key: str) -> None:
         from redlock import Redlock
 
@@ -130,7 +130,7 @@ class _RedlockPyHolder:
         self._manager.unlock(self._held)
 
 
-class Threads:
+class ThreadedRow:
     """Runs several rows concurrently, each in its own thread. The threads are reused until `close`."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
@@ -140,17 +140,20 @@ class Threads:
         self._start = threading.Barrier(len(rows))
 
     def run(self, seconds: float, limit: int) -> Slice:
-        def one(row: Row) -> Slice:
+        def run_row(row: Row) -> Slice:
             self._start.wait(10)
-            return attempt(row, seconds, limit)
+            return run_slice(row, seconds, limit)
 
-        done = list(self._pool.map(one, self._rows))
+        slices = list(self._pool.map(run_row, self._rows))
         took_ns = array("q")
-        for each in done:
+        for each in slices:
             took_ns.extend(each.took_ns)
-        causes = [each.cause for each in done if each.cause]
+        causes = [each.cause for each in slices if each.cause]
         return Slice(
-            took_ns, sum(each.rate for each in done), sum(each.failed for each in done), "".join(causes[:1])
+            took_ns,
+            sum(each.rate for each in slices),
+            sum(each.failed for each in slices),
+            "".join(causes[:1]),
         )
 
     def close(self) -> None:

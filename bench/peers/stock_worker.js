@@ -1,5 +1,6 @@
 "use strict";
-// Runs node redlock contenders for the stock benchmark in one process; see NodeCrowd in bench/stock/crowd.py.
+// Runs node redlock contenders for the stock benchmark in one process; see NodeJsContenderGroup in
+// bench/stock/worker.py.
 
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, warmUp } = require("./node_redlock.js");
 
@@ -9,7 +10,7 @@ async function contend(lock, shelf, job, market) {
   let gaveUp = 0;
   let unreleased = 0;
   let asked = clock();
-  while (!market.closed && clock() < market.until && sold.length < job.most) {
+  while (!market.closed && clock() < market.until && sold.length < job.max_sales) {
     if (!(await lock.acquire())) {
       gaveUp += 1;
       continue;

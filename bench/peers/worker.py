@@ -1,8 +1,8 @@
 """Benchmarks another library (a peer) in its own virtual environment: ``python worker.py NAME``.
 
-`bench.peers.apart` starts it. The protocol consists of lines of JSON. The first request contains the nodes,
-and the answer the versions in use. Each later request asks for a slice, and the answer contains the durations
-of its cycles. The process exits at the end of its input.
+`bench.peers.out_of_process` starts it. The protocol consists of lines of JSON. The first request contains the
+nodes, and the answer the versions in use. Each later request asks for a slice, and the answer contains the
+durations of its cycles. The process exits at the end of its input.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from collections.abc import Callable, Sequence
 from importlib.metadata import version
 from typing import Any, TextIO
 
-from bench.harness.runner import Holder, cycles, quiet
+from bench.harness.runner import LockLike, cycles, gc_disabled
 
-__all__ = ["PER_SECOND", "Limiter", "serve"]
+__all__ = ["RATE_LIMIT", "Limiter", "serve"]
 
 Node = dict[str, Any]
-Make = Callable[[Sequence[Node], str, int], Holder]
-PER_SECOND = 100_000
+LockFactory = Callable[[Sequence[Node], str, int], LockLike]
+RATE_LIMIT = 100_000
 """The rate limit for all limiters, set so high that a single caller never reaches it."""
 
 
-def python_redis_lock(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+def python_redis_lock(nodes: Sequence[Node], key: str, lease_ms: int) -> LockLike:
     import redis
     import redis_lock  # type: ignore[import-not-found]
 
-    lock: Holder = redis_lock.Lock(redis.Redis.from_url(nodes[0]["url"]), key, expire=lease_ms // 1000)
+    lock: LockLike = redis_lock.Lock(redis.Redis.from_url(nodes[0]["url"]), key, expire=lease_ms // 1000)
     return lock
 
 
-def pottery(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+def pottery(nodes: Sequence[Node], key: str, lease_ms: int) -> LockLike:
     import redis
     from pottery import Redlock  # type: ignore[import-not-found]
 
     masters = {redis.Redis.from_url(node["url"]) for node in nodes}
-    lock: Holder = Redlock(key=key, masters=masters, auto_release_time=lease_ms / 1000)
+    lock: LockLike = Redlock(key=key, masters=masters, auto_release_time=lease_ms / 1000)
     return lock
 
 
@@ -70,15 +70,15 @@ class Glide:
         import glide_sync as glide  # type: ignore[import-not-found]
 
         node = nodes[0]
-        where: dict[str, Any] = {name: node[name] for name in ("host", "port") if name in node}
+        address: dict[str, Any] = {name: node[name] for name in ("host", "port") if name in node}
         if "path" in node:
-            where = {"unix_socket_path": node["path"]}
-        login = None
+            address = {"unix_socket_path": node["path"]}
+        credentials = None
         if "password" in node:
-            login = glide.ServerCredentials(password=node["password"], username=node.get("username"))
+            credentials = glide.ServerCredentials(password=node["password"], username=node.get("username"))
         self._client = glide.GlideClient.create(
             glide.GlideClientConfiguration(
-                [glide.NodeAddress(**where)], credentials=login, database_id=node.get("db", 0)
+                [glide.NodeAddress(**address)], credentials=credentials, database_id=node.get("db", 0)
             )
         )
         self._key = key
@@ -93,8 +93,8 @@ class Glide:
 
     def acquire(self, *, blocking: bool) -> bool:
         self._token = secrets.token_hex(16)
-        answer = self._client.set(self._key, self._token, conditional_set=self._only_new, expiry=self._lease)
-        return answer == "OK"
+        reply = self._client.set(self._key, self._token, conditional_set=self._only_new, expiry=self._lease)
+        return reply == "OK"
 
     def release(self) -> None:
         if not self._delete(self._key, self._token):
@@ -114,34 +114,34 @@ class Limiter:
         pass
 
 
-def limits(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+def limits(nodes: Sequence[Node], key: str, lease_ms: int) -> LockLike:
     from limits import RateLimitItemPerSecond, storage, strategies  # type: ignore[import-not-found]
 
     url = nodes[0]["url"].replace("unix://", "redis+unix://")
     limiter = strategies.MovingWindowRateLimiter(storage.RedisStorage(url))
-    limit = RateLimitItemPerSecond(PER_SECOND)
+    limit = RateLimitItemPerSecond(RATE_LIMIT)
     return Limiter(lambda: limiter.hit(limit, key))
 
 
-def pyrate_limiter(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+def pyrate_limiter(nodes: Sequence[Node], key: str, lease_ms: int) -> LockLike:
     import pyrate_limiter as pyrate  # type: ignore[import-not-found]
     import redis
 
     client = redis.Redis.from_url(nodes[0]["url"])
     atexit.register(client.delete, key)  # the key has no TTL
-    bucket = pyrate.RedisBucket.init([pyrate.Rate(PER_SECOND, pyrate.Duration.SECOND)], client, key)
+    bucket = pyrate.RedisBucket.init([pyrate.Rate(RATE_LIMIT, pyrate.Duration.SECOND)], client, key)
     limiter = pyrate.Limiter(bucket)
     return Limiter(lambda: limiter.try_acquire(blocking=False))
 
 
-def throttled_py(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+def throttled_py(nodes: Sequence[Node], key: str, lease_ms: int) -> LockLike:
     from throttled import RedisStore, Throttled, per_sec  # type: ignore[import-not-found]
 
-    limiter = Throttled(key, using="gcra", quota=per_sec(PER_SECOND), store=RedisStore(nodes[0]["url"]))
+    limiter = Throttled(key, using="gcra", quota=per_sec(RATE_LIMIT), store=RedisStore(nodes[0]["url"]))
     return Limiter(lambda: not limiter.limit().limited)
 
 
-PEERS: dict[str, tuple[Make, Sequence[str]]] = {
+PEERS: dict[str, tuple[LockFactory, Sequence[str]]] = {
     "python-redis-lock": (python_redis_lock, ("redis", "hiredis")),
     "valkey-glide-sync": (Glide, ()),
     "redlock-ng": (RedlockNg, ("redis", "hiredis")),
@@ -153,25 +153,25 @@ PEERS: dict[str, tuple[Make, Sequence[str]]] = {
 """Maps each distribution name to its lock factory and to other packages whose versions are reported."""
 
 
-def serve(lock: Holder, asked: TextIO, answers: TextIO) -> None:
+def serve(lock: LockLike, requests: TextIO, replies: TextIO) -> None:
     """Run one timed slice for each JSON request from the parent process, and reply with the timings."""
-    for line in asked:
-        want = json.loads(line)
-        with quiet():
-            done = cycles(lock, want["seconds"], want["limit"])
-        print(json.dumps({**vars(done), "took_ns": done.took_ns.tolist()}), file=answers, flush=True)
+    for line in requests:
+        request = json.loads(line)
+        with gc_disabled():
+            done = cycles(lock, request["seconds"], request["limit"])
+        print(json.dumps({**vars(done), "took_ns": done.took_ns.tolist()}), file=replies, flush=True)
 
 
 def main(name: str) -> None:
-    answers = os.fdopen(os.dup(1), "w")
+    replies = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # redirect library output to stderr, so that it cannot corrupt the JSON replies
-    make, beside = PEERS[name]
-    begin = json.loads(sys.stdin.readline())
-    lock = make(begin["nodes"], begin["key"], begin["lease_ms"])
-    using = ", ".join(f"{package} {version(package)}" for package in beside)
+    make, dependencies = PEERS[name]
+    config = json.loads(sys.stdin.readline())
+    lock = make(config["nodes"], config["key"], config["lease_ms"])
+    using = ", ".join(f"{package} {version(package)}" for package in dependencies)
     versions = f"{name} {version(name)}" + (f" ({using})" if using else "")
-    print(json.dumps({"versions": versions}), file=answers, flush=True)
-    serve(lock, sys.stdin, answers)
+    print(json.dumps({"versions": versions}), file=replies, flush=True)
+    serve(lock, sys.stdin, replies)
 
 
 if __name__ == "__main__":

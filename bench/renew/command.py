@@ -21,25 +21,25 @@ from typing import Any
 
 import redbolt
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
-from bench.harness.cores import HOW, Cores, can_pin
+from bench.harness.cpu_pinning import PINNING_MODES, CpuPinning, can_pin
 from bench.harness.environments import Unavailable
-from bench.harness.report import Progress, head, json_file, publish
-from bench.harness.runner import Plan, Slice, cycles, figures, ratios, summary
-from bench.peers import CONTENDING
-from bench.renew.leases import NORM, Leases, Size
+from bench.harness.report import Progress, json_file, publish, report_header
+from bench.harness.runner import Plan, Slice, cycles, latency_percentiles, ratios, summary
+from bench.peers import CONTENTION_PEERS
+from bench.renew.leases import DEFAULT_WORKLOAD, Leases, Workload
 from redbolt.local import LocalNodes
 
-__all__ = ["Cycle", "RenewedOrFixed", "main"]
+__all__ = ["CycleRow", "RenewedOrFixed", "main"]
 
 NODES = 5
-QUICK = Size(2_000, 6, 12)
+QUICK = Workload(2_000, 6, 12)
 FULL_PLAN, QUICK_PLAN = Plan(passes=30, seconds=0.25), Plan(passes=12, seconds=0.17)
-LEAST = 1.5
+MIN_HOLD = 1.5
 """The minimum hold time, as a multiple of the lease duration."""
 
 LEASE = 30
 """The default lease length of a lock, in seconds."""
-BOUND = 1.1
+MAX_RENEWED_RATIO = 1.1
 """The highest allowed acquire and release time with a renewed lease, relative to a fixed lease."""
 
 NOTE = """\
@@ -49,7 +49,7 @@ were acquired, and at the end; the connections to renew by are opened with the f
 held once; what they must reach is decided by the native engine."""
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench renew",
         description=__doc__,
@@ -67,19 +67,19 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--leases",
         type=int,
         metavar="N",
-        help=f"leases to hold; default: {NORM.leases:,}; quick: {QUICK.leases:,}",
+        help=f"leases to hold; default: {DEFAULT_WORKLOAD.leases:,}; quick: {QUICK.leases:,}",
     )
     add(
         "--lease",
         type=float,
         metavar="S",
-        help=f"lease duration; default: {NORM.lease_s:g}; quick: {QUICK.lease_s:g}",
+        help=f"lease duration; default: {DEFAULT_WORKLOAD.lease_s:g}; quick: {QUICK.lease_s:g}",
     )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"seconds to hold the leases; default: {NORM.seconds:g}; quick: {QUICK.seconds:g}",
+        help=f"seconds to hold the leases; default: {DEFAULT_WORKLOAD.seconds:g}; quick: {QUICK.seconds:g}",
     )
     add("--engine", choices=("native", "pure", "both"), default="both", help="engine to use; default: both")
     add(
@@ -107,7 +107,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add(
         "--pin",
-        choices=HOW,
+        choices=PINNING_MODES,
         help="CPU pinning for lock cycles: servers on separate cores (apart), all on one core (together), "
         "none (free), or chosen per scenario (best); default: best, where supported",
     )
@@ -119,18 +119,18 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add("--targets", action="store_true", help="also show redbolt's performance targets, and tail latencies")
     args = parser.parse_args(argv)
-    told = (args.leases, args.lease, args.seconds, args.passes, args.slice)
-    if any(value is not None and not 0 < value < 1e6 for value in told):
+    values = (args.leases, args.lease, args.seconds, args.passes, args.slice)
+    if any(value is not None and not 0 < value < 1e6 for value in values):
         parser.error("--leases, --lease, --seconds, --passes and --slice must be above 0 and below 1,000,000")
-    asked = size(args)
-    if asked.seconds < LEAST * asked.lease_s:
-        parser.error(f"--seconds must be at least {LEAST:g} times --lease: {LEAST * asked.lease_s:g}")
+    load = workload(args)
+    if load.seconds < MIN_HOLD * load.lease_s:
+        parser.error(f"--seconds must be at least {MIN_HOLD:g} times --lease: {MIN_HOLD * load.lease_s:g}")
     return args
 
 
-def size(args: argparse.Namespace) -> Size:
-    base = QUICK if args.quick else NORM
-    return Size(args.leases or base.leases, args.lease or base.lease_s, args.seconds or base.seconds)
+def workload(args: argparse.Namespace) -> Workload:
+    base = QUICK if args.quick else DEFAULT_WORKLOAD
+    return Workload(args.leases or base.leases, args.lease or base.lease_s, args.seconds or base.seconds)
 
 
 def plan(args: argparse.Namespace) -> Plan:
@@ -138,7 +138,7 @@ def plan(args: argparse.Namespace) -> Plan:
     return Plan(args.passes or base.passes, args.slice or base.seconds)
 
 
-class Cycle:
+class CycleRow:
     """A row that acquires and releases one lock, with a renewed lease (the default) or a fixed lease.
 
     Raises:
@@ -147,9 +147,9 @@ class Cycle:
     """
 
     def __init__(self, urls: Sequence[str], key: str, engine: str, renewed: bool) -> None:
-        what = "Lock" if len(urls) == 1 else "RedLock"
-        self.name = self.title(what, engine, renewed)
-        make: Any = getattr(redbolt, what)
+        lock_type = "Lock" if len(urls) == 1 else "RedLock"
+        self.name = self.title(lock_type, engine, renewed)
+        make: Any = getattr(redbolt, lock_type)
         length = {} if renewed else {"timeout": LEASE}
         self._lock = make(urls[0] if len(urls) == 1 else urls, key, engine=engine, **length)
         with self._lock:
@@ -157,8 +157,8 @@ class Cycle:
                 raise RuntimeError(f"{self.name}: the lease is {'not ' if renewed else ''}renewed")
 
     @staticmethod
-    def title(what: str, engine: str, renewed: bool) -> str:
-        return f"redbolt {what}, {engine}, {'renewed' if renewed else 'fixed'}"
+    def title(lock_type: str, engine: str, renewed: bool) -> str:
+        return f"redbolt {lock_type}, {engine}, {'renewed' if renewed else 'fixed'}"
 
     def run(self, seconds: float, limit: int) -> Slice:
         return cycles(self._lock, seconds, limit)
@@ -173,34 +173,34 @@ class RenewedOrFixed(Scenario):
     def __init__(self, setup: Setup) -> None:
         count = len(setup.urls)
         super().__init__(setup, f"cycle of a renewed lease, {'1 node' if count == 1 else f'{count} nodes'}")
-        self.fastest = "together" if count == 1 else "apart"
-        what = "Lock" if count == 1 else "RedLock"
+        self.best_pinning = "together" if count == 1 else "apart"
+        lock_type = "Lock" if count == 1 else "RedLock"
         self.fixed: dict[str, str] = {}
         """Maps each renewed-lease row to the matching fixed-lease row."""
         for engine in setup.engines:
-            fixed, renewed = (Cycle.title(what, engine, renewed) for renewed in (False, True))
+            fixed, renewed = (CycleRow.title(lock_type, engine, renewed) for renewed in (False, True))
             self.fixed[renewed] = fixed
             for renews in (False, True):
-                self.cycle(Cycle.title(what, engine, renews), engine, renews)
+                self.add_cycle_row(CycleRow.title(lock_type, engine, renews), engine, renews)
 
-    def cycle(self, title: str, engine: str, renewed: bool) -> None:
+    def add_cycle_row(self, title: str, engine: str, renewed: bool) -> None:
         """Add a row for this engine, with a renewed or a fixed lease."""
         setup = self.setup
-        self.add(title, lambda: Cycle(setup.urls, setup.key(), engine, renewed), setup.forced)
+        self.add(title, lambda: CycleRow(setup.urls, setup.key(), engine, renewed), setup.is_engine_forced)
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        mine = slices[name]
-        row: Result = {"row": name, **figures(mine), "targets": []}
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row_slices = slices[name]
+        row: Result = {"row": name, **latency_percentiles(row_slices), "targets": []}
         if self.fixed.get(name) in slices:
-            ratio = row["ratio"] = summary(ratios(mine, slices[self.fixed[name]]))
-            row["targets"].append(at_most(BOUND, "fixed", median(ratio["per_pass"])))
+            ratio = row["ratio"] = summary(ratios(row_slices, slices[self.fixed[name]]))
+            row["targets"].append(at_most(MAX_RENEWED_RATIO, "fixed", median(ratio["per_pass"])))
         return row
 
 
-def choose(args: argparse.Namespace, setup: Setup, nodes: LocalNodes) -> Iterator[Scenario]:
+def select_scenarios(args: argparse.Namespace, setup: Setup, nodes: LocalNodes) -> Iterator[Scenario]:
     """Yield the requested scenarios."""
     if args.what != "cycle":
-        yield Leases(setup, [*nodes], size(args), CONTENDING if args.peers else ())
+        yield Leases(setup, [*nodes], workload(args), CONTENTION_PEERS if args.peers else ())
     if args.what != "leases":
         yield RenewedOrFixed(replace(setup, urls=setup.urls[:1]))
         yield RenewedOrFixed(setup)
@@ -214,29 +214,29 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         urls = [node.url for node in nodes]
         stack.callback(redbolt.close)
         pin = args.pin or ("best" if can_pin() else None)
-        cores = stack.enter_context(closing(Cores(urls))) if pin else None
-        setup = Setup(urls, engines, plan(args), args.engine != "both", required=not args.quick)
-        scenarios = [stack.enter_context(closing(each)) for each in choose(args, setup, nodes)]
+        cores = stack.enter_context(closing(CpuPinning(urls))) if pin else None
+        setup = Setup(urls, engines, plan(args), args.engine != "both", requires_peers=not args.quick)
+        scenarios = [stack.enter_context(closing(each)) for each in select_scenarios(args, setup, nodes)]
         versions = dict.fromkeys(version for scenario in scenarios for version in scenario.versions)
-        top = head(urls, f"{len(urls)} by TCP", "each as it does", ["renew", *argv], [*versions])
+        header = report_header(urls, f"{len(urls)} by TCP", "each as it does", ["renew", *argv], [*versions])
         progress = Progress(sum(scenario.steps for scenario in scenarios))
         results: list[dict[str, Any]] = []
         for scenario in scenarios:
-            told = ["the quick form"] if args.quick else []
+            remarks = ["the quick form"] if args.quick else []
             if cores and pin:
-                how = scenario.fastest if pin == "best" or isinstance(scenario, Leases) else pin
+                how = scenario.best_pinning if pin == "best" or isinstance(scenario, Leases) else pin
                 cores.pin(how)
-                told.append("cores as they come" if how == "free" else f"pinned {how}")
-            scenario.title += f" ({', '.join(told)})" if told else ""
+                remarks.append("cores as they come" if how == "free" else f"pinned {how}")
+            scenario.title += f" ({', '.join(remarks)})" if remarks else ""
             progress.begin(scenario.title)
-            results.append(scenario.outcome(progress.step))
+            results.append(scenario.run_catching_errors(progress.step))
         progress.end()
 
-    publish(top, results, args.json, NOTE, targets=args.targets)
-    return int(any(is_wrong(row) for result in results for row in result["rows"]))
+    publish(header, results, args.json, NOTE, targets=args.targets)
+    return int(any(has_failed(row) for result in results for row in result["rows"]))
 
 
-def is_wrong(row: Result) -> bool:
+def has_failed(row: Result) -> bool:
     """Return whether a row failed, or is a native-engine row that lost leases."""
     return bool(row.get("broke") or row.get("wrong")) or (
         row.get("lost", 0) > 0 and row.get("informs") is False
@@ -244,7 +244,7 @@ def is_wrong(row: Result) -> bool:
 
 
 def main(argv: Sequence[str]) -> int:
-    args = arguments(argv)
+    args = parse_arguments(argv)
     try:
         return measure(args, argv)
     except Unavailable as error:

@@ -14,11 +14,20 @@ import redis
 
 from bench.cycles.scenarios import Result, Scenario, Setup
 from bench.harness.environments import Unavailable
-from bench.peers import Contending, Process, Redbolt
-from bench.renew.worker import CROWDS
+from bench.peers import ContentionPeer, Process, RedboltRow
+from bench.renew.worker import ADAPTERS
 from redbolt.local import LocalNode
 
-__all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "targets"]
+__all__ = [
+    "DEFAULT_WORKLOAD",
+    "PEER_WORKLOAD",
+    "LeaseWorker",
+    "Leases",
+    "WorkerProgram",
+    "Workload",
+    "figures",
+    "targets",
+]
 
 ROOT = Path(__file__).parents[2]
 REPLY_TIMEOUT = 60.0
@@ -26,7 +35,7 @@ REPLY_TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
-class Size:
+class Workload:
     """The number of leases, their length in seconds, and how long they are held once all are acquired."""
 
     leases: int
@@ -38,30 +47,30 @@ class Size:
         return f"{self.leases:,} renewed leases of {self.lease_s:g} s, held for {self.seconds:g} s"
 
 
-PEER = Size(200, 3, 6)
+PEER_WORKLOAD = Workload(200, 3, 6)
 """The smaller workload for libraries that use one renewal thread per lock."""
-NORM = Size(10_000, 30, 45)
-"""The default workload. The CPU limit `MOST_CPU` is defined for this workload."""
-MOST_CPU = 10
+DEFAULT_WORKLOAD = Workload(10_000, 30, 45)
+"""The default workload. The CPU limit `MAX_CPU_PERCENT` is defined for this workload."""
+MAX_CPU_PERCENT = 10
 """The highest allowed CPU use, in per cent of one core."""
 
 
-def _own() -> tuple[list[str], dict[str, str]]:
+def _default_command() -> tuple[list[str], dict[str, str]]:
     paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return [sys.executable, "-P", "-m", "bench.renew.worker"], {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 @dataclass(frozen=True)
-class Program:
+class WorkerProgram:
     """Describes a worker program: its lock library, the library's options, and the command that starts it."""
 
     library: str
     options: Mapping[str, Any] = field(default_factory=dict)
     packages: Sequence[str] = ()
-    started: tuple[list[str], dict[str, str]] = field(default_factory=_own)
+    command_and_env: tuple[list[str], dict[str, str]] = field(default_factory=_default_command)
 
 
-class Crowd:
+class LeaseWorker:
     """A benchmark row that controls a worker process holding many leases.
 
     Raises:
@@ -69,12 +78,14 @@ class Crowd:
         Unavailable: the worker process failed to start.
     """
 
-    def __init__(self, name: str, program: Program, nodes: Sequence[LocalNode], size: Size) -> None:
+    def __init__(
+        self, name: str, program: WorkerProgram, nodes: Sequence[LocalNode], workload: Workload
+    ) -> None:
         self.name = name
         self.program = program
-        self.size = size
+        self.workload = workload
         self._nodes = nodes
-        command, env = program.started
+        command, env = program.command_and_env
         self._process = Process(
             name,
             command,
@@ -83,7 +94,7 @@ class Crowd:
             library=program.library,
             options=dict(program.options),
             packages=list(program.packages),
-            lease_s=size.lease_s,
+            lease_s=workload.lease_s,
         )
         self.versions = self._process.versions
 
@@ -93,16 +104,16 @@ class Crowd:
         Raises:
             RuntimeError: the process failed, or did not finish in time.
         """
-        process, size = self._process, self.size
-        process.say({"key": key, "leases": size.leases})
-        done = process.hear(REPLY_TIMEOUT * (1 + size.leases / 1000))
+        process, workload = self._process, self.workload
+        process.send({"key": key, "leases": workload.leases})
+        reply = process.receive(REPLY_TIMEOUT * (1 + workload.leases / 1000))
         before, begin = cpu_s(self._nodes), time.monotonic()
-        process.say({"seconds": size.seconds})
-        done |= process.hear(size.seconds + REPLY_TIMEOUT)
-        after, took = cpu_s(self._nodes), time.monotonic() - begin
-        row = figures(self.name, len(self._nodes), size.leases, done)
+        process.send({"seconds": workload.seconds})
+        reply |= process.receive(workload.seconds + REPLY_TIMEOUT)
+        after, elapsed = cpu_s(self._nodes), time.monotonic() - begin
+        row = figures(self.name, len(self._nodes), workload.leases, reply)
         if before is not None and after is not None:
-            row["nodes_percent"] = (after - before) / took * 100
+            row["nodes_percent"] = (after - before) / elapsed * 100
         return row
 
     def close(self) -> None:
@@ -123,34 +134,34 @@ def cpu_s(nodes: Sequence[LocalNode]) -> float | None:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def figures(name: str, nodes: int, leases: int, done: Mapping[str, Any]) -> Result:
-    """Build the result of a row from the output of its process; see `bench.renew.worker.measured`."""
+def figures(name: str, nodes: int, leases: int, reply: Mapping[str, Any]) -> Result:
+    """Build the result of a row from its worker's reply; see `bench.renew.worker.measure_renewals`."""
     row: Result = {
         "row": name,
         "nodes": nodes,
         "leases": leases,
-        "acquired_s": done["acquired_s"],
-        "cpu_percent": done["cpu_s"] / done["seconds"] * 100,
-        "renewals_rate": done["renewals"] / done["seconds"],
-        "least": done["least"],
-        "failed": done["failed"],
-        "lost": done["lost"],
+        "acquired_s": reply["acquired_s"],
+        "cpu_percent": reply["cpu_s"] / reply["seconds"] * 100,
+        "renewals_rate": reply["renewals"] / reply["seconds"],
+        "least": reply["least"],
+        "failed": reply["failed"],
+        "lost": reply["lost"],
         "targets": [],
     }
-    if done["renewals"]:
-        row["ms_per_1000"] = done["cpu_s"] / done["renewals"] * 1e6
-    for what in ("sockets", "threads"):
-        first, last = done[what]
+    if reply["renewals"]:
+        row["ms_per_1000"] = reply["cpu_s"] / reply["renewals"] * 1e6
+    for metric in ("sockets", "threads"):
+        first, last = reply[metric]
         if first is not None and last is not None:
-            row[what] = {"first": first, "last": last}
+            row[metric] = {"first": first, "last": last}
     return row
 
 
-def targets(row: Result, size: Size) -> list[Result]:
+def targets(row: Result, workload: Workload) -> list[Result]:
     """Check a redbolt row against its targets. The CPU limit applies only at the default renewal rate."""
     verdicts = []
-    if size.leases * NORM.lease_s == NORM.leases * size.lease_s:
-        verdicts.append(_at_most(MOST_CPU, "CPU %", row["cpu_percent"]))
+    if workload.leases * DEFAULT_WORKLOAD.lease_s == DEFAULT_WORKLOAD.leases * workload.lease_s:
+        verdicts.append(_at_most(MAX_CPU_PERCENT, "CPU %", row["cpu_percent"]))
     verdicts.append(_at_most(0, "lost", row["lost"]))
     if "threads" in row:
         verdicts.append(_at_most(1, "threads beside the main one", max(row["threads"].values()) - 1))
@@ -160,8 +171,8 @@ def targets(row: Result, size: Size) -> list[Result]:
     return verdicts
 
 
-def _at_most(bound: float, what: str, measured: float) -> Result:
-    return {"target": f"{what} <= {bound:g}", "measured": measured, "met": measured <= bound}
+def _at_most(bound: float, metric: str, measured: float) -> Result:
+    return {"target": f"{metric} <= {bound:g}", "measured": measured, "met": measured <= bound}
 
 
 class Leases(Scenario):
@@ -170,77 +181,85 @@ class Leases(Scenario):
     A peer library holds fewer and shorter leases, on one server.
     """
 
-    fastest = "free"
+    best_pinning = "free"
 
     def __init__(
-        self, setup: Setup, nodes: Sequence[LocalNode], size: Size, peers: Sequence[Contending] = ()
+        self,
+        setup: Setup,
+        nodes: Sequence[LocalNode],
+        workload: Workload,
+        peers: Sequence[ContentionPeer] = (),
     ) -> None:
-        super().__init__(setup, size.title)
+        super().__init__(setup, workload.title)
         self.nodes = nodes
-        self.crowds: list[Crowd] = []
+        self.workers: list[LeaseWorker] = []
         try:
             for engine in setup.engines:
-                self.crowd(Redbolt.title("RedLock", engine), Program("redbolt", {"engine": engine}), size)
+                self.add_worker(
+                    RedboltRow.title("RedLock", engine),
+                    WorkerProgram("redbolt", {"engine": engine}),
+                    workload,
+                )
             for peer in peers:
-                if peer.library in CROWDS:
-                    self.peer(peer)
+                if peer.library in ADAPTERS:
+                    self.add_peer(peer)
         except BaseException:
             self.close()  # __init__ failed, so the caller has no object to close
             raise
 
-    def crowd(self, title: str, program: Program, size: Size) -> None:
+    def add_worker(self, title: str, program: WorkerProgram, workload: Workload) -> None:
         """Add a row. A missing engine is noted in the report, or an error if it was chosen explicitly."""
         try:
-            self.crowds.append(Crowd(title, program, self.nodes, size))
+            self.workers.append(LeaseWorker(title, program, self.nodes, workload))
         except ImportError as error:
-            if self.setup.forced:
+            if self.setup.is_engine_forced:
                 raise
             self.missing.append({"row": title, "missing": f"not run: {error}"})
 
-    def peer(self, peer: Contending) -> None:
+    def add_peer(self, peer: ContentionPeer) -> None:
         """Add a row for a peer library, installing the library in its own environment if needed."""
-        title = f"{peer.name}, leases of {PEER.lease_s:g} s for {PEER.seconds:g} s"
+        title = f"{peer.name}, leases of {PEER_WORKLOAD.lease_s:g} s for {PEER_WORKLOAD.seconds:g} s"
         try:
-            program = Program(peer.library, {}, peer.packages, peer.program("renew_worker"))
-            self.crowds.append(Crowd(title, program, self.nodes[:1], PEER))
+            program = WorkerProgram(peer.library, {}, peer.packages, peer.program("renew_worker"))
+            self.workers.append(LeaseWorker(title, program, self.nodes[:1], PEER_WORKLOAD))
         except (ImportError, Unavailable) as error:
-            self.leave_out(title, str(error))
+            self.skip_peer(title, str(error))
 
     @property
     def steps(self) -> int:
-        return len(self.crowds)
+        return len(self.workers)
 
     @property
     def versions(self) -> list[str]:
-        return [crowd.versions for crowd in self.crowds if crowd.versions]
+        return [worker.versions for worker in self.workers if worker.versions]
 
     def run(self, step: Callable[[], None]) -> Result:
         """Measure one row after the other. All keys are deleted before the next row starts."""
         rows = []
-        for crowd in self.crowds:
+        for worker in self.workers:
             try:
-                rows.append(self.measure(crowd))
+                rows.append(self.measure(worker))
             except RuntimeError as error:
                 print(f"bench: {error}", file=sys.stderr, flush=True)
-                why = str(error).splitlines()[-1]
-                rows.append({"row": crowd.name, "missing": f"**broke: {why}**", "broke": True})
+                reason = str(error).splitlines()[-1]
+                rows.append({"row": worker.name, "missing": f"**broke: {reason}**", "broke": True})
             finally:
-                crowd.close()
+                worker.close()
             for node in self.nodes:
                 with redis.Redis.from_url(node.url) as client:
                     client.flushall()
             step()
         return {"title": self.title, "rows": rows + self.missing}
 
-    def measure(self, crowd: Crowd) -> Result:
+    def measure(self, worker: LeaseWorker) -> Result:
         """Measure one row. redbolt's performance targets are binding only for the native engine."""
-        row = crowd.run(self.setup.key())
-        if crowd.program.library == "redbolt":
-            row["targets"] = targets(row, crowd.size)
-            row["informs"] = crowd.program.options["engine"] != "native"
+        row = worker.run(self.setup.key())
+        if worker.program.library == "redbolt":
+            row["targets"] = targets(row, worker.workload)
+            row["informs"] = worker.program.options["engine"] != "native"
         return row
 
     def close(self) -> None:
         """Stop all worker processes."""
-        for crowd in self.crowds:
-            crowd.close()
+        for worker in self.workers:
+            worker.close()

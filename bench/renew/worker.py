@@ -7,7 +7,8 @@ The protocol consists of lines of JSON:
    it cannot use the library.
 2. It reads ``leases``, the number of locks to hold, and ``key``, the prefix of their names. It acquires them
    one after the other, and writes ``acquired_s``, the time that this took.
-3. It reads ``seconds``, waits that long while the leases are renewed, and writes the result; see `measured`.
+3. It reads ``seconds``, waits that long while the leases are renewed, and writes the result; see
+   `measure_renewals`.
 
 The worker starts no threads itself, so every thread but the main one belongs to the library. It exits at the
 end of its standard input, also while it acquires or waits.
@@ -23,15 +24,15 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.harness.contenders import Unfit
+from bench.harness.lock_adapters import Unsupported
 
-__all__ = ["CROWDS", "Crowd", "measured"]
+__all__ = ["ADAPTERS", "LeaseHolder", "measure_renewals"]
 
 ACQUIRE_TIMEOUT = 30
 """The timeout for acquiring an uncontended lock, in seconds."""
 
 
-class Crowd(Protocol):
+class LeaseHolder(Protocol):
     """The adapter interface for holding many renewed locks with one library."""
 
     def acquire(self, key: str) -> bool:
@@ -51,13 +52,13 @@ class Parent:
     """Reads requests from the parent process. At the end of the input this process exits."""
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._buffer = b""
 
-    def hear(self) -> Any:
+    def receive(self) -> Any:
         """Return the next request."""
-        while b"\n" not in self._rest:
+        while b"\n" not in self._buffer:
             self._read()
-        line, _, self._rest = self._rest.partition(b"\n")
+        line, _, self._buffer = self._buffer.partition(b"\n")
         return json.loads(line)
 
     def wait(self, seconds: float) -> None:
@@ -70,7 +71,7 @@ class Parent:
         data = os.read(0, 65536)
         if not data:
             os._exit(1)
-        self._rest += data
+        self._buffer += data
 
 
 # ---- the libraries ----
@@ -89,11 +90,11 @@ class _Redbolt:
         redbolt.engine(engine)  # raises ImportError if the requested engine is missing
         make: Any = redbolt.Lock if len(urls) == 1 else redbolt.RedLock
         nodes = [redbolt.Node.from_url(url) for url in urls]
-        where = nodes[0] if len(nodes) == 1 else nodes
+        servers = nodes[0] if len(nodes) == 1 else nodes
         self._make: Callable[[str], Any] = lambda key: make(
-            where, key, timeout=lease_s, renew=True, thread_local=False, engine=engine
+            servers, key, timeout=lease_s, renew=True, thread_local=False, engine=engine
         )
-        self._undecided = redbolt.NodesUnavailable
+        self._unavailable_error = redbolt.NodesUnavailable
         self._locks: list[Any] = []
         self._leases: list[Any] = []
 
@@ -102,7 +103,7 @@ class _Redbolt:
         try:
             if not lock.acquire(blocking=False):
                 return False
-        except self._undecided:
+        except self._unavailable_error:
             return False
         if lock.lease.renewal is None:
             raise RuntimeError(f"the lease of {key} is not renewed")
@@ -127,7 +128,7 @@ class _PythonRedisLock:
         import redis
         import redis_lock  # type: ignore[import-not-found]
 
-        class Counted(redis_lock.Lock):  # type: ignore[misc]
+        class CountingLock(redis_lock.Lock):  # type: ignore[misc]
             renewed = failed = 0
 
             def extend(self, expire: int | None = None) -> None:
@@ -139,11 +140,11 @@ class _PythonRedisLock:
                 self.renewed += 1
 
         if lease_s != int(lease_s):
-            raise Unfit("python-redis-lock supports only leases of whole seconds")
+            raise Unsupported("python-redis-lock supports only leases of whole seconds")
         # All threads renew at the same time, and a thread that gets no connection loses its lock.
         client = redis.Redis.from_url(urls[0], max_connections=10_000)
         expire = int(lease_s)
-        self._make: Callable[[str], Any] = lambda key: Counted(client, key, expire, auto_renewal=True)
+        self._make: Callable[[str], Any] = lambda key: CountingLock(client, key, expire, auto_renewal=True)
         self._locks: list[Any] = []
 
     def acquire(self, key: str) -> bool:
@@ -163,7 +164,7 @@ class _PythonRedisLock:
         return sum(lock.get_owner_id() != lock.id for lock in self._locks)
 
 
-CROWDS: dict[str, Callable[[Urls, Options, float], Crowd]] = {
+ADAPTERS: dict[str, Callable[[Urls, Options, float], LeaseHolder]] = {
     "redbolt": _Redbolt,
     "python-redis-lock": _PythonRedisLock,
 }
@@ -172,28 +173,28 @@ CROWDS: dict[str, Callable[[Urls, Options, float], Crowd]] = {
 # ---- what is measured ----
 
 
-def sockets() -> int | None:
+def socket_count() -> int | None:
     """Return how many sockets this process has open; None if the system does not show it."""
     folder = "/proc/self/fd"
     if not os.path.isdir(folder):
         return None
-    return sum(_leads_to(f"{folder}/{number}").startswith("socket:") for number in os.listdir(folder))
+    return sum(_link_target(f"{folder}/{number}").startswith("socket:") for number in os.listdir(folder))
 
 
-def _leads_to(link: str) -> str:
+def _link_target(link: str) -> str:
     try:
         return os.readlink(link)
     except FileNotFoundError:  # the descriptor was closed after the directory was listed
         return ""
 
 
-def threads() -> int | None:
+def thread_count() -> int | None:
     """Return how many threads this process has; None if the system does not show it."""
     folder = "/proc/self/task"
     return len(os.listdir(folder)) if os.path.isdir(folder) else None
 
 
-def measured(crowd: Crowd, seconds: float, wait: Callable[[float], None]) -> dict[str, Any]:
+def measure_renewals(holder: LeaseHolder, seconds: float, wait: Callable[[float], None]) -> dict[str, Any]:
     """Wait for ``seconds`` while the leases are renewed.
 
     Returns:
@@ -202,34 +203,34 @@ def measured(crowd: Crowd, seconds: float, wait: Callable[[float], None]) -> dic
         renewal count of any lease. ``lost`` counts the locks lost by the end. ``sockets`` and ``threads`` are
         the counts at the start and at the end, if the system reports them.
     """
-    first = sockets(), threads()
-    failed, renewed = crowd.failed(), crowd.renewed()
+    first = socket_count(), thread_count()
+    failed, renewed = holder.failed(), holder.renewed()
     begin, cpu = time.monotonic(), time.process_time()
     wait(seconds)
-    cpu_s, took = time.process_time() - cpu, time.monotonic() - begin
-    lost = crowd.lost()
-    more = [after - before for after, before in zip(crowd.renewed(), renewed, strict=True)]
+    cpu_s, elapsed = time.process_time() - cpu, time.monotonic() - begin
+    lost = holder.lost()
+    renewals = [after - before for after, before in zip(holder.renewed(), renewed, strict=True)]
     return {
-        "seconds": took,
+        "seconds": elapsed,
         "cpu_s": cpu_s,
-        "renewals": sum(more),
-        "least": min(more),
-        "failed": crowd.failed() - failed,
+        "renewals": sum(renewals),
+        "least": min(renewals),
+        "failed": holder.failed() - failed,
         "lost": lost,
-        "sockets": [first[0], sockets()],
-        "threads": [first[1], threads()],
+        "sockets": [first[0], socket_count()],
+        "threads": [first[1], thread_count()],
     }
 
 
 # ---- the worker's main program ----
 
 
-def hold(crowd: Crowd, key: str, leases: int, wait: Callable[[float], None]) -> float:
+def acquire_all(holder: LeaseHolder, key: str, leases: int, wait: Callable[[float], None]) -> float:
     """Acquire ``leases`` locks, and return the seconds that this took."""
     begin = time.monotonic()
     for number in range(leases):
         end = time.monotonic() + ACQUIRE_TIMEOUT
-        while not crowd.acquire(f"{key}:{number}"):
+        while not holder.acquire(f"{key}:{number}"):
             if time.monotonic() > end:
                 raise TimeoutError(f"could not acquire an uncontended lock within {ACQUIRE_TIMEOUT} s")
         wait(0)
@@ -241,21 +242,21 @@ def main() -> None:
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # redirect library output to stderr
 
-    def tell(what: Mapping[str, Any]) -> None:
-        print(json.dumps(what), file=out, flush=True)
+    def reply(message: Mapping[str, Any]) -> None:
+        print(json.dumps(message), file=out, flush=True)
 
-    begun = parent.hear()
-    urls = [node["url"] for node in begun["nodes"]]
+    config = parent.receive()
+    urls = [node["url"] for node in config["nodes"]]
     try:
-        crowd = CROWDS[begun["library"]](urls, begun["options"], begun["lease_s"])
-    except (ImportError, Unfit) as error:
-        tell({"missing": str(error)})
+        holder = ADAPTERS[config["library"]](urls, config["options"], config["lease_s"])
+    except (ImportError, Unsupported) as error:
+        reply({"missing": str(error)})
         return
-    tell({"versions": ", ".join(f"{package} {version(package)}" for package in begun["packages"])})
-    told = parent.hear()
-    tell({"acquired_s": hold(crowd, told["key"], told["leases"], parent.wait)})
-    tell(measured(crowd, parent.hear()["seconds"], parent.wait))
-    parent.hear()  # keep holding the locks until the parent closes stdin, which exits this process
+    reply({"versions": ", ".join(f"{package} {version(package)}" for package in config["packages"])})
+    request = parent.receive()
+    reply({"acquired_s": acquire_all(holder, request["key"], request["leases"], parent.wait)})
+    reply(measure_renewals(holder, parent.receive()["seconds"], parent.wait))
+    parent.receive()  # keep holding the locks until the parent closes stdin, which exits this process
 
 
 if __name__ == "__main__":

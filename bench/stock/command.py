@@ -30,24 +30,24 @@ from subprocess import CalledProcessError
 from bench.baselines.baseline import Baseline
 from bench.harness import environments
 from bench.harness.environments import Unavailable
-from bench.harness.report import RANGE, Progress, head, table
-from bench.peers import CONTENDING
-from bench.stock import alone as stock_alone
-from bench.stock.run import Entry, RunConfig, measure
+from bench.harness.report import RANGE_FORMAT, Progress, report_header, table
+from bench.peers import CONTENTION_PEERS
+from bench.stock import uncontended as stock_uncontended
+from bench.stock.run import RowSpec, RunConfig, measure
 from redbolt import Node
 from redbolt.local import LocalNodes
 
 __all__ = ["main"]
 
-WORK, PASSES = 2000, 5
-QUICK_WORK, QUICK_PASSES = 500, 1
-KINDS = {"threads": {}, "tasks": {"loop": "asyncio"}}
+UNITS, PASSES = 2000, 5
+QUICK_UNITS, QUICK_PASSES = 500, 1
+CALLER_OPTIONS = {"threads": {}, "tasks": {"loop": "asyncio"}}
 
 # Each column is a tuple of its heading, its result key and its format string.
 COLUMNS = (
     ("deductions/s", "deductions", "{:,.0f}"),
-    ("x alone", "alone", RANGE),
-    ("x C baseline", "baseline", RANGE),
+    ("x alone", "alone", RANGE_FORMAT),
+    ("x C baseline", "baseline", RANGE_FORMAT),
     ("starved", "starved", "{:,}"),
     ("median", "median", "{:,g}"),
     ("max", "max", "{:,}"),
@@ -62,7 +62,7 @@ COLUMNS = (
     ("oversold", "oversold", "{:,}"),
     ("acquire and release us", "cycle_us", "{:.1f}"),
     ("transaction us", "transaction_us", "{:.1f}"),
-    ("x acquire and release", "times_cycle", RANGE),
+    ("x acquire and release", "times_cycle", RANGE_FORMAT),
     ("block with redis-py us", "section_us", "{:.1f}"),
 )
 LEGEND = """\
@@ -71,15 +71,15 @@ of the work was done) and time max/median (of the times at which the contenders 
 medians; starved, max, p99 wait, processes min/max (sales per contender) and the longest gap between two sales
 are of the worst pass; gave up and oversold are sums. "inf": most contenders had nothing.
 tries/grant: of the waiters by the network. C baseline: uncontended lock cycles per second."""
-JUDGED = "Targets: judged by the medians; starved by the worst pass."
+TARGETS_NOTE = "Targets: judged by the medians; starved by the worst pass."
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench stock", description=__doc__)
     add = parser.add_argument
     add("--contenders", type=int, default=100, metavar="N", help="total threads or tasks; default: 100")
     add("--processes", type=int, default=1, metavar="P", help="worker processes; default: 1")
-    add("--work", type=int, metavar="M", help=f"total units to sell; default: {WORK}; quick: {QUICK_WORK}")
+    add("--work", type=int, metavar="M", help=f"total units to sell; default: {UNITS}; quick: {QUICK_UNITS}")
     add("--nodes", type=int, choices=(1, 5), default=1, help="1 server (Lock) or 5 (RedLock); default: 1")
     add("--passes", type=int, metavar="K", help=f"runs of each row; default: {PASSES}; quick: {QUICK_PASSES}")
     add("--limit", type=float, default=120.0, metavar="S", help="timeout for each run; default: 120")
@@ -94,7 +94,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--quick", action="store_true", help="fewer deductions, in one pass")
     add("--targets", action="store_true", help="also show redbolt's performance targets")
     args = parser.parse_args(argv)
-    args.work = (QUICK_WORK if args.quick else WORK) if args.work is None else args.work
+    args.work = (QUICK_UNITS if args.quick else UNITS) if args.work is None else args.work
     args.passes = (QUICK_PASSES if args.quick else PASSES) if args.passes is None else args.passes
     if min(args.contenders, args.processes, args.work, args.passes) < 1 or not 0 < args.limit < 1e6:
         parser.error(
@@ -110,33 +110,33 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def entries(nodes: int, stop: bool) -> Iterator[Entry]:
+def entries(nodes: int, stop: bool) -> Iterator[RowSpec]:
     """Yield the rows for this server count. With ``stop``, skip libraries that hang on a stopped server."""
     lock = "redbolt Lock" if nodes == 1 else "redbolt RedLock"
-    yield Entry(f"{lock}, one thread alone", "redbolt", alone=True)
-    yield Entry(f"{lock}, native, fixed lease", "redbolt", {"engine": "native"})
-    yield Entry(f"{lock}, native, renewed lease", "redbolt", {"engine": "native", "renewed": True})
-    yield Entry(f"{lock}, native, no local queue", "redbolt", {"engine": "native", "local_queue": False})
-    yield Entry(f"{lock}, pure, fixed lease", "redbolt", {"engine": "pure"})
+    yield RowSpec(f"{lock}, one thread alone", "redbolt", alone=True)
+    yield RowSpec(f"{lock}, native, fixed lease", "redbolt", {"engine": "native"})
+    yield RowSpec(f"{lock}, native, renewed lease", "redbolt", {"engine": "native", "renewed": True})
+    yield RowSpec(f"{lock}, native, no local queue", "redbolt", {"engine": "native", "local_queue": False})
+    yield RowSpec(f"{lock}, pure, fixed lease", "redbolt", {"engine": "pure"})
     if nodes == 1:
-        for engine, (kind, loop) in product(("native", "pure"), KINDS.items()):
+        for engine, (kind, loop) in product(("native", "pure"), CALLER_OPTIONS.items()):
             options = {"engine": engine, "transactions": True, **loop}
-            yield Entry(f"{lock}, {engine}, transactions, {kind}", "redbolt", options)
+            yield RowSpec(f"{lock}, {engine}, transactions, {kind}", "redbolt", options)
     if not stop:
-        yield Entry("redis-py Lock", "redis-py") if nodes == 1 else Entry("redlock-py", "redlock-py")
-        yield Entry("no lock", "none")
+        yield RowSpec("redis-py Lock", "redis-py") if nodes == 1 else RowSpec("redlock-py", "redlock-py")
+        yield RowSpec("no lock", "none")
 
 
-def peers(nodes: int, required: bool) -> Iterator[Entry]:
+def peers(nodes: int, required: bool) -> Iterator[RowSpec]:
     """Yield a row for each peer library that has its own environment, installing the library if needed.
 
     Raises:
         Unavailable: a peer cannot run here, and ``required`` is set.
     """
-    for peer in CONTENDING:
-        if not peer.stock or peer.many_nodes != (nodes > 1):
+    for peer in CONTENTION_PEERS:
+        if not peer.runs_stock or peer.is_multi_node != (nodes > 1):
             continue
-        entry = Entry(peer.name, peer.library)
+        entry = RowSpec(peer.name, peer.library)
         try:
             if peer.packages:
                 entry.options["packages"] = environments.site_packages(peer.packages[0])
@@ -145,20 +145,20 @@ def peers(nodes: int, required: bool) -> Iterator[Entry]:
         except Unavailable as error:
             if required:
                 raise Unavailable(f"{peer.name}: {error}") from None
-            entry.unfit = str(error)
+            entry.skip_reason = str(error)
         yield entry
 
 
 def main(argv: Sequence[str]) -> int:
-    args = arguments(argv)
+    args = parse_arguments(argv)
     try:
-        return measured(args, argv)
+        return run_and_report(args, argv)
     except Unavailable as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
 
 
-def compiled(urls: Sequence[str]) -> Baseline | None:
+def try_build_baseline(urls: Sequence[str]) -> Baseline | None:
     """Return the C baseline; None if it cannot be compiled here."""
     try:
         return Baseline(urls, "bench:baseline")
@@ -167,7 +167,7 @@ def compiled(urls: Sequence[str]) -> Baseline | None:
         return None
 
 
-def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
+def run_and_report(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all rows and print the report."""
     rows = [*entries(args.nodes, args.stop)]
     if args.peers:
@@ -179,29 +179,29 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
         urls = [node.url for node in ordered]
         stop = ordered[-1] if args.stop else None
         config = RunConfig(urls, args.contenders, args.processes, args.work, args.limit, args.even, stop)
-        top = head(urls, f"{len(urls)} by TCP", "each library as it does", ["stock", *argv])
-        engines = stock_alone.ENGINES if args.nodes == 1 else ()
+        header = report_header(urls, f"{len(urls)} by TCP", "each library as it does", ["stock", *argv])
+        engines = stock_uncontended.ENGINES if args.nodes == 1 else ()
         progress = Progress(len(rows) * args.passes + len(engines), sys.stderr)
         with ExitStack() as stack:
-            baseline = None if args.stop else compiled(urls)
+            baseline = None if args.stop else try_build_baseline(urls)
             if baseline:
                 stack.enter_context(closing(baseline))
             results = measure(rows, config, args.passes, progress.begin, progress.step, baseline)
         alone = []
         for engine in engines:
             progress.begin(f"redbolt Lock, {engine}, one contender alone")
-            alone.append(stock_alone.measure(urls[0], engine, args.passes))
+            alone.append(stock_uncontended.measure(urls[0], engine, args.passes))
             progress.step()
         progress.end()
-    each = "processes" if args.processes > 1 else "process"
-    one = f"{args.nodes} {'nodes' if args.nodes > 1 else 'node'}"
-    title = f"{args.contenders} contenders in {args.processes} {each}, {one}, {args.work:,} deductions"
+    noun = "processes" if args.processes > 1 else "process"
+    servers = f"{args.nodes} {'nodes' if args.nodes > 1 else 'node'}"
+    title = f"{args.contenders} contenders in {args.processes} {noun}, {servers}, {args.work:,} deductions"
     title += ", in even shares" if args.even else ""
     title += ", one node stopped half-way" if args.stop else ""
-    print(*(f"- {what}: {text}" for what, text in top.items()), "", sep="\n")
+    print(*(f"- {what}: {text}" for what, text in header.items()), "", sep="\n")
     print(*table({"title": title, "rows": results}, args.targets, COLUMNS), sep="\n")
-    print("", LEGEND, *([JUDGED] if args.targets else []), sep="\n")
+    print("", LEGEND, *([TARGETS_NOTE] if args.targets else []), sep="\n")
     if alone:
-        lines = table({"title": stock_alone.TITLE, "rows": alone}, False, COLUMNS)
-        print("", *lines, "", stock_alone.LEGEND, sep="\n")
+        lines = table({"title": stock_uncontended.TITLE, "rows": alone}, False, COLUMNS)
+        print("", *lines, "", stock_uncontended.LEGEND, sep="\n")
     return int(any(row["wrong"] for row in [*results, *alone]))

@@ -18,42 +18,43 @@ import redis
 
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result
-from bench.harness.contenders import WARM_UP_TIMEOUT
 from bench.harness.environments import Unavailable
-from bench.stock.crowd import Crowd, NodeCrowd
-from bench.stock.figures import figures, judge, outage, targets
+from bench.harness.lock_adapters import WARM_UP_TIMEOUT
+from bench.stock.figures import evaluate, figures, outage_figures, targets
+from bench.stock.worker import ContenderGroup, NodeJsContenderGroup
 from bench.workers.pools import start
 from redbolt.local import LocalNode
 
-__all__ = ["Entry", "RunConfig", "measure"]
+__all__ = ["RowSpec", "RunConfig", "measure"]
 
-HEAD_START_NS = 50_000_000
+START_DELAY_NS = 50_000_000
 """The delay between the start message and the run, so that all processes start at the same moment."""
-LOOK = 0.002
+POLL_INTERVAL = 0.002
 """The polling interval, in seconds, for detecting that half of the stock is sold."""
-SLICE = 0.1
+BASELINE_SECONDS = 0.1
 """How many seconds the C baseline runs before and after each run."""
 BASELINE = "C baseline, lock cycles"
 
 
 @dataclass(eq=False)
-class Entry:
+class RowSpec:
     """The definition of one row in the stock benchmark.
 
     Attributes:
         title: its name in the table.
-        library, options: the lock to use; see `Crowd`. "none" uses no lock, and is expected to oversell.
+        library, options: the lock to use; see `ContenderGroup`. "none" uses no lock, and is expected to
+        oversell.
         alone: whether one contender does all the work.
-        unfit: why the row cannot run; empty if it can.
-        beside: a group name. Each row is compared with the ``alone`` row of its group.
+        skip_reason: why the row cannot run; empty if it can.
+        group: a group name. Each row is compared with the ``alone`` row of its group.
     """
 
     title: str
     library: str
     options: dict[str, Any] = field(default_factory=dict)
     alone: bool = False
-    unfit: str = ""
-    beside: str = ""
+    skip_reason: str = ""
+    group: str = ""
 
 
 @dataclass(frozen=True)
@@ -73,36 +74,38 @@ class RunConfig:
     stop: LocalNode | None = None
 
 
-def crowds(entry: Entry, config: RunConfig, key: str, stock: str) -> list[Crowd]:
+def contender_groups(entry: RowSpec, config: RunConfig, key: str, stock: str) -> list[ContenderGroup]:
     """Distribute the contenders of a row evenly over its processes."""
     contenders, processes = (1, 1) if entry.alone else (config.contenders, config.processes)
     share = -(-config.work // contenders)
     # Without a lock, lost updates can raise the stock again, so the run cannot rely on it reaching zero.
-    most = 2 * share if entry.library == "none" else share if config.even else config.work
-    kind = NodeCrowd if "program" in entry.options else Crowd
+    max_sales = 2 * share if entry.library == "none" else share if config.even else config.work
+    kind = NodeJsContenderGroup if "program" in entry.options else ContenderGroup
     sizes = [len(range(first, contenders, processes)) for first in range(processes)]
-    return [kind(entry.library, entry.options, config.urls, key, stock, size, most) for size in sizes]
+    return [kind(entry.library, entry.options, config.urls, key, stock, size, max_sales) for size in sizes]
 
 
-def run(entry: Entry, config: RunConfig, key: str) -> Result:
+def run(entry: RowSpec, config: RunConfig, key: str) -> Result:
     """Let the contenders of one row sell the stock, and return the figures.
 
     Raises:
         Unavailable: its library is missing.
     """
-    if entry.unfit:
-        raise Unavailable(entry.unfit)
+    if entry.skip_reason:
+        raise Unavailable(entry.skip_reason)
     stock, stopped_ns = f"{key}:stock", None
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
         client: Any = stack.enter_context(redis.Redis.from_url(config.urls[0]))
         client.set(stock, config.work)
-        ask = start(stack, crowds(entry, config, key, stock))
-        if missing := ask(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP_TIMEOUT)[0].get("missing"):
+        call_workers = start(stack, contender_groups(entry, config, key, stock))
+        if missing := call_workers(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP_TIMEOUT)[0].get(
+            "missing"
+        ):
             raise Unavailable(missing)
-        start_ns = time.monotonic_ns() + HEAD_START_NS
+        start_ns = time.monotonic_ns() + START_DELAY_NS
         end_ns = start_ns + int(config.seconds * 1e9)
-        selling = thread.submit(ask, methodcaller("sell", start_ns, end_ns), end_ns / 1e9)
-        while config.stop and not stopped_ns and wait([selling], LOOK).not_done:
+        selling = thread.submit(call_workers, methodcaller("sell", start_ns, end_ns), end_ns / 1e9)
+        while config.stop and not stopped_ns and wait([selling], POLL_INTERVAL).not_done:
             if int(client[stock]) <= config.work // 2:
                 stack.callback(config.stop.resume)
                 stopping_ns = time.monotonic_ns()
@@ -110,11 +113,13 @@ def run(entry: Entry, config: RunConfig, key: str) -> Result:
                 stopped_ns = stopping_ns, time.monotonic_ns()
         replies, left = selling.result(), int(client[stock])
     result = figures(replies, start_ns, config.work, left, config.even)
-    return result | (outage(replies, stopped_ns, start_ns, end_ns if left else 0) if config.stop else {})
+    return result | (
+        outage_figures(replies, stopped_ns, start_ns, end_ns if left else 0) if config.stop else {}
+    )
 
 
 def measure(
-    rows: Sequence[Entry],
+    rows: Sequence[RowSpec],
     config: RunConfig,
     passes: int,
     begin: Callable[[str], None],
@@ -127,10 +132,10 @@ def measure(
     """
 
     def cycles() -> float:
-        return baseline.run(SLICE, sys.maxsize).rate if baseline else 0.0
+        return baseline.run(BASELINE_SECONDS, sys.maxsize).rate if baseline else 0.0
 
-    done: dict[Entry, list[Result]] = {entry: [] for entry in rows}
-    results: dict[Entry, Result] = {}
+    runs_by_entry: dict[RowSpec, list[Result]] = {entry: [] for entry in rows}
+    results: dict[RowSpec, Result] = {}
     keys = (f"bench:{os.getpid():07d}:{number:03d}" for number in count())
     for number in range(passes):
         first = number % len(rows)
@@ -139,7 +144,9 @@ def measure(
                 begin(entry.title)
                 try:
                     before = cycles()
-                    done[entry].append(run(entry, config, next(keys)) | {"cycles": (before + cycles()) / 2})
+                    runs_by_entry[entry].append(
+                        run(entry, config, next(keys)) | {"cycles": (before + cycles()) / 2}
+                    )
                 except Unavailable as error:
                     results[entry] = {"notes": [f"not run: {error}"]}
                 except (RuntimeError, OSError, EOFError) as error:
@@ -148,16 +155,16 @@ def measure(
                         "wrong": True,
                     }
             step()
-    complete = {entry: runs for entry, runs in done.items() if entry not in results}
-    alone = {entry.beside: runs for entry, runs in complete.items() if entry.alone}
+    complete = {entry: runs for entry, runs in runs_by_entry.items() if entry not in results}
+    alone = {entry.group: runs for entry, runs in complete.items() if entry.alone}
     by_library = {entry.library: runs for entry, runs in complete.items()}
-    shape = config.contenders, config.processes, len(config.urls)
+    size = config.contenders, config.processes, len(config.urls)
     for entry, runs in complete.items():
-        base = alone.get(entry.beside, [])
-        results[entry] = judge(runs, base, locked=entry.library != "none")
+        base = alone.get(entry.group, [])
+        results[entry] = evaluate(runs, base, locked=entry.library != "none")
         if entry.library == "redbolt" and not entry.alone:
-            results[entry]["targets"] = [*targets(entry.options, shape, runs, by_library | {"alone": base})]
+            results[entry]["targets"] = [*targets(entry.options, size, runs, by_library | {"alone": base})]
     table = [{"row": entry.title, "targets": [], "wrong": False, **results[entry]} for entry in rows]
-    if rates := [each["cycles"] for runs in done.values() for each in runs if each["cycles"]]:
+    if rates := [each["cycles"] for runs in runs_by_entry.values() for each in runs if each["cycles"]]:
         table.append({"row": BASELINE, "deductions": median(rates), "targets": [], "wrong": False})
     return table

@@ -13,18 +13,18 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from bench.harness.cores import Cores, can_pin
-from bench.harness.delay import delayed
+from bench.harness.cpu_pinning import CpuPinning, can_pin
+from bench.harness.delay import start_delay_proxy
 from bench.harness.report import Progress, json_file
 from bench.harness.runner import Plan
-from bench.switch import busy, release, shapes
+from bench.switch import client_types, contended, unconfirmed_release
 from redbolt.local import LocalNodes
 
-DELAY = 0.0005  # the added round-trip time in seconds
-BUSY_ROWS = busy.REDIS_PY, busy.INSTALLED, busy.COMPAT, busy.HALF
+ADDED_RTT = 0.0005  # the added round-trip time in seconds
+CONTENDED_ROWS = contended.REDIS_PY, contended.INSTALLED, contended.COMPAT, contended.HALF_SWITCHED
 
 
-def arguments(argv: Sequence[str]) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
     parser.add_argument("--only", choices=("clients", "busy", "release"), help="run only this table")
     parser.add_argument("--passes", type=int, default=2, metavar="N", help="number of passes; default: 2")
@@ -43,33 +43,45 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def table_of_clients(speeds: dict[str, dict[str, float]]) -> Table:
-    table = Table("client", *shapes.WAYS, title="Uncontended lock on loopback: speed vs. redis-py", box=None)
+    table = Table(
+        "client",
+        *client_types.MIGRATION_PATHS,
+        title="Uncontended lock on loopback: speed vs. redis-py",
+        box=None,
+    )
     for kind, row in speeds.items():
-        table.add_row(kind, *(f"{row[way]:.2f}" if way in row else "" for way in shapes.WAYS))
+        table.add_row(
+            kind, *(f"{row[path]:.2f}" if path in row else "" for path in client_types.MIGRATION_PATHS)
+        )
     return table
 
 
-def table_of_waits(waits: dict[str, busy.Waits]) -> Table:
-    title = f"Wait in ms: {busy.RATE} requests per second, {busy.WORKERS} workers, +{DELAY * 1000} ms RTT"
+def table_of_waits(waits: dict[str, contended.Waits]) -> Table:
+    title = (
+        f"Wait in ms: {contended.RATE} requests per second, {contended.WORKERS} workers, "
+        f"+{ADDED_RTT * 1000} ms RTT"
+    )
     table = Table("lock", "median", "99th percentile", "p99 vs. redis-py", title=title, box=None)
     for row, each in waits.items():
         table.add_row(
-            row, f"{each.median:.1f}", f"{each.p99:.0f}", f"{each.p99 / waits[busy.REDIS_PY].p99:.2f}"
+            row, f"{each.median:.1f}", f"{each.p99:.0f}", f"{each.p99 / waits[contended.REDIS_PY].p99:.2f}"
         )
     return table
 
 
 def table_of_releases(times: dict[str, float]) -> Table:
-    title = f"Uncontended lock, +{DELAY * 1000} ms RTT"
+    title = f"Uncontended lock, +{ADDED_RTT * 1000} ms RTT"
     table = Table("lock", "microseconds", "speed", title=title, box=None)
-    firsts: dict[str, float] = {}
+    reference_times: dict[str, float] = {}
     for row, time in times.items():
-        table.add_row(row, f"{time:,.0f}", f"{firsts.setdefault(row.partition(':')[0], time) / time:.2f}")
+        table.add_row(
+            row, f"{time:,.0f}", f"{reference_times.setdefault(row.partition(':')[0], time) / time:.2f}"
+        )
     return table
 
 
 def main(argv: Sequence[str]) -> int:
-    args = arguments(argv)
+    args = parse_arguments(argv)
     console = Console(file=sys.stderr if args.json == "-" else sys.stdout)
     figures: dict[str, object] = {}
     with ExitStack() as stack:
@@ -77,27 +89,29 @@ def main(argv: Sequence[str]) -> int:
         node = nodes[0]
         if args.only in (None, "clients"):
             plan = Plan(5 * args.passes, args.seconds / 100)
-            progress = Progress(shapes.STEPS * (plan.passes + 1))
+            progress = Progress(client_types.STEPS * (plan.passes + 1))
             with ExitStack() as pinned:
                 if can_pin():
-                    pinned.enter_context(closing(Cores([node.url]))).pin("together")
-                figures["clients"] = speeds = shapes.measure(node.url, plan, progress.step)
+                    pinned.enter_context(closing(CpuPinning([node.url]))).pin("together")
+                figures["clients"] = speeds = client_types.measure(node.url, plan, progress.step)
             progress.end()
             console.print(table_of_clients(speeds))
 
         if args.only in (None, "busy"):
-            [url] = delayed(stack, DELAY, [str(node.port)])
-            progress = Progress(len(BUSY_ROWS) * args.passes)
-            waits = busy.measure(url, "article", BUSY_ROWS, args.passes, args.seconds, "", progress.step)
+            [url] = start_delay_proxy(stack, ADDED_RTT, [str(node.port)])
+            progress = Progress(len(CONTENDED_ROWS) * args.passes)
+            waits = contended.measure(
+                url, "article", CONTENDED_ROWS, args.passes, args.seconds, "", progress.step
+            )
             progress.end()
             figures["busy"] = {row: each._asdict() for row, each in waits.items()}
             console.print(table_of_waits(waits))
 
         if args.only in (None, "release"):
-            urls = delayed(stack, DELAY, [str(each.port) for each in nodes])
+            urls = start_delay_proxy(stack, ADDED_RTT, [str(each.port) for each in nodes])
             plan = Plan(5 * args.passes, args.seconds / 60)
-            progress = Progress(release.ROWS * (plan.passes + 1))
-            figures["release"] = times = release.measure(urls, plan, progress.step)
+            progress = Progress(unconfirmed_release.ROW_COUNT * (plan.passes + 1))
+            figures["release"] = times = unconfirmed_release.measure(urls, plan, progress.step)
             progress.end()
             console.print(table_of_releases(times))
 

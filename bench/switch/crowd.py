@@ -15,7 +15,7 @@ from time import perf_counter
 import redis
 
 import redbolt
-from bench.switch.requests import LEASE, Requests, installed
+from bench.switch.request_rows import LEASE, Requests, installed
 from redbolt.local import LocalNodes
 
 LOCKS = 640

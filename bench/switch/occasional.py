@@ -14,8 +14,8 @@ import redis
 
 import redbolt.compat
 from bench.harness.runner import Slice
-from bench.switch.busy import INSTALLED, REDIS_PY
-from bench.switch.requests import LEASE, Requests
+from bench.switch.contended import INSTALLED, REDIS_PY
+from bench.switch.request_rows import LEASE, Requests
 from bench.workers import pools
 
 __all__ = ["INTERVAL", "measure"]
@@ -66,13 +66,13 @@ def measure(url: str, prefix: str, passes: int, step: Callable[[], None]) -> dic
     ]
     slices: dict[str, list[Slice]] = {row: [] for row in ROWS}
     with ExitStack() as stack:
-        ask = pools.start(stack, workers)
+        call_workers = pools.start(stack, workers)
         start = time.monotonic()
-        ask(methodcaller("lock", start, WARM_UP), start + INTERVAL)
+        call_workers(methodcaller("lock", start, WARM_UP), start + INTERVAL)
 
         for _ in range(passes):
             start = max(start + INTERVAL, time.monotonic())
-            replies = ask(methodcaller("lock", start, 1), start + INTERVAL)
+            replies = call_workers(methodcaller("lock", start, 1), start + INTERVAL)
             for first, row in enumerate(ROWS):
                 took_ns = array("q", (took for [took] in replies[first :: len(ROWS)]))
                 slices[row].append(Slice(took_ns, len(took_ns) / INTERVAL))

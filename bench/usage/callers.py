@@ -14,27 +14,27 @@ from typing import Any
 
 from bench.harness.runner import Slice
 
-__all__ = ["NUMBERS", "Call", "Caller", "TaskCallers", "ThreadCallers"]
+__all__ = ["CALL_COUNTER", "Call", "Caller", "TaskCallers", "ThreadCallers"]
 
 Call = Callable[[int], Any]
-NUMBERS = count(10_000_000)
+CALL_COUNTER = count(10_000_000)
 """The counter that numbers the calls. All rows share it, so that no lock name is used twice."""
 MIN_CALLS_PER_CALLER = 3
 """A slice continues until callers have started this many calls on average, to make starvation visible."""
 
 
-class _Period:
+class _MeasurementPeriod:
     """One timed measurement period (a slice). All callers share its deadline."""
 
     def __init__(self, seconds: float, limit: int, callers: int) -> None:
         self._limit = limit
-        self._least = next(NUMBERS) + MIN_CALLS_PER_CALLER * callers
+        self._min_call_number = next(CALL_COUNTER) + MIN_CALLS_PER_CALLER * callers
         self.begin_ns = perf_counter_ns()
         self._end_ns = self.begin_ns + int(seconds * 1e9)
 
     def _numbers(self) -> Iterator[int]:
-        for _, number in zip(range(self._limit), NUMBERS, strict=False):
-            if number > self._least and perf_counter_ns() >= self._end_ns:
+        for _, number in zip(range(self._limit), CALL_COUNTER, strict=False):
+            if number > self._min_call_number and perf_counter_ns() >= self._end_ns:
                 return
             yield number
 
@@ -59,26 +59,26 @@ class Caller:
     """Repeats a call in this thread.
 
     Attributes:
-        around: makes the context in which each slice runs. It is not timed.
+        slice_context: makes the context in which each slice runs. It is not timed.
         starved: for each slice, the number of callers that made no second call. The first call proves
             nothing, because even a starved call completes once the other callers stop.
     """
 
     def __init__(self, name: str, call: Call, callers: int = 1) -> None:
         self.name, self.call, self.callers = name, call, callers
-        self.around: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.slice_context: Callable[[], AbstractContextManager[object]] = nullcontext
         self.starved: list[int] = []
 
     def run(self, seconds: float, limit: int) -> Slice:
         """Repeat the call for ``seconds``, at most ``limit`` times in each caller."""
-        with self.around():
-            period, each = self._repeat(lambda: _Period(seconds, limit, self.callers))
+        with self.slice_context():
+            period, times_by_caller = self._repeat(lambda: _MeasurementPeriod(seconds, limit, self.callers))
             elapsed_ns = perf_counter_ns() - period.begin_ns
-        self.starved.append(sum(len(calls) < min(2, limit) for calls in each))
-        took_ns = array("q", chain.from_iterable(each))
+        self.starved.append(sum(len(calls) < min(2, limit) for calls in times_by_caller))
+        took_ns = array("q", chain.from_iterable(times_by_caller))
         return Slice(took_ns, len(took_ns) / elapsed_ns * 1e9)
 
-    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+    def _repeat(self, begin: Callable[[], _MeasurementPeriod]) -> tuple[_MeasurementPeriod, list[list[int]]]:
         period = begin()
         return period, [period.repeat(self.call)]
 
@@ -93,12 +93,12 @@ class ThreadCallers(Caller):
         super().__init__(name, call, callers)
         self._pool = ThreadPoolExecutor(callers)
 
-    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+    def _repeat(self, begin: Callable[[], _MeasurementPeriod]) -> tuple[_MeasurementPeriod, list[list[int]]]:
         # A Barrier would wake the threads one by one, and the running threads would delay the rest.
-        gates: list[SimpleQueue[_Period]] = [SimpleQueue() for _ in range(self.callers)]
+        gates: list[SimpleQueue[_MeasurementPeriod]] = [SimpleQueue() for _ in range(self.callers)]
         ready: SimpleQueue[None] = SimpleQueue()
 
-        def work(gate: SimpleQueue[_Period]) -> list[int]:
+        def work(gate: SimpleQueue[_MeasurementPeriod]) -> list[int]:
             ready.put(None)
             return gate.get().repeat(self.call)
 
@@ -125,7 +125,7 @@ class TaskCallers(Caller):
         super().__init__(name, call, callers)
         self._loop = loop
 
-    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+    def _repeat(self, begin: Callable[[], _MeasurementPeriod]) -> tuple[_MeasurementPeriod, list[list[int]]]:
         async def work() -> list[list[int]]:
             tasks = [asyncio.create_task(period.repeat_async(self.call)) for _ in range(self.callers)]
             await asyncio.wait(tasks)  # wait for all tasks to finish before raising any error

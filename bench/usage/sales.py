@@ -13,7 +13,7 @@ import redbolt.asyncio
 from bench.cycles.scenarios import Result, Setup
 from bench.harness.runner import Slice
 from bench.usage.callers import Call, Caller, TaskCallers, ThreadCallers
-from bench.usage.table import Form, Table
+from bench.usage.table import RowSpec, Table
 
 __all__ = ["SCRIPT", "STOCK", "Sales", "SoldOut", "audit", "deduct"]
 
@@ -47,10 +47,10 @@ def deduct(stock: str, tx: Any) -> int:
 
 def audit(remainders: list[int], left: int) -> None:
     """Raise an error unless every sale saw a different remaining count and reduced the stock by one."""
-    sales, pieces = len(remainders), len(set(remainders))
-    if not sales == pieces == STOCK - left:
+    sales, distinct = len(remainders), len(set(remainders))
+    if not sales == distinct == STOCK - left:
         raise RuntimeError(
-            f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} distinct units"
+            f"the stock fell by {STOCK - left:,} in {sales:,} sales of {distinct:,} distinct units"
         )
 
 
@@ -58,7 +58,7 @@ class Sales(Table):
     """All contenders of one process sell the same item."""
 
     note = NOTE
-    fastest = "free"
+    best_pinning = "free"
     concurrent = True
     speed_key = "speed_script"
     scale = 0.6, 2.0
@@ -68,61 +68,61 @@ class Sales(Table):
         self._callers: dict[str, Caller] = {}
         self._remainders: list[int] = []
         self._stock = f"{setup.key()}:stock"
-        self._options = {"engine": setup.engines[0]} if setup.forced else {}
+        self._options = {"engine": setup.engines[0]} if setup.is_engine_forced else {}
         super().__init__(setup, f"{contenders} contenders for one item")
         self._auditor = self.client()
 
-    def forms(self) -> Iterator[Form]:
+    def row_specs(self) -> Iterator[RowSpec]:
         engine = self._options.get("engine") or redbolt.engine().name
         for kind in ("threads", "tasks"):
             script = f"{kind}, Lua script"
-            yield Form(script, partial(self._row, kind, "script", True))
-            for how, kept in product(TARGETS, (True, False)):
-                name = f"{kind}, {how}, {'kept' if kept else 'new'} lock"
-                target = TARGETS[how] if engine == "native" else 0.0
-                yield Form(name, partial(self._row, kind, how, kept), script, target, engine)
+            yield RowSpec(script, partial(self._row, kind, "script", True))
+            for style, reuses_lock in product(TARGETS, (True, False)):
+                name = f"{kind}, {style}, {'kept' if reuses_lock else 'new'} lock"
+                target = TARGETS[style] if engine == "native" else 0.0
+                yield RowSpec(name, partial(self._row, kind, style, reuses_lock), script, target, engine)
 
-    def _row(self, kind: str, how: str, kept: bool, name: str) -> Caller:
+    def _row(self, kind: str, style: str, reuses_lock: bool, name: str) -> Caller:
         tasks = kind == "tasks"
         client: Any = (
-            self.async_client() if tasks else self.client(self._contenders if how == "script" else 1)
+            self.async_client() if tasks else self.client(self._contenders if style == "script" else 1)
         )
         lock_class: Any = redbolt.asyncio.Lock if tasks else redbolt.Lock
-        new = partial(lock_class, client, self.setup.key(), **self._options)
-        shared = new() if kept else None
-        lock = (lambda: shared) if kept else new
+        new_lock = partial(lock_class, client, self.setup.key(), **self._options)
+        shared = new_lock() if reuses_lock else None
+        lock = (lambda: shared) if reuses_lock else new_lock
         sell = partial(deduct, self._stock)
-        if how == "with":
+        if style == "with":
             call = self._block(lock, sell, tasks)
-        elif how == "update":
+        elif style == "update":
             call = self._request(lambda: lock().update(sell, self._stock), tasks)
         else:
             call = self._request(partial(client.register_script(SCRIPT), [self._stock]), tasks)
         arguments = name, call, self._contenders
         row = self._callers[name] = TaskCallers(*arguments, self.loop) if tasks else ThreadCallers(*arguments)
-        row.around = self._audited
+        row.slice_context = self._audited
         return row
 
     def _request(self, send: Callable[[], Any], tasks: bool) -> Call:
-        sold = self._remainders.append
+        record_sale = self._remainders.append
 
         async def in_task(number: int) -> None:
-            sold(await send())
+            record_sale(await send())
 
-        return in_task if tasks else lambda number: sold(send())
+        return in_task if tasks else lambda number: record_sale(send())
 
     def _block(self, lock: Callable[[], Any], sell: Callable[[Any], int], tasks: bool) -> Call:
-        stock, sold = self._stock, self._remainders.append
+        stock, record_sale = self._stock, self._remainders.append
 
         def in_thread(number: int) -> None:
             with lock().transaction(stock) as tx:
                 left = sell(tx)
-            sold(left)
+            record_sale(left)
 
         async def in_task(number: int) -> None:
             async with lock().transaction(stock) as tx:
                 left = sell(tx)
-            sold(left)
+            record_sale(left)
 
         return in_task if tasks else in_thread
 
@@ -138,8 +138,8 @@ class Sales(Table):
             self._auditor.delete(self._stock)
         audit(self._remainders, left)
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        row = super().judge(name, slices)
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().evaluate(name, slices)
         row["sales"] = row.pop("rate")
         starved = row["starved"] = max(self._callers[name].starved[-self.plan.passes :])
         if "peer" in row:

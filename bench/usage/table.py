@@ -16,13 +16,13 @@ import redbolt.asyncio
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least
 from bench.harness.names import is_selected
-from bench.harness.runner import Row, Slice, figures, p50, rate, ratios, summary
+from bench.harness.runner import Row, Slice, latency_percentiles, p50, rate, ratios, summary
 
-__all__ = ["Form", "Table"]
+__all__ = ["RowSpec", "Table"]
 
 
 @dataclass(frozen=True)
-class Form:
+class RowSpec:
     """The definition of one row: a variant of the operation that the table measures.
 
     Attributes:
@@ -42,7 +42,7 @@ class Form:
 class Table(Scenario):
     """Runs the rows that ``--rows`` and ``--engine`` select, plus their reference rows and the C baseline."""
 
-    fastest = "together"
+    best_pinning = "together"
     note: str
     """An explanation of the table, printed below the report."""
     concurrent = False
@@ -54,21 +54,21 @@ class Table(Scenario):
     def __init__(self, setup: Setup, title: str) -> None:
         super().__init__(setup, title)
         passes, seconds = max(1, round(self.plan.passes * self.scale[0])), self.plan.seconds * self.scale[1]
-        self.plan = replace(self.plan, passes=passes, seconds=seconds, collect=True)
+        self.plan = replace(self.plan, passes=passes, seconds=seconds, gc_enabled=True)
         self.url, self.prefix = setup.urls[0], setup.key()
         self.stack = ExitStack()
-        self._forms = {form.name: form for form in self.forms()}
+        self._row_specs = {spec.name: spec for spec in self.row_specs()}
         wanted = {
             name
-            for form in self._forms.values()
-            if form.engine in setup.engines and is_selected(setup.rows, title, form.name)
-            for name in (form.name, form.peer, Baseline.name)
+            for spec in self._row_specs.values()
+            if spec.engine in setup.engines and is_selected(setup.rows, title, spec.name)
+            for name in (spec.name, spec.peer, Baseline.name)
         }
-        for name, form in self._forms.items():
+        for name, spec in self._row_specs.items():
             if name in wanted:
-                self.add(name, partial(form.make, name))
+                self.add(name, partial(spec.make, name))
 
-    def forms(self) -> Iterator[Form]:
+    def row_specs(self) -> Iterator[RowSpec]:
         """Yield the definitions of all rows, in report order."""
         raise NotImplementedError
 
@@ -95,18 +95,18 @@ class Table(Scenario):
         self.stack.callback(lambda: loop.run(client.aclose()))
         return client
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        form, mine = self._forms[name], slices[name]
-        row: Result = {"row": name, **figures(mine), "targets": []}
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        spec, row_slices = self._row_specs[name], slices[name]
+        row: Result = {"row": name, **latency_percentiles(row_slices), "targets": []}
         if self.concurrent:
-            row["rate"] = median(map(rate, mine))
+            row["rate"] = median(map(rate, row_slices))
         if baseline := slices.get(Baseline.name):
-            row["baseline"] = summary(ratios(mine, baseline, rate if self.concurrent else p50))
-        if peer := slices.get(form.peer):
-            speed = summary(ratios(mine, peer, rate) if self.concurrent else ratios(peer, mine))
-            row |= {self.speed_key: speed, "peer": form.peer}
-            if form.target:
-                row["targets"].append(at_least(form.target, "as fast", speed["median"]))
+            row["baseline"] = summary(ratios(row_slices, baseline, rate if self.concurrent else p50))
+        if peer := slices.get(spec.peer):
+            speed = summary(ratios(row_slices, peer, rate) if self.concurrent else ratios(peer, row_slices))
+            row |= {self.speed_key: speed, "peer": spec.peer}
+            if spec.target:
+                row["targets"].append(at_least(spec.target, "as fast", speed["median"]))
         return row
 
     def close(self) -> None:

@@ -24,11 +24,11 @@ __all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start"]
 REPLY_TIMEOUT = 60.0  # seconds that a worker may overrun its deadline
 Sell = Callable[[str, float], list[Sale]]
 """Makes all workers sell with a row's method until a monotonic deadline, and at least once."""
-Ask = Callable[[methodcaller, float], list[Any]]
+CallWorkers = Callable[[methodcaller, float], list[Any]]
 """Calls a method of the shop in each worker, and returns their replies, which are due at the given time."""
 
 
-def _work(shop: object, pipe: Connection) -> None:
+def _serve_requests(shop: object, pipe: Connection) -> None:
     """Answer each request with its result, or with the text of its error."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
     for request in iter(pipe.recv, None):
@@ -39,39 +39,43 @@ def _work(shop: object, pipe: Connection) -> None:
         pipe.send(reply)
 
 
-def start(stack: ExitStack, shops: Sequence[object]) -> Ask:
+def start(stack: ExitStack, shops: Sequence[object]) -> CallWorkers:
     """Start a worker process for each shop. Closing ``stack`` stops them."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([Shop.__module__])
     pipes = []
     for shop in shops:
-        mine, theirs = context.Pipe()
-        pipes.append(stack.enter_context(mine))
-        with theirs:
-            worker = context.Process(target=_work, args=(shop, theirs), daemon=True)
+        parent_end, child_end = context.Pipe()
+        pipes.append(stack.enter_context(parent_end))
+        with child_end:
+            worker = context.Process(target=_serve_requests, args=(shop, child_end), daemon=True)
             worker.start()
         stack.callback(worker.join)
         stack.callback(worker.kill)
 
-    def ask(request: methodcaller, until: float) -> list[Any]:
+    def call_workers(request: methodcaller, deadline: float) -> list[Any]:
         for pipe in pipes:
             pipe.send(request)
-        if not all(pipe.poll(max(0, until - time.monotonic()) + REPLY_TIMEOUT) for pipe in pipes):
+        if not all(pipe.poll(max(0, deadline - time.monotonic()) + REPLY_TIMEOUT) for pipe in pipes):
             raise TimeoutError(f"{request}: a worker has not answered for {REPLY_TIMEOUT:.0f} s")
         replies = [pipe.recv() for pipe in pipes]
         if errors := [reply for reply in replies if isinstance(reply, str)]:
             raise RuntimeError(errors[0])
         return replies
 
-    return ask
+    return call_workers
 
 
 def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
     """Start workers that sell continuously. Closing ``stack`` stops them."""
-    ask = start(stack, [shop] * count)
+    call_workers = start(stack, [shop] * count)
 
-    def sell(row: str, until: float) -> list[Sale]:
-        return [Sale(*sale) for reply in ask(methodcaller("sell", row, until), until) for sale in reply]
+    def sell(row: str, deadline: float) -> list[Sale]:
+        return [
+            Sale(*sale)
+            for reply in call_workers(methodcaller("sell", row, deadline), deadline)
+            for sale in reply
+        ]
 
     return sell
 
@@ -102,15 +106,15 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
         pid, left = map(int, body.split())
         return Sale(pid, left, time.monotonic())
 
-    async def client(row: str, until: float) -> list[Sale]:
+    async def client(row: str, deadline: float) -> list[Sale]:
         sales = [await buy(row)]
-        while sales[-1].at < until:
+        while sales[-1].at < deadline:
             sales.append(await buy(row))
         return sales
 
-    async def load(row: str, until: float) -> list[Sale]:
-        async with asyncio.timeout(max(0, until - time.monotonic()) + REPLY_TIMEOUT):
-            bought = await asyncio.gather(*[client(row, until) for _ in range(2 * count)])
+    async def load(row: str, deadline: float) -> list[Sale]:
+        async with asyncio.timeout(max(0, deadline - time.monotonic()) + REPLY_TIMEOUT):
+            bought = await asyncio.gather(*[client(row, deadline) for _ in range(2 * count)])
         return [sale for sales in bought for sale in sales]
 
     started, deadline = set[int](), time.monotonic() + REPLY_TIMEOUT
@@ -118,4 +122,4 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
         if time.monotonic() > deadline:
             raise TimeoutError(f"only {len(started)} of {count} gunicorn workers responded in time")
         started |= {sale.pid for sale in asyncio.run(load(LUA, 0))}
-    return lambda row, until: asyncio.run(load(row, until))
+    return lambda row, deadline: asyncio.run(load(row, deadline))

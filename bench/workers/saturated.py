@@ -12,15 +12,15 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
-from bench.harness.delay import delayed
+from bench.harness.delay import start_delay_proxy
 from bench.harness.names import is_selected
 from bench.workers.pools import start
 from bench.workers.results import failed_row, measured_row
 from bench.workers.shop import PEER, REDIS_PY, Hold, Shop
 
-__all__ = ["LOADS", "Saturated"]
+__all__ = ["LOADS", "SaturatedLock"]
 
-OURS = "Lock", "ReentrantLock"
+REDBOLT_ROWS = "Lock", "ReentrantLock"
 WARM_UP = 0.7  # seconds of contention before each slice
 NOTE = """\
 Each thread sleeps while it holds the lock, and asks again 2 ms after its release. In a perfect queue, a buyer
@@ -50,11 +50,11 @@ LOADS = {
     Load((12, 6, 3, 1), 0.02): 1.3,
 }
 """The loads, each with its target for the p99 wait relative to a perfect queue."""
-LEAST_SPEED, LEAST_SHARE = 0.95, 0.8
-SPEEDS = {REDIS_PY: "speed_redis_py", PEER: "speed_peer"}
+MIN_SPEEDUP, MIN_FAIRNESS = 0.95, 0.8
+SPEEDUP_KEYS = {REDIS_PY: "speed_redis_py", PEER: "speed_peer"}
 
 
-class Measured(NamedTuple):
+class SliceFigures(NamedTuple):
     """The figures of one slice. ``tail`` is the p99 wait divided by the wait in a perfect queue, and
     ``share`` is the slowest thread's sales divided by the fastest's.
     """
@@ -65,39 +65,41 @@ class Measured(NamedTuple):
     share: float
 
 
-def measured(buyers: Sequence[Sequence[Hold]], begin: float, end: float) -> Measured:
+def slice_figures(buyers: Sequence[Sequence[Hold]], begin: float, end: float) -> SliceFigures:
     """Return the figures from ``begin`` to ``end``, given the holds of each buyer. Raise RuntimeError if two
     holds overlap.
     """
     holds = [*chain(*buyers)]
     ordered = sorted(holds, key=lambda hold: hold.entered)
-    if any(later.entered < earlier.left for earlier, later in pairwise(ordered)):
+    if any(later.entered < earlier.exited for earlier, later in pairwise(ordered)):
         raise RuntimeError("two buyers held the lock at once")
 
     sales = [sum(begin <= hold.entered < end for hold in own) for own in buyers]
     rate = sum(sales) / (end - begin)
     # With very short slices, no buyer may have arrived after the warm-up.
-    counted = [hold for hold in holds if hold.asked >= begin] or holds
-    waits = sorted(hold.entered - hold.asked for hold in counted)
+    counted = [hold for hold in holds if hold.requested >= begin] or holds
+    waits = sorted(hold.entered - hold.requested for hold in counted)
     p99 = waits[len(waits) * 99 // 100]
-    return Measured(rate, p99 * 1000, p99 * rate / (len(buyers) - 1), min(sales) / max(*sales, 1))
+    return SliceFigures(rate, p99 * 1000, p99 * rate / (len(buyers) - 1), min(sales) / max(*sales, 1))
 
 
-class Saturated(Scenario):
+class SaturatedLock(Scenario):
     """One load on one lock, for redbolt and its peers."""
 
     note = NOTE
-    fastest = "free"
+    best_pinning = "free"
 
     def __init__(self, setup: Setup, load: Load) -> None:
         super().__init__(
             setup, f"{load.buyers}, {load.hold * 1000:g} ms holds, +{load.delay * 1000:g} ms RTT"
         )
         self.load = load
-        self.passes: dict[str, list[Measured]] = {}
-        self.names = [name for name in OURS if is_selected(setup.rows, self.title, name)]
+        self.passes: dict[str, list[SliceFigures]] = {}
+        self.names = [name for name in REDBOLT_ROWS if is_selected(setup.rows, self.title, name)]
         self.names += [REDIS_PY] if self.names else []
-        self._shop = Shop(setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.forced else {})
+        self._shop = Shop(
+            setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.is_engine_forced else {}
+        )
 
     def add_peer(self, packages: str) -> None:
         """Add the row of python-redis-lock, which is installed in this folder."""
@@ -112,15 +114,15 @@ class Saturated(Scenario):
         threads, hold, delay = self.load
         failed: dict[str, Result] = {}
         with ExitStack() as stack:
-            urls = delayed(stack, delay, [str(urlsplit(self._shop.urls[0]).port)])
-            ask = start(stack, [replace(self._shop, urls=urls, threads=count) for count in threads])
+            urls = start_delay_proxy(stack, delay, [str(urlsplit(self._shop.urls[0]).port)])
+            call_workers = start(stack, [replace(self._shop, urls=urls, threads=count) for count in threads])
             for number in range(self.plan.passes):
                 for name in self.names[:: -1 if number % 2 else 1]:
                     begin = time.monotonic() + WARM_UP
                     end = begin + 2 * self.plan.seconds  # long holds need more time for a percentile
                     try:
-                        replies = ask(methodcaller("hold_in_threads", name, hold, end), end)
-                        figures = measured([*chain(*replies)], begin, end)
+                        replies = call_workers(methodcaller("hold_in_threads", name, hold, end), end)
+                        figures = slice_figures([*chain(*replies)], begin, end)
                         self.passes.setdefault(name, []).append(figures)
                     except RuntimeError as error:
                         failed[name] = failed_row(name, error)
@@ -130,12 +132,12 @@ class Saturated(Scenario):
 
     def figures(self, name: str) -> Result:
         """Return the result of one row, with its targets."""
-        row = measured_row(name, self.passes, {key: peer for peer, key in SPEEDS.items()})
-        has_targets = name in OURS and "native" in self.setup.engines
+        row = measured_row(name, self.passes, {key: peer for peer, key in SPEEDUP_KEYS.items()})
+        has_targets = name in REDBOLT_ROWS and "native" in self.setup.engines
         return row | {"targets": [*self._targets(row)] if has_targets else []}
 
     def _targets(self, row: Result) -> Iterator[Result]:
         yield at_most(LOADS[self.load], "a perfect queue's wait", row["tail"])
-        yield at_least(LEAST_SHARE, "the largest share", row["share"])
-        if SPEEDS[PEER] in row:
-            yield at_least(LEAST_SPEED, PEER, row[SPEEDS[PEER]]["median"])
+        yield at_least(MIN_FAIRNESS, "the largest share", row["share"])
+        if SPEEDUP_KEYS[PEER] in row:
+            yield at_least(MIN_SPEEDUP, PEER, row[SPEEDUP_KEYS[PEER]]["median"])

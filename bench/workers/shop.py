@@ -23,8 +23,8 @@ from bench.usage.sales import SCRIPT, deduct
 __all__ = [
     "LUA",
     "LUA_WITH_ID",
-    "OURS",
     "PEER",
+    "REDBOLT_ROWS",
     "REDIS_PY",
     "REDLOCK_PY",
     "RESERVE",
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
-OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
+REDBOLT_ROWS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
 LUA_WITH_ID = "Lua script with an order id"
 REDLOCK_PY = "redlock-py"
@@ -63,9 +63,9 @@ class Sale(NamedTuple):
 class Hold(NamedTuple):
     """When a buyer asked for the lock, entered the block and left it, by the monotonic clock."""
 
-    asked: float
+    requested: float
     entered: float
-    left: float
+    exited: float
 
 
 @contextmanager
@@ -103,13 +103,13 @@ class Shop:
         return self.stock[: self.stock.rindex(":") + 1]
 
     @property
-    def orders(self) -> str:
+    def order_prefix(self) -> str:
         """The prefix of the keys that `redbolt.Stock` and the script with an order id create."""
         return f"redbolt_stock:{{{self.prefix}}}:"
 
-    def forget_orders(self, client: redis.Redis) -> None:
+    def delete_orders(self, client: redis.Redis) -> None:
         """Delete the order records, which would otherwise stay for a day and slow down later rows."""
-        if keys := [*client.scan_iter(f"{self.orders}*", 10_000)]:
+        if keys := [*client.scan_iter(f"{self.order_prefix}*", 10_000)]:
             client.delete(*keys)
 
     @cached_property
@@ -143,55 +143,57 @@ class Shop:
         client = self.clients[0]
         stock, sell = self.stock, partial(deduct, self.stock)
         lock = self.locks["Lock"]
-        goods, item = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
+        inventory, item = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
         ids = map(f"{os.getpid()}-{{}}".format, count())
         script_with_id = client.register_script(SCRIPT_WITH_ID)
-        script_orders = f"{self.orders}script:"
+        script_orders = f"{self.order_prefix}script:"
 
         def reserve() -> int:
-            left = goods.reserve({item: 1}, id=(order := next(ids)))[item]
-            goods.confirm(order)
+            left = inventory.reserve({item: 1}, id=(order := next(ids)))[item]
+            inventory.confirm(order)
             return left
 
         def transaction() -> int:
             with lock().transaction(stock) as tx:
                 return sell(tx)
 
-        def under(new_lock: Callable[[], Any]) -> int:
+        def sell_under_lock(new_lock: Callable[[], Any]) -> int:
             with new_lock():
                 return sell(client)
 
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
-            TAKE: lambda: goods.take({item: 1}, id=next(ids))[item],
+            TAKE: lambda: inventory.take({item: 1}, id=next(ids))[item],
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),
-            **{row: partial(under, new_lock) for row, new_lock in self.locks.items()},
+            **{row: partial(sell_under_lock, new_lock) for row, new_lock in self.locks.items()},
         }
 
-    def sell(self, row: str, until: float) -> list[tuple[int, int, float]]:
-        """Sell with a row's method until ``until``, and at least once. Return the fields of each `Sale`."""
+    def sell(self, row: str, deadline: float) -> list[tuple[int, int, float]]:
+        """Sell with a row's method until ``deadline``, and at least once. Return the fields of each
+        `Sale`.
+        """
         pid, sell = os.getpid(), self.sellers[row]
         sales = [(pid, sell(), time.monotonic())]
-        while sales[-1][2] < until:
+        while sales[-1][2] < deadline:
             sales.append((pid, sell(), time.monotonic()))
         return sales
 
-    def hold_in_threads(self, row: str, seconds: float, until: float) -> list[list[Hold]]:
-        """Let each thread hold a row's lock for ``seconds`` at a time, until ``until`` and at least once.
+    def hold_in_threads(self, row: str, seconds: float, deadline: float) -> list[list[Hold]]:
+        """Let each thread hold a row's lock for ``seconds`` at a time, until ``deadline`` and at least once.
         Return the holds of each thread.
         """
         new_lock = self.locks[row]
 
         def buy(_: int) -> list[Hold]:
             holds: list[Hold] = []
-            while (asked := time.monotonic()) < until or not holds:
+            while (requested := time.monotonic()) < deadline or not holds:
                 with new_lock():
                     entered = time.monotonic()
                     time.sleep(seconds)
-                    holds.append(Hold(asked, entered, time.monotonic()))
+                    holds.append(Hold(requested, entered, time.monotonic()))
                 time.sleep(BETWEEN_REQUESTS)
             return holds
 

@@ -16,7 +16,7 @@ environments.python = environments.node_modules = Mock(side_effect=environments.
 """
 FEW_WORKERS = """
 from bench.workers import tables
-tables.FEW, tables.MANY, tables.DISTANT = 2, 4, 2
+tables.LOW_WORKER_COUNT, tables.HIGH_WORKER_COUNT, tables.REMOTE_WORKER_COUNT = 2, 4, 2
 """
 MAIN = """
 import sys

@@ -29,7 +29,7 @@ ROWS = {
     },
     "types": {"types of locks, one node": {"Redisson": None, "FairLock": "Redisson"}},
     "zookeeper": {"where": {manual.NATIVE_LOCK: None, "kazoo": None}},
-    "sql": {server: dict.fromkeys(manual.ON_DATABASES) for server in ("PostgreSQL", "MariaDB")},
+    "sql": {server: dict.fromkeys(manual.SQL_ROW_LABELS) for server in ("PostgreSQL", "MariaDB")},
     "ways": {"ways": {manual.PLAIN_CONNECTION: None, "TLS": None}},
 }
 """By part and table: the rows, each with its peer."""
@@ -51,7 +51,9 @@ def write_results(folder):
     parts = {
         **dict.fromkeys(manual.OVERVIEWS, overview()),
         "switch": {"clients": {"plain": {"install()": 7.7}, "subclass": {"install()": 7.7}}},
-        "server": {"rows": {f"server: {name}": {"instructions": 7_777_000} for name in manual.ON_THE_SERVER}},
+        "server": {
+            "rows": {f"server: {name}": {"instructions": 7_777_000} for name in manual.SERVER_ROW_LABELS}
+        },
     }
     for part, tables in ROWS.items():
         scenarios = [

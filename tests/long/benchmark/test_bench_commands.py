@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from bench.__main__ import main
-from bench.usage.blocks import MOST_OF_PLAIN
+from bench.usage.lock_patterns import MAX_RATIO_TO_PLAIN
 from tests.long.benchmark.helpers import ROOT, bench, figures, printed
 from tests.support import databases, redisson, zookeeper
 from tests.support.ports import free_port
@@ -56,7 +56,7 @@ def test_usage_of_one_row_with_its_targets():
 def test_usage_compares_other_lines_with_a_plain_block():
     tables = figures(f"usage {SHORT} --rows ^a.new.lock.each.time:")
     [rows] = tables.values()
-    assert {name for name, row in rows.items() if "of_plain" in row} == set(MOST_OF_PLAIN)
+    assert {name for name, row in rows.items() if "of_plain" in row} == set(MAX_RATIO_TO_PLAIN)
     assert rows["a refused attempt"]["peer"] == "redis-py: a refused attempt"
 
 
@@ -74,7 +74,7 @@ def test_a_plot_gets_every_cycle(tmp_path):
     before = f"""
 import pathlib, sys
 from bench.harness import report
-environments.python, report.DRAWING = lambda name: sys.executable, pathlib.Path("{tmp_path}/draw.py")
+environments.python, report.DRAW_SCRIPT = lambda name: sys.executable, pathlib.Path("{tmp_path}/draw.py")
 """
     bench(f"usage --passes 1 --cycles 2 --plot {tmp_path}/plot.svg", before)
     [panel] = json.loads((tmp_path / "plot.svg").read_text())["panels"]

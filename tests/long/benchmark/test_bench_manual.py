@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from bench import manual
-from bench.overview import front_page
+from bench.overview import readme_figures
 from tests.long.benchmark.results import overview, write_results
 
 PAGES = *manual.READMES, manual.PERFORMANCE
@@ -23,8 +23,8 @@ def read(folder, page):
 def prose(text):
     """A page without the parts that a run rewrites."""
     if "## Method" not in text:
-        return front_page.SPEED_TABLE.sub("", text)
-    for part in manual.TABLE, manual.ORIGIN:
+        return readme_figures.SPEED_TABLE.sub("", text)
+    for part in manual.TABLE, manual.METHOD_PARAGRAPH:
         text = part.sub("", text)
     return text
 
@@ -47,7 +47,7 @@ def rewritten(folder):
 
 @pytest.mark.parametrize("page", manual.READMES)
 def test_a_run_gives_a_readme_its_figures(page, rewritten):
-    [table] = front_page.SPEED_TABLE.findall(read(rewritten, page))
+    [table] = readme_figures.SPEED_TABLE.findall(read(rewritten, page))
 
     assert [row.strip("| ").split(" | ")[2:] for row in table.splitlines()] == [
         ["redlock-py: 9,043 µs", "1,856 µs", "4.9x"],
@@ -77,7 +77,7 @@ def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, 
 
     manual.write_pages(folder)
 
-    said = " ".join(manual.ORIGIN.search(read(folder, manual.PERFORMANCE))[0].split())
+    said = " ".join(manual.METHOD_PARAGRAPH.search(read(folder, manual.PERFORMANCE))[0].split())
     assert said.startswith("All figures on this page and in the README were measured on 2026-12-31: Intel")
     assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in said
 
@@ -85,7 +85,7 @@ def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, 
 def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rewritten, monkeypatch):
     whole = read(rewritten, manual.PERFORMANCE)
     monkeypatch.setattr(manual, "ROOT", rewritten)
-    monkeypatch.setattr(manual, "circumstances", lambda: "on another day.")
+    monkeypatch.setattr(manual, "describe_run", lambda: "on another day.")
     monkeypatch.setattr(manual, "tables", Mock(side_effect=AssertionError("they were not measured")))
 
     for _ in range(2):
@@ -93,7 +93,7 @@ def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rew
 
     page = read(rewritten, manual.PERFORMANCE)
     assert manual.TABLE.findall(page) == manual.TABLE.findall(whole)
-    said = " ".join(manual.ORIGIN.search(page)[0].split())
+    said = " ".join(manual.METHOD_PARAGRAPH.search(page)[0].split())
     assert "measured on another day. All other figures were measured on 2026-12-31: Intel" in said
 
 
@@ -132,7 +132,7 @@ def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
             row["value"] = row["value"] and row["value"] * (ours if row["kind"] == "ours" else theirs)
             row["text"] = str(row["value"])
 
-    for panel in front_page.panels(results):
+    for panel in readme_figures.panels(results):
         bars = panel["rows"]
         shortest = min(bars, key=lambda bar: bar["length"])
         full_width = float(shortest["text"]) / shortest["length"]
@@ -145,10 +145,10 @@ def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
 
 def test_the_plot_names_redbolt_at_its_bars_and_leaves_out_a_row_that_did_not_run():
     results = overview()
-    front_page.section(results, front_page.LOCK_SALES)["rows"][1]["value"] = None
+    readme_figures.section(results, readme_figures.LOCK_SALES)["rows"][1]["value"] = None
 
     quorum, *_, sales, _, stock = (
-        [bar["label"] for bar in panel["rows"]] for panel in front_page.panels(results)
+        [bar["label"] for bar in panel["rows"]] for panel in readme_figures.panels(results)
     )
 
     assert quorum == ["redlock-py", "redbolt RedLock"]

@@ -2,20 +2,20 @@
 
 import pytest
 
-from bench.workers.saturated import measured
+from bench.workers.saturated import slice_figures
 from bench.workers.shop import Hold
 
 
 def test_a_perfect_queue_has_a_tail_of_one():
     holds = [Hold(second - 3, second, second + 1) for second in range(100)]
-    assert measured([holds[buyer::4] for buyer in range(4)], 10, 90) == (1, 3000, 1, 1)
+    assert slice_figures([holds[buyer::4] for buyer in range(4)], 10, 90) == (1, 3000, 1, 1)
 
 
 def test_the_share_compares_the_slowest_thread_with_the_fastest():
     holds = [Hold(second, second, second + 1) for second in range(5)]
-    assert measured([holds[:1], holds[1:]], 0, 5).share == 0.25
+    assert slice_figures([holds[:1], holds[1:]], 0, 5).share == 0.25
 
 
 def test_overlapping_holds_fail_the_row():
     with pytest.raises(RuntimeError, match="two buyers"):
-        measured([[Hold(0, 0, 2)], [Hold(0, 1, 3)]], 0, 3)
+        slice_figures([[Hold(0, 0, 2)], [Hold(0, 1, 3)]], 0, 3)

@@ -11,7 +11,7 @@ from tests.long.benchmark.helpers import bench, figures, number, printed
 
 STOCK = "stock --passes 1 --contenders 6 --processes 2 --work 120"
 ASYNCIO = "--asyncio stock --passes 1 --engine native"
-LESS_WORK = "from bench.cycles import aio; aio.TASKS, aio.WORK, aio.LOOPS = 8, 80, ('asyncio',)"
+LESS_WORK = "from bench.cycles import aio; aio.TASKS, aio.UNITS_TO_SELL, aio.LOOPS = 8, 80, ('asyncio',)"
 BASELINE = "C baseline, lock cycles"
 BROKEN_LOCK = """
 import functools, uuid

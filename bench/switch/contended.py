@@ -17,14 +17,14 @@ from typing import Any, NamedTuple
 import redis
 
 import redbolt
-from bench.harness.runner import order
-from bench.switch.requests import LEASE, installed
+from bench.harness.runner import pass_order
+from bench.switch.request_rows import LEASE, installed
 from bench.workers import pools
 from redbolt.compat import redis_py
 
 __all__ = [
     "COMPAT",
-    "HALF",
+    "HALF_SWITCHED",
     "INSTALLED",
     "LOCK",
     "PEER",
@@ -41,7 +41,7 @@ RATE = 90  # requests per second, over all workers
 HOLD = 0.005  # how long each request holds the lock, in seconds
 LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
 REDIS_PY, TUNED, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
-HALF = "redis-py, half switched"
+HALF_SWITCHED = "redis-py, half switched"
 """In this row, half of the workers have called `install`. Only the other half's waits are measured."""
 
 
@@ -66,10 +66,10 @@ class Worker:
     @cached_property
     def _locks(self) -> dict[str, Callable[[], Any]]:
         client = redis.Redis.from_url(self.url)
-        theirs = partial(client.lock, self.name, LEASE)
+        redis_py_lock = partial(client.lock, self.name, LEASE)
         locks = {
-            **dict.fromkeys((REDIS_PY, INSTALLED, HALF), theirs),
-            TUNED: partial(theirs, sleep=0.005),
+            **dict.fromkeys((REDIS_PY, INSTALLED, HALF_SWITCHED), redis_py_lock),
+            TUNED: partial(redis_py_lock, sleep=0.005),
             COMPAT: partial(redis_py.Lock, client, self.name, LEASE),
             LOCK: partial(redbolt.Lock, client, self.name),
         }
@@ -79,7 +79,7 @@ class Worker:
         return locks
 
     def _is_switched(self, row: str) -> bool:
-        return row == INSTALLED or (row == HALF and self.number % 2 == 1)
+        return row == INSTALLED or (row == HALF_SWITCHED and self.number % 2 == 1)
 
     def warm_up(self, rows: Sequence[str]) -> None:
         """Connect and load the scripts, using an uncontended lock."""
@@ -93,16 +93,16 @@ class Worker:
 
     def serve(self, row: str, start: float, seconds: float, seed: int) -> list[float]:
         """Serve the requests of one slice, and return their waits in seconds."""
-        chance = random.Random(seed * WORKERS + self.number)
+        rng = random.Random(seed * WORKERS + self.number)
         waits = []
         due = start
         with installed() if self._is_switched(row) else nullcontext():
-            while (due := due + chance.expovariate(RATE / WORKERS)) < start + seconds:
+            while (due := due + rng.expovariate(RATE / WORKERS)) < start + seconds:
                 time.sleep(max(0.0, due - time.monotonic()))
                 with self._locks[row]():
                     waits.append(time.monotonic() - due)
                     time.sleep(HOLD)
-        return [] if row == HALF and self._is_switched(row) else waits
+        return [] if row == HALF_SWITCHED and self._is_switched(row) else waits
 
 
 def measure(
@@ -117,18 +117,18 @@ def measure(
     """Measure each row's wait times. Within a pass, all rows get the same request arrival times."""
     waits: dict[str, list[list[float]]] = {row: [] for row in rows}
     with ExitStack() as stack:
-        ask = pools.start(stack, [Worker(url, name, number, packages) for number in range(WORKERS)])
-        ask(methodcaller("warm_up", rows), time.monotonic())
+        call_workers = pools.start(stack, [Worker(url, name, number, packages) for number in range(WORKERS)])
+        call_workers(methodcaller("warm_up", rows), time.monotonic())
         for seed in range(passes):
-            for row in order(rows, seed):
+            for row in pass_order(rows, seed):
                 start = time.monotonic() + 0.1
-                replies = ask(methodcaller("serve", row, start, seconds, seed), start + seconds)
+                replies = call_workers(methodcaller("serve", row, start, seconds, seed), start + seconds)
                 waits[row].append([wait for reply in replies for wait in reply])
                 step()
-    return {row: _summed_up(each) for row, each in waits.items()}
+    return {row: _summarise(each) for row, each in waits.items()}
 
 
-def _summed_up(passes: list[list[float]]) -> Waits:
+def _summarise(passes: list[list[float]]) -> Waits:
     waits = [wait for each in passes for wait in each]
     p99_per_pass = [_percentile_ms(each, 99) for each in passes]
     return Waits(_percentile_ms(waits, 50), _percentile_ms(waits, 99), len(waits), p99_per_pass)

@@ -32,7 +32,8 @@ REPLY_TIMEOUT = 30.0
 class Process:
     """A worker process controlled by JSON lines. It replies to the first line with its package versions.
 
-    `follow` pins the worker to the cores of this process, so that it is comparable with in-process rows.
+    `copy_affinity` pins the worker to the cores of this process, so that it is comparable with in-process
+    rows.
     """
 
     def __init__(
@@ -41,38 +42,38 @@ class Process:
         command: Sequence[str],
         urls: Sequence[str],
         env: Mapping[str, str] | None = None,
-        **begin: Any,
+        **config: Any,
     ) -> None:
         self.name = name
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
         self._cores: set[int] = set()
         try:
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=self._said,
+                stderr=self._stderr,
                 env={**os.environ, **(env or {})},
                 bufsize=0,
             )
         except OSError as error:
-            self._said.close()
+            self._stderr.close()
             raise Unavailable(f"cannot start the worker: {error}") from None
         try:
-            self.say({"nodes": [{"url": url, **_address(url)} for url in urls], **begin})
-            begun = self.hear(START_TIMEOUT)
+            self.send({"nodes": [{"url": url, **_address(url)} for url in urls], **config})
+            first_reply = self.receive(START_TIMEOUT)
         except RuntimeError as error:
             self.close()
             raise Unavailable(f"the worker failed during startup: {str(error).splitlines()[-1]}") from None
         except BaseException:
             self.close()
             raise
-        if "missing" in begun:
+        if "missing" in first_reply:
             self.close()
-            raise ImportError(begun["missing"])
-        self.versions: str = begun["versions"]
+            raise ImportError(first_reply["missing"])
+        self.versions: str = first_reply["versions"]
 
-    def follow(self) -> None:
+    def copy_affinity(self) -> None:
         """Pin all threads of the worker to the cores of this process."""
         if not hasattr(os, "sched_getaffinity"):
             return
@@ -86,51 +87,53 @@ class Process:
                 continue  # the thread has exited; new threads inherit the CPU affinity
         self._cores = cores
 
-    def say(self, words: Mapping[str, Any]) -> None:
+    def send(self, request: Mapping[str, Any]) -> None:
         """Send a request to the worker as one line of JSON."""
         assert self._process.stdin
-        line = json.dumps(words).encode() + b"\n"
+        line = json.dumps(request).encode() + b"\n"
         try:
             self._process.stdin.write(line)
         except BrokenPipeError:
-            raise self._broken("has exited") from None
+            raise self._worker_error("has exited") from None
 
-    def hear(self, timeout: float) -> Any:
+    def receive(self, timeout: float) -> Any:
         """Read and decode the worker's next reply, with a timeout of ``timeout`` seconds.
 
         Raises:
             RuntimeError: there is no valid answer; the text contains the error output of the process.
         """
-        answer = self._answer(timeout)
+        reply = self._read_reply(timeout)
         try:
-            return json.loads(answer)
+            return json.loads(reply)
         except ValueError:
-            raise self._broken(f"sent invalid JSON: {answer[:80]!r}") from None
+            raise self._worker_error(f"sent invalid JSON: {reply[:80]!r}") from None
 
     @property
-    def output(self) -> int:
+    def output_fd(self) -> int:
         """The file descriptor from which the worker's replies are read."""
         assert self._process.stdout
         return self._process.stdout.fileno()
 
-    def _answer(self, timeout: float) -> bytes:
-        out = self.output
-        end = time.monotonic() + timeout
-        answer = bytearray()
-        while not answer.endswith(b"\n"):
-            if not select.select([out], [], [], max(end - time.monotonic(), 0))[0]:
-                raise self._broken(f"did not answer for {timeout:.0f} s")
+    def _read_reply(self, timeout: float) -> bytes:
+        out = self.output_fd
+        deadline = time.monotonic() + timeout
+        reply = bytearray()
+        while not reply.endswith(b"\n"):
+            if not select.select([out], [], [], max(deadline - time.monotonic(), 0))[0]:
+                raise self._worker_error(f"did not answer for {timeout:.0f} s")
             part = os.read(out, 1 << 20)
             if not part:
-                raise self._broken("has exited")
-            answer += part
-        return bytes(answer)
+                raise self._worker_error("has exited")
+            reply += part
+        return bytes(reply)
 
-    def _broken(self, what: str) -> RuntimeError:
+    def _worker_error(self, problem: str) -> RuntimeError:
         """Return an exception that describes the worker's failure and includes the end of its stderr."""
-        self._said.seek(0)
-        said = self._said.read().decode(errors="replace").split("\n")
-        return RuntimeError("\n".join([f"the worker of {self.name} {what}", *filter(str.strip, said[-12:])]))
+        self._stderr.seek(0)
+        stderr_lines = self._stderr.read().decode(errors="replace").split("\n")
+        return RuntimeError(
+            "\n".join([f"the worker of {self.name} {problem}", *filter(str.strip, stderr_lines[-12:])])
+        )
 
     def close(self) -> None:
         """Close the worker's input, and kill it if it does not exit."""
@@ -143,7 +146,7 @@ class Process:
             self._process.kill()
             self._process.wait()
         self._process.stdout.close()
-        self._said.close()
+        self._stderr.close()
 
 
 class Worker(Process):
@@ -157,17 +160,19 @@ class Worker(Process):
         key: str,
         env: Mapping[str, str] | None = None,
         reply_timeout: float = REPLY_TIMEOUT,
-        **begin: Any,
+        **config: Any,
     ) -> None:
         self._reply_timeout = reply_timeout
-        super().__init__(name, command, urls, env, key=key, lease_ms=LEASE_MS, **begin)
+        super().__init__(name, command, urls, env, key=key, lease_ms=LEASE_MS, **config)
 
     def run(self, seconds: float, limit: int) -> Slice:
         """Run cycles for ``seconds``, at most ``limit`` of them."""
-        self.follow()
-        self.say({"seconds": seconds, "limit": limit})
-        done = self.hear(seconds + self._reply_timeout)
-        return Slice(array("q", done["took_ns"]), done["rate"], done.get("failed", 0), done.get("cause", ""))
+        self.copy_affinity()
+        self.send({"seconds": seconds, "limit": limit})
+        reply = self.receive(seconds + self._reply_timeout)
+        return Slice(
+            array("q", reply["took_ns"]), reply["rate"], reply.get("failed", 0), reply.get("cause", "")
+        )
 
 
 def _address(url: str) -> dict[str, Any]:
@@ -182,7 +187,7 @@ class Peer:
     """A library that redbolt is compared with. It runs in its own environment."""
 
     name: str
-    many_nodes: bool
+    is_multi_node: bool
     """True if the library is compared with RedLock, False if with Lock."""
     command: Callable[[], tuple[Sequence[str], Mapping[str, str]]]
     """Installs the library if needed, and returns the worker's command line and environment variables."""
@@ -193,28 +198,28 @@ class Peer:
         return Worker(self.name, command, urls, key, env)
 
 
-def _python(name: str, package: str, many_nodes: bool) -> Peer:
+def _python_peer(name: str, package: str, is_multi_node: bool) -> Peer:
     def command() -> tuple[Sequence[str], Mapping[str, str]]:
         interpreter = environments.python(package)
         return [str(interpreter), "-P", str(HERE / "worker.py"), package], {"PYTHONPATH": str(ROOT)}
 
-    return Peer(name, many_nodes, command)
+    return Peer(name, is_multi_node, command)
 
 
-def _node() -> tuple[Sequence[str], Mapping[str, str]]:
+def _node_command() -> tuple[Sequence[str], Mapping[str, str]]:
     modules = environments.node_modules("node-redlock")
     return ["node", str(HERE / "worker.js")], {"NODE_PATH": str(modules)}
 
 
 PEERS = (
-    _python("python-redis-lock", "python-redis-lock", many_nodes=False),
-    _python("valkey-glide-sync", "valkey-glide-sync", many_nodes=False),
-    _python("redlock-ng", "redlock-ng", many_nodes=True),
-    _python("pottery Redlock", "pottery", many_nodes=True),
-    Peer("node redlock", True, _node),
+    _python_peer("python-redis-lock", "python-redis-lock", is_multi_node=False),
+    _python_peer("valkey-glide-sync", "valkey-glide-sync", is_multi_node=False),
+    _python_peer("redlock-ng", "redlock-ng", is_multi_node=True),
+    _python_peer("pottery Redlock", "pottery", is_multi_node=True),
+    Peer("node redlock", True, _node_command),
 )
 LIMITERS = (
-    _python("limits, moving window", "limits", many_nodes=False),
-    _python("pyrate-limiter, RedisBucket", "pyrate-limiter", many_nodes=False),
-    _python("throttled-py, GCRA", "throttled-py", many_nodes=False),
+    _python_peer("limits, moving window", "limits", is_multi_node=False),
+    _python_peer("pyrate-limiter, RedisBucket", "pyrate-limiter", is_multi_node=False),
+    _python_peer("throttled-py, GCRA", "throttled-py", is_multi_node=False),
 )

@@ -16,12 +16,12 @@ __all__ = [
     "LEASE",
     "LIBRARIES",
     "WARM_UP_TIMEOUT",
-    "Holder",
     "Library",
-    "Lines",
-    "Unfit",
-    "granted",
-    "of_redbolt",
+    "LockLike",
+    "RequestReader",
+    "Unsupported",
+    "adapt_redbolt",
+    "try_acquire",
     "warm_up",
 ]
 
@@ -29,51 +29,51 @@ LEASE = 10
 WARM_UP_TIMEOUT = 60  # seconds
 
 
-class Unfit(Exception):
+class Unsupported(Exception):
     """The installed library version lacks a feature that the benchmark needs."""
 
 
-class Holder(Protocol):
+class LockLike(Protocol):
     """The lock interface of the contenders: a blocking acquire, which may give up, and a release."""
 
     def acquire(self) -> bool: ...
     def release(self) -> None: ...
 
 
-Made = TypeVar("Made")
+LockT = TypeVar("LockT")
 
 
 @dataclass(frozen=True)
-class Library(Generic[Made]):
+class Library(Generic[LockT]):
     """Creates the locks of one library.
 
-    ``unavailable`` and ``unreleased`` are the errors of a failed acquire and of a failed release. ``notes``
-    collects remarks about the created locks for the report.
+    ``acquire_errors`` and ``release_errors`` are the errors of a failed acquire and of a failed release.
+    ``notes`` collects remarks about the created locks for the report.
     """
 
-    lock: Callable[[str], Made]
-    unavailable: tuple[type[Exception], ...] = ()
-    unreleased: tuple[type[Exception], ...] = ()
+    lock: Callable[[str], LockT]
+    acquire_errors: tuple[type[Exception], ...] = ()
+    release_errors: tuple[type[Exception], ...] = ()
     notes: set[str] = field(default_factory=set)
 
 
-def granted(lock: Holder, library: Library) -> bool:
+def try_acquire(lock: LockLike, library: Library) -> bool:
     """Acquire once; return False if the library gave up."""
     try:
         return lock.acquire()
-    except library.unavailable:
+    except library.acquire_errors:
         return False
 
 
-def warm_up(lock: Holder, library: Library) -> None:
+def warm_up(lock: LockLike, library: Library) -> None:
     """Acquire and release an uncontended lock once, to open the connections."""
-    until = time.monotonic() + WARM_UP_TIMEOUT
-    while not granted(lock, library):
-        if time.monotonic() > until:
+    deadline = time.monotonic() + WARM_UP_TIMEOUT
+    while not try_acquire(lock, library):
+        if time.monotonic() > deadline:
             raise TimeoutError(f"could not acquire an uncontended lock within {WARM_UP_TIMEOUT} s")
     try:
         lock.release()
-    except library.unreleased:
+    except library.release_errors:
         pass
 
 
@@ -99,11 +99,11 @@ def _redbolt(urls: Urls, options: Options) -> Library:
     """Adapt redbolt. Each contender gets its own lock object, and all share one engine."""
     import redbolt
 
-    return of_redbolt(redbolt, urls, options)
+    return adapt_redbolt(redbolt, urls, options)
 
 
-def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
-    """Return an adapter for the module ``faces``, which is ``redbolt`` or ``redbolt.asyncio``.
+def adapt_redbolt(module: Any, urls: Urls, options: Options) -> Library:
+    """Return an adapter for the module ``module``, which is ``redbolt`` or ``redbolt.asyncio``.
 
     The option ``engine`` selects an engine. With ``local_queue`` False the contenders do not share a queue.
     With ``renewed`` the lease is renewed. With ``transactions`` there is one lock object for each key.
@@ -114,22 +114,24 @@ def of_redbolt(faces: Any, urls: Urls, options: Options) -> Library:
 
     engine = options.get("engine")
     redbolt.engine(engine)  # raises ImportError if the requested engine is missing
-    make: Any = faces.Lock if len(urls) == 1 else faces.RedLock
-    known = inspect.signature(make).parameters
-    more = {}
+    lock_class: Any = module.Lock if len(urls) == 1 else module.RedLock
+    parameters = inspect.signature(lock_class).parameters
+    extra_options = {}
     if not options.get("local_queue", True):
-        if "local_queue" not in known:
-            raise Unfit("this redbolt version does not support local_queue")
-        more["local_queue"] = False
+        if "local_queue" not in parameters:
+            raise Unsupported("this redbolt version does not support local_queue")
+        extra_options["local_queue"] = False
     notes: set[str] = set()
     if options.get("renewed"):
-        if "renew" in known:
-            more["renew"] = True
+        if "renew" in parameters:
+            extra_options["renew"] = True
         else:
             notes.add("this redbolt knows no renewed leases: they are fixed")
 
     def lock(key: str) -> Any:
-        return make(urls[0] if len(urls) == 1 else urls, key, timeout=LEASE, engine=engine, **more)
+        return lock_class(
+            urls[0] if len(urls) == 1 else urls, key, timeout=LEASE, engine=engine, **extra_options
+        )
 
     errors = (redbolt.NodesUnavailable,), (redbolt.LockError,)
     if options.get("transactions"):
@@ -206,9 +208,9 @@ def _pottery(urls: Urls, options: Options) -> Library:
 
     masters = {redis.Redis.from_url(url) for url in urls}
 
-    def lock(key: str) -> Holder:
-        made: Holder = pottery.Redlock(key=key, masters=masters, auto_release_time=LEASE)
-        return made
+    def lock(key: str) -> LockLike:
+        new_lock: LockLike = pottery.Redlock(key=key, masters=masters, auto_release_time=LEASE)
+        return new_lock
 
     return Library(
         lock, (pottery.QuorumNotAchieved, pottery.QuorumIsImpossible), (pottery.ReleaseUnlockedLock,)
@@ -229,7 +231,7 @@ LIBRARIES: dict[str, Callable[[Urls, Options], Library]] = {
 # ---- input from the parent process ----
 
 
-class Lines:
+class RequestReader:
     """Reads lines from the parent process. At the end of the input the process exits immediately."""
 
     def __init__(self) -> None:

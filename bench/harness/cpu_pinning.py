@@ -13,9 +13,9 @@ from contextlib import suppress
 
 import redis
 
-__all__ = ["HOW", "Cores", "can_pin"]
+__all__ = ["PINNING_MODES", "CpuPinning", "can_pin"]
 
-HOW = ("best", "apart", "together", "free")
+PINNING_MODES = ("best", "apart", "together", "free")
 
 
 def can_pin() -> bool:
@@ -23,35 +23,35 @@ def can_pin() -> bool:
     return hasattr(os, "sched_setaffinity") and len(os.sched_getaffinity(0)) > 1
 
 
-class Cores:
+class CpuPinning:
     """Pins this process and the local servers to CPU cores. `close` removes the pinning."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not can_pin():
             raise SystemExit("--pin: this system does not support CPU pinning, or has only one core")
-        self._all = sorted(os.sched_getaffinity(0))
-        self._servers = []
+        self._all_cores = sorted(os.sched_getaffinity(0))
+        self._server_pids = []
         for url in urls:
             with redis.Redis.from_url(url) as client:
-                self._servers.append(client.info("server")["process_id"])
+                self._server_pids.append(client.info("server")["process_id"])
 
-    def pin(self, how: str) -> None:
+    def pin(self, mode: str) -> None:
         """Pin this process to the first core, the servers to the others ("apart") or the same ("together").
 
         "free" allows all cores for all processes.
         """
-        if how == "free":
+        if mode == "free":
             self.close()
             return
-        first, *others = self._all
-        for pid in self._servers:
-            _set_affinity(pid, others if how == "apart" else [first])
+        first, *others = self._all_cores
+        for pid in self._server_pids:
+            _set_affinity(pid, others if mode == "apart" else [first])
         _set_affinity(os.getpid(), [first])
 
     def close(self) -> None:
         """Remove the CPU pinning from this process and the servers."""
-        for pid in (*self._servers, os.getpid()):
-            _set_affinity(pid, self._all)
+        for pid in (*self._server_pids, os.getpid()):
+            _set_affinity(pid, self._all_cores)
 
 
 def _set_affinity(pid: int, cores: Iterable[int]) -> None:

@@ -12,17 +12,17 @@ import redis.lock
 
 import redbolt
 from bench.harness.runner import Plan, interleave, ratios, summary
-from bench.switch.requests import LEASE, Requests, installed
+from bench.switch.request_rows import LEASE, Requests, installed
 from redbolt.compat import redis_py
 from redbolt.local import LocalCluster
 
-__all__ = ["STEPS", "WAYS", "measure"]
+__all__ = ["MIGRATION_PATHS", "STEPS", "measure"]
 
 REDIS_PY = "redis-py"
-WAYS = "install()", "compat lock", "redbolt.Lock"
-FALLS_BACK = "own execute_command"
+MIGRATION_PATHS = "install()", "compat lock", "redbolt.Lock"
+FALLBACK_CLIENT = "own execute_command"
 STEPS = 4 * 4 + 3
-"""The progress steps per pass: four rows for each of four client types, and three for `FALLS_BACK`."""
+"""The progress steps per pass: four rows for each of four client types, and three for `FALLBACK_CLIENT`."""
 
 
 class Subclass(redis.Redis):
@@ -55,10 +55,12 @@ def measure(url: str, plan: Plan, step: Callable[[], None]) -> dict[str, dict[st
             "cluster": stack.enter_context(
                 redis.RedisCluster.from_url(cluster.url.replace("cluster", "redis").split(",")[0])
             ),
-            FALLS_BACK: stack.enter_context(Retrying.from_url(url)),
+            FALLBACK_CLIENT: stack.enter_context(Retrying.from_url(url)),
         }
         stack.callback(redbolt.close)
-        return {kind: _speeds(client, kind == FALLS_BACK, plan, step) for kind, client in clients.items()}
+        return {
+            kind: _speeds(client, kind == FALLBACK_CLIENT, plan, step) for kind, client in clients.items()
+        }
 
 
 def _speeds(client: Any, falls_back: bool, plan: Plan, step: Callable[[], None]) -> dict[str, float]:
@@ -67,13 +69,17 @@ def _speeds(client: Any, falls_back: bool, plan: Plan, step: Callable[[], None])
 
     rows = [
         row(REDIS_PY, redis.lock.Lock),
-        row(WAYS[0], redis.lock.Lock, setting=installed),
-        row(WAYS[1], redis_py.Lock),
+        row(MIGRATION_PATHS[0], redis.lock.Lock, slice_context=installed),
+        row(MIGRATION_PATHS[1], redis_py.Lock),
     ]
     if not falls_back:
-        rows.append(row(WAYS[2], redbolt.Lock))
+        rows.append(row(MIGRATION_PATHS[2], redbolt.Lock))
 
     slices = interleave(rows, plan, step)
     if causes := [each.cause for row in slices.values() for each in row if each.failed]:
         raise RuntimeError(causes[0])
-    return {way: summary(ratios(slices[REDIS_PY], slices[way]))["median"] for way in WAYS if way in slices}
+    return {
+        path: summary(ratios(slices[REDIS_PY], slices[path]))["median"]
+        for path in MIGRATION_PATHS
+        if path in slices
+    }

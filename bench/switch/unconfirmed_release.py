@@ -16,24 +16,24 @@ import redis.asyncio
 import redbolt
 import redbolt.asyncio
 from bench.baselines.baseline import connect, pack
-from bench.harness.runner import Plan, figures, interleave
-from bench.switch.requests import IDLE_TIME, LEASE, Requests, TaskRequests
+from bench.harness.runner import Plan, interleave, latency_percentiles
+from bench.switch.request_rows import IDLE_TIME, LEASE, Requests, TaskRequests
 
-__all__ = ["ROWS", "measure"]
+__all__ = ["ROW_COUNT", "measure"]
 
-ROWS = 13
+ROW_COUNT = 13
 UNCONFIRMED = "confirm_release=False"
 
 
 @contextmanager
-def _one_round_trip(wire: socket, name: str) -> Iterator[None]:
+def _one_round_trip(sock: socket, name: str) -> Iterator[None]:
     """Lock and unlock in one round trip without error handling, as a lower bound for any client."""
     key, token = name.encode(), os.urandom(16).hex().encode()
-    wire.sendall(pack([b"SET", key, token, b"NX", b"PX", b"30000"]))
-    while not wire.recv(4096).endswith(b"+OK\r\n"):
+    sock.sendall(pack([b"SET", key, token, b"NX", b"PX", b"30000"]))
+    while not sock.recv(4096).endswith(b"+OK\r\n"):
         pass
     yield
-    wire.sendall(pack([b"DEL", key]))
+    sock.sendall(pack([b"DEL", key]))
 
 
 def measure(urls: Sequence[str], plan: Plan, step: Callable[[], None]) -> dict[str, float]:
@@ -72,4 +72,4 @@ def measure(urls: Sequence[str], plan: Plan, step: Callable[[], None]) -> dict[s
     by_group = sorted(
         slices, key=lambda name: ("threads", "tasks", "five servers").index(name.partition(":")[0])
     )
-    return {name: figures(slices[name])["p50_us"] for name in by_group}
+    return {name: latency_percentiles(slices[name])["p50_us"] for name in by_group}

@@ -24,7 +24,7 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import handshake
 
 KEY, TOKEN, LEASE_MS = b"bench:micro", b"0" * 32, b"10000"
-LONG = b"x" * 60_000
+LONG_VALUE = b"x" * 60_000
 SECOND_NS = 1_000_000_000
 
 COMMANDS = {
@@ -41,31 +41,35 @@ REPLIES: dict[str, tuple[Command, bytes, int]] = {
     "exists, yes": (EXISTS, reply(1), YES),
     "exists, an error": (EXISTS, error("LOADING server is loading the dataset in memory"), FAULT),
     "owned, a token": (IS_OWNER, reply(TOKEN), YES),
-    "owned, 60 kB": (IS_OWNER, reply(LONG), NO),
+    "owned, 60 kB": (IS_OWNER, reply(LONG_VALUE), NO),
 }
-READS = {name: what for name, what in REPLIES.items() if not what[0].writes}
+READS = {name: case for name, case in REPLIES.items() if not case[0].writes}
 VERDICT_OF = {YES: GRANTED, NO: REFUSED, FAULT: UNDECIDED}
 
 
 @pytest.mark.benchmark(group="pack a command, pure engine")
-@pytest.mark.parametrize(("command", "form", "words"), COMMANDS.values(), ids=COMMANDS)
-def test_pack(benchmark: Any, command: Command, form: int, words: Sequence[bytes]) -> None:
-    packer = PREPARED[command.index].packers[form]
-    packed = benchmark(packer, words)
-    parts = (words[part] if isinstance(part, int) else part for part in command.variants[form])
+@pytest.mark.parametrize(("command", "variant", "arguments"), COMMANDS.values(), ids=COMMANDS)
+def test_speed_of_encoding_a_command_from_a_template(
+    benchmark: Any, command: Command, variant: int, arguments: Sequence[bytes]
+) -> None:
+    packer = PREPARED[command.index].packers[variant]
+    packed = benchmark(packer, arguments)
+    parts = (arguments[part] if isinstance(part, int) else part for part in command.variants[variant])
     assert packed == pack_command(list(parts))
 
 
 @pytest.mark.benchmark(group="pack a command, word by word")
-def test_pack_word_by_word(benchmark: Any) -> None:
-    """Measure command encoding without precomputed templates, for comparison with `test_pack`."""
+def test_speed_of_encoding_a_command_without_a_template(benchmark: Any) -> None:
+    """Measure command encoding without precomputed templates, for comparison with the benchmark above."""
     packed = benchmark(pack_command, [b"SET", KEY, TOKEN, b"NX", b"PX", LEASE_MS])
     assert packed == PREPARED[ACQUIRE.index].packers[0]((KEY, TOKEN, LEASE_MS))
 
 
 @pytest.mark.benchmark(group="read a reply and find its vote, pure engine")
 @pytest.mark.parametrize(("command", "data", "vote"), REPLIES.values(), ids=REPLIES)
-def test_read(benchmark: Any, command: Command, data: bytes, vote: int) -> None:
+def test_speed_of_parsing_a_reply_into_a_vote(
+    benchmark: Any, command: Command, data: bytes, vote: int
+) -> None:
     reader, plan = Reader(), PREPARED[command.index]
 
     def read() -> NodeResult | None:
@@ -79,28 +83,30 @@ def test_read(benchmark: Any, command: Command, data: bytes, vote: int) -> None:
 
 @pytest.mark.benchmark(group="read a reply in a whole round with a scripted node")
 @pytest.mark.parametrize(("command", "data", "vote"), READS.values(), ids=READS)
-def test_round(benchmark: Any, kind: str, command: Command, data: bytes, vote: int) -> None:
+def test_speed_of_a_request_to_a_scripted_node(
+    benchmark: Any, engine_kind: str, command: Command, data: bytes, vote: int
+) -> None:
     args = (TOKEN, b"%d" % len(TOKEN)) if command is IS_OWNER else ()
     with ScriptedNode(background=handshake, answer=lambda argv: data) as node:
-        engine = engine_for((redbolt.Node.from_url(node.url),), kind)
+        engine = engine_for((redbolt.Node.from_url(node.url),), engine_kind)
 
-        def ask() -> int:
+        def send_request() -> int:
             votes = engine.votes()
             engine.request(votes, command, KEY, args, 1, SECOND_NS)
             return votes.verdict
 
-        assert benchmark(ask) == VERDICT_OF[vote]
+        assert benchmark(send_request) == VERDICT_OF[vote]
         redbolt.close()
 
 
-def _deciders() -> dict[str, Callable[[int, int, int, int, int], int]]:
+def _verdict_functions() -> dict[str, Callable[[int, int, int, int, int], int]]:
     core: Any = importlib.import_module("redbolt._core")
     return {"native": core.verdict, "pure": quorum_rules.verdict}
 
 
 @pytest.mark.benchmark(group="decide all 56 counts of five nodes")
-def test_count(benchmark: Any, kind: str) -> None:
-    verdict = _deciders()[kind]
+def test_speed_of_computing_quorum_verdicts(benchmark: Any, engine_kind: str) -> None:
+    verdict = _verdict_functions()[engine_kind]
     cases = [
         (yes, no, still_open)
         for yes, no, still_open in itertools.product(range(6), repeat=3)

@@ -14,7 +14,7 @@ NODE = redbolt.Node.from_url("redis://127.0.0.1:1")
 TOKEN = b"0" * 32
 
 
-class _Votes:
+class _StubVotes:
     verdict = GRANTED
     yes = deleted = maybe_written = 1
     no = 0
@@ -25,22 +25,22 @@ class _Votes:
         return []
 
 
-class _Instant:
+class _StubEngine:
     """A stub engine that grants every request and sends nothing."""
 
     kind = "instant"
     slot = None
     nodes = (NODE,)
 
-    def votes(self, *commands: object) -> _Votes:
-        return _Votes()
+    def votes(self, *commands: object) -> _StubVotes:
+        return _StubVotes()
 
-    def attempt(self, votes: _Votes, *arguments: object) -> bool:
+    def attempt(self, votes: _StubVotes, *arguments: object) -> bool:
         votes.started_ns = now_ns()
         votes.valid_until_ns = validity_end_ns(votes.started_ns, 10_000, 102_000_000)
         return True
 
-    def request(self, votes: _Votes, *arguments: object, **limits: int) -> int:
+    def request(self, votes: _StubVotes, *arguments: object, **limits: int) -> int:
         return GRANTED
 
     def close(self) -> None:
@@ -51,12 +51,12 @@ class _Instant:
 def lock(request: pytest.FixtureRequest) -> redbolt.Lock:
     """Return a lock that uses the stub engine, with and without ``thread_local``."""
     lock = redbolt.Lock(NODE, "bench:micro", timeout=10, thread_local=request.param, engine="pure")
-    object.__setattr__(lock, "_lock_engine", _Instant())
+    object.__setattr__(lock, "_lock_engine", _StubEngine())
     return lock
 
 
 @pytest.mark.benchmark(group="facade over an engine that answers at once")
-def test_acquire_and_release(benchmark: Any, lock: redbolt.Lock) -> None:
+def test_python_overhead_of_acquire_and_release(benchmark: Any, lock: redbolt.Lock) -> None:
     def cycle() -> bool:
         granted = lock.acquire(blocking=False)
         lock.release()
@@ -67,7 +67,7 @@ def test_acquire_and_release(benchmark: Any, lock: redbolt.Lock) -> None:
 
 
 @pytest.mark.benchmark(group="facade over an engine that answers at once")
-def test_with_block(benchmark: Any, lock: redbolt.Lock) -> None:
+def test_python_overhead_of_a_with_block(benchmark: Any, lock: redbolt.Lock) -> None:
     def cycle() -> bool:
         with lock:
             return lock.held

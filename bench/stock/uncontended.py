@@ -13,7 +13,7 @@ import redis
 
 import redbolt
 from bench.cycles.scenarios import Result
-from bench.harness.runner import LEASE, Plan, complete, figures, interleave, ratios, summary
+from bench.harness.runner import LEASE, Plan, interleave, latency_percentiles, ratios, summary, usable_slices
 from bench.usage.callers import Caller
 from bench.usage.sales import STOCK, deduct
 
@@ -54,8 +54,8 @@ def measure(url: str, engine: str, passes: int) -> Result:
         callers = [Caller(call.__name__, call) for call in (cycle, transaction, section)]
         slices = interleave(callers, replace(PLAN, passes=PLAN.passes * passes), lambda: None)
     cause = next((done.cause for each in slices.values() for done in each if done.cause), "")
-    slices = complete(slices)
+    slices = usable_slices(slices)
     if cause or len(slices) < len(callers):
         return row | {"notes": [f"**broke: {cause}**"], "wrong": True}
-    row |= {f"{name}_us": figures(each)["p50_us"] for name, each in slices.items()}
+    row |= {f"{name}_us": latency_percentiles(each)["p50_us"] for name, each in slices.items()}
     return row | {"times_cycle": summary(ratios(slices["transaction"], slices["cycle"]))}

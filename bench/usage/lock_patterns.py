@@ -18,20 +18,20 @@ import redbolt.asyncio
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result, Setup, at_most
 from bench.harness.runner import Row, Slice, ratios, summary
-from bench.peers import Threads
-from bench.usage.callers import NUMBERS, Call, Caller, TaskCallers, ThreadCallers
-from bench.usage.table import Form, Table
+from bench.peers import ThreadedRow
+from bench.usage.callers import CALL_COUNTER, Call, Caller, TaskCallers, ThreadCallers
+from bench.usage.table import RowSpec, Table
 from redbolt.compat import redis_py as compat
 
-__all__ = ["Blocks", "Making", "OnNodes", "OnOwnKeys", "plotted", "tables"]
+__all__ = ["LockCreation", "LockPatterns", "NewRedLockPerCall", "UncontendedThreads", "plotted", "tables"]
 
 LEASE = 30
 """The lease in seconds for redis-py's lock and its replacements, which otherwise never expire."""
 THREADS = (8, 64, 256)
 ARTICLES = 1000
 REDIS_PY = "redis-py: with client.lock(name)"
-PLAIN, AWAITED = "with Lock(client, name)", "async with Lock(client, name)"
-MOST_OF_PLAIN = {
+PLAIN, ASYNC_PLAIN = "with Lock(client, name)", "async with Lock(client, name)"
+MAX_RATIO_TO_PLAIN = {
     "acquire() and release()": 1.15,
     "acquire(blocking=False) and release()": 1.15,
     "acquire(blocking_timeout=3) and release()": 1.15,
@@ -51,10 +51,10 @@ Rows that show code make a new lock with a new name each time, with default opti
 redis-py's lock and its replacements get timeout={LEASE}. Sales rotate over {ARTICLES:,} items. Each row is
 compared with the redis-py row above it."""
 
-Make = Callable[[str], Any]
+LockFactory = Callable[[str], Any]
 
 
-def block(prefix: str, make: Make) -> Call:
+def with_block(prefix: str, make: LockFactory) -> Call:
     """Return a function that runs an empty ``with`` block on a new lock with a unique name."""
 
     def call(number: int) -> None:
@@ -64,12 +64,12 @@ def block(prefix: str, make: Make) -> Call:
     return call
 
 
-def calls(prefix: str, make: Make, **how: Any) -> Call:
+def acquire_and_release(prefix: str, make: LockFactory, **arguments: Any) -> Call:
     """Return a function that tries to acquire a new lock with a unique name, and releases it on success."""
 
     def call(number: int) -> None:
         lock = make(f"{prefix}:{number}")
-        if lock.acquire(**how):
+        if lock.acquire(**arguments):
             lock.release()
 
     return call
@@ -85,12 +85,12 @@ def cycle(lock: Any) -> Call:
     return call
 
 
-def ours(name: str, make: Callable[[str], Row], target: float = 0.0, peer: str = REDIS_PY) -> Form:
+def redbolt_row(name: str, make: Callable[[str], Row], target: float = 0.0, peer: str = REDIS_PY) -> RowSpec:
     """Return the definition of a redbolt row that uses the default engine."""
-    return Form(name, make, peer, target, redbolt.engine().name)
+    return RowSpec(name, make, peer, target, redbolt.engine().name)
 
 
-class Blocks(Table):
+class LockPatterns(Table):
     """Measures every way to acquire an uncontended lock on one server."""
 
     note = NOTE
@@ -98,38 +98,40 @@ class Blocks(Table):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "a new lock each time")
 
-    def forms(self) -> Iterator[Form]:
-        url, client, entering = self.url, self.client(), self._entering
+    def row_specs(self) -> Iterator[RowSpec]:
+        url, client, block_row = self.url, self.client(), self._block_row
         by_client = partial(redbolt.Lock, client)
-        yield Form(Baseline.name, lambda name: Baseline([url], self.setup.key()))
-        yield Form(REDIS_PY, entering(lambda name: client.lock(name, timeout=LEASE)))
-        yield ours(PLAIN, entering(by_client), 4)
-        yield ours("with Lock(url, name)", entering(partial(redbolt.Lock, url)), 4)
-        yield ours("with servers.lock(name), by connect()", entering(redbolt.connect(url).lock), 4)
+        yield RowSpec(Baseline.name, lambda name: Baseline([url], self.setup.key()))
+        yield RowSpec(REDIS_PY, block_row(lambda name: client.lock(name, timeout=LEASE)))
+        yield redbolt_row(PLAIN, block_row(by_client), 4)
+        yield redbolt_row("with Lock(url, name)", block_row(partial(redbolt.Lock, url)), 4)
+        yield redbolt_row("with servers.lock(name), by connect()", block_row(redbolt.connect(url).lock), 4)
         decorated = redbolt.locked(client, self.prefix + ":{number}")(lambda number: None)
-        yield ours("@locked(client, name)", partial(Caller, call=decorated), 3.5)
-        plugged = partial(client.lock, timeout=LEASE, lock_class=redbolt.Lock)
-        yield ours("with client.lock(name, lock_class=Lock)", entering(plugged))
-        yield ours(
-            "with compat Lock(client, name)", entering(partial(compat.Lock, client, timeout=LEASE)), 3.5
+        yield redbolt_row("@locked(client, name)", partial(Caller, call=decorated), 3.5)
+        as_lock_class = partial(client.lock, timeout=LEASE, lock_class=redbolt.Lock)
+        yield redbolt_row("with client.lock(name, lock_class=Lock)", block_row(as_lock_class))
+        yield redbolt_row(
+            "with compat Lock(client, name)", block_row(partial(compat.Lock, client, timeout=LEASE)), 3.5
         )
-        yield ours("with Lock(client, name), Prometheus on", partial(self._observed, by_client), 2.5)
-        pure = entering(partial(by_client, engine="pure"))
-        yield Form("with Lock(client, name), pure engine", pure, REDIS_PY, 1.5, "pure")
-        kept = cycle(by_client(self.setup.key(), timeout=LEASE))
-        yield ours("kept Lock, fixed lease, acquire and release", partial(Caller, call=kept))
-        yield from self._other_lines(client)
-        yield from self._other_types(client)
-        yield from self._three_locks(client)
-        yield from self._refused(client)
-        yield from self._sales(client)
-        yield from self._awaited()
-        yield from self._repeated(client)
+        yield redbolt_row(
+            "with Lock(client, name), Prometheus on", partial(self._prometheus_row, by_client), 2.5
+        )
+        pure = block_row(partial(by_client, engine="pure"))
+        yield RowSpec("with Lock(client, name), pure engine", pure, REDIS_PY, 1.5, "pure")
+        reused = cycle(by_client(self.setup.key(), timeout=LEASE))
+        yield redbolt_row("kept Lock, fixed lease, acquire and release", partial(Caller, call=reused))
+        yield from self._option_rows(client)
+        yield from self._lock_type_rows(client)
+        yield from self._multi_lock_rows(client)
+        yield from self._refusal_rows(client)
+        yield from self._sale_rows(client)
+        yield from self._asyncio_rows()
+        yield from self._idempotent_rows(client)
 
-    def _entering(self, make: Make) -> Callable[[str], Caller]:
-        return partial(Caller, call=block(self.prefix, make))
+    def _block_row(self, make: LockFactory) -> Callable[[str], Caller]:
+        return partial(Caller, call=with_block(self.prefix, make))
 
-    def _observed(self, make: Make, name: str) -> Row:
+    def _prometheus_row(self, make: LockFactory, name: str) -> Row:
         from prometheus_client import CollectorRegistry
 
         from redbolt.prometheus import export
@@ -142,54 +144,57 @@ class Blocks(Table):
             finally:
                 end()
 
-        row = self._entering(make)(name)
-        row.around = metrics
+        row = self._block_row(make)(name)
+        row.slice_context = metrics
         return row
 
-    def _other_lines(self, client: Any) -> Iterator[Form]:
+    def _option_rows(self, client: Any) -> Iterator[RowSpec]:
         prefix, lock = self.prefix, partial(redbolt.Lock, client)
-        ways: dict[str, dict[str, Any]] = {
+        styles: dict[str, dict[str, Any]] = {
             "": {},
             "blocking=False": {"blocking": False},
             "blocking_timeout=3": {"blocking_timeout": 3},
         }
-        for text, how in ways.items():
-            yield ours(f"acquire({text}) and release()", partial(Caller, call=calls(prefix, lock, **how)))
+        for text, arguments in styles.items():
+            yield redbolt_row(
+                f"acquire({text}) and release()",
+                partial(Caller, call=acquire_and_release(prefix, lock, **arguments)),
+            )
         options: dict[str, dict[str, Any]] = {
             "max_hold=600": {"max_hold": 600},
             "on_lost=print": {"on_lost": print},
             "fence=True": {"fence": True},
         }
         for text, option in options.items():
-            yield ours(f"with Lock(client, name, {text})", self._entering(partial(lock, **option)))
+            yield redbolt_row(f"with Lock(client, name, {text})", self._block_row(partial(lock, **option)))
 
-        def looking(number: int) -> None:
+        def check_lost(number: int) -> None:
             with redbolt.Lock(client, f"{prefix}:{number}") as held:
                 held.lost.is_set()
 
-        def beside_kept(name: str) -> Row:
-            kept = lock(self.setup.key())
-            cycle(kept)(0)
-            return self._entering(lambda _: lock(kept.name))(name)
+        def with_live_duplicate(name: str) -> Row:
+            reused = lock(self.setup.key())
+            cycle(reused)(0)
+            return self._block_row(lambda _: lock(reused.name))(name)
 
-        yield ours("with, and a look at lost", partial(Caller, call=looking))
-        yield ours("with, beside a kept object of that name", beside_kept)
+        yield redbolt_row("with, and a look at lost", partial(Caller, call=check_lost))
+        yield redbolt_row("with, beside a kept object of that name", with_live_duplicate)
 
-    def _refused(self, client: Any) -> Iterator[Form]:
+    def _refusal_rows(self, client: Any) -> Iterator[RowSpec]:
         taken, peer = f"{self.prefix}:taken", "redis-py: a refused attempt"
 
-        def refused(make: Make, name: str) -> Row:
+        def refused(make: LockFactory, name: str) -> Row:
             client.set(taken, "another holder", ex=3600)
-            return Caller(name, calls(self.prefix, lambda _: make(taken), blocking=False))
+            return Caller(name, acquire_and_release(self.prefix, lambda _: make(taken), blocking=False))
 
-        yield Form(peer, partial(refused, partial(client.lock, timeout=LEASE)))
-        yield ours("a refused attempt", partial(refused, partial(redbolt.Lock, client)), 2, peer)
+        yield RowSpec(peer, partial(refused, partial(client.lock, timeout=LEASE)))
+        yield redbolt_row("a refused attempt", partial(refused, partial(redbolt.Lock, client)), 2, peer)
 
-    def _other_types(self, client: Any) -> Iterator[Form]:
-        yield ours(
-            "with ReentrantLock(client, name)", self._entering(partial(redbolt.ReentrantLock, client)), 2.3
+    def _lock_type_rows(self, client: Any) -> Iterator[RowSpec]:
+        yield redbolt_row(
+            "with ReentrantLock(client, name)", self._block_row(partial(redbolt.ReentrantLock, client)), 2.3
         )
-        types: dict[str, Make] = {
+        types: dict[str, LockFactory] = {
             "FairLock(client, name)": partial(redbolt.FairLock, client),
             "FencedLock(client, name)": partial(redbolt.FencedLock, client),
             "ReadWriteLock(client, name).read": lambda name: redbolt.ReadWriteLock(client, name).read,
@@ -197,13 +202,13 @@ class Blocks(Table):
             "Semaphore(client, name, 10)": lambda name: redbolt.Semaphore(client, name, 10),
         }
         for text, make in types.items():
-            yield ours(f"with {text}", self._entering(make))
+            yield redbolt_row(f"with {text}", self._block_row(make))
 
-    def _three_locks(self, client: Any) -> Iterator[Form]:
+    def _multi_lock_rows(self, client: Any) -> Iterator[RowSpec]:
         prefix = self.prefix
         lock = partial(redbolt.Lock, client)
 
-        def nested(make: Make, number: int) -> None:
+        def nested(make: LockFactory, number: int) -> None:
             name = f"{prefix}:{number}"
             with make(name + "a"), make(name + "b"), make(name + "c"):
                 pass
@@ -212,11 +217,11 @@ class Blocks(Table):
             return redbolt.MultiLock([lock(name + part) for part in "abc"])
 
         peer = "redis-py: three nested locks"
-        yield Form(peer, partial(Caller, call=partial(nested, partial(client.lock, timeout=LEASE))))
-        yield ours("three nested Locks", partial(Caller, call=partial(nested, lock)), peer=peer)
-        yield ours("with MultiLock(a, b, c)", self._entering(multi_lock), peer=peer)
+        yield RowSpec(peer, partial(Caller, call=partial(nested, partial(client.lock, timeout=LEASE))))
+        yield redbolt_row("three nested Locks", partial(Caller, call=partial(nested, lock)), peer=peer)
+        yield redbolt_row("with MultiLock(a, b, c)", self._block_row(multi_lock), peer=peer)
 
-    def _sales(self, client: Any) -> Iterator[Form]:
+    def _sale_rows(self, client: Any) -> Iterator[RowSpec]:
         prefix = self.prefix
 
         def by_redis_py(number: int) -> None:
@@ -236,14 +241,14 @@ class Blocks(Table):
             )
 
         peer = "redis-py: sale under its lock"
-        yield Form(peer, partial(Caller, call=by_redis_py))
-        yield ours("sale in a transaction", partial(Caller, call=by_transaction), 3.5, peer)
-        yield ours("sale by update", partial(Caller, call=by_update), peer=peer)
+        yield RowSpec(peer, partial(Caller, call=by_redis_py))
+        yield redbolt_row("sale in a transaction", partial(Caller, call=by_transaction), 3.5, peer)
+        yield redbolt_row("sale by update", partial(Caller, call=by_update), peer=peer)
 
-    def _awaited(self) -> Iterator[Form]:
+    def _asyncio_rows(self) -> Iterator[RowSpec]:
         client, prefix, lock = self.async_client(), self.prefix, redbolt.asyncio.Lock
 
-        def entering(make: Make) -> Callable[[str], Row]:
+        def block_row(make: LockFactory) -> Callable[[str], Row]:
             async def call(number: int) -> None:
                 async with make(f"{prefix}:{number}"):
                     pass
@@ -251,19 +256,19 @@ class Blocks(Table):
             return lambda name: TaskCallers(name, call, 1, self.loop)
 
         async def by_calls(number: int) -> None:
-            made = lock(client, f"{prefix}:{number}")
-            await made.acquire()
-            await made.release()
+            new_lock = lock(client, f"{prefix}:{number}")
+            await new_lock.acquire()
+            await new_lock.release()
 
         peer = "redis-py: async with client.lock(name)"
-        yield Form(peer, entering(partial(client.lock, timeout=LEASE)))
-        yield ours(AWAITED, entering(partial(lock, client)), 3.5, peer)
-        yield ours("async with Lock(url, name)", entering(partial(lock, self.url)), 3.5, peer)
-        yield ours(
+        yield RowSpec(peer, block_row(partial(client.lock, timeout=LEASE)))
+        yield redbolt_row(ASYNC_PLAIN, block_row(partial(lock, client)), 3.5, peer)
+        yield redbolt_row("async with Lock(url, name)", block_row(partial(lock, self.url)), 3.5, peer)
+        yield redbolt_row(
             "async acquire() and release()", lambda name: TaskCallers(name, by_calls, 1, self.loop), peer=peer
         )
 
-    def _repeated(self, client: Any) -> Iterator[Form]:
+    def _idempotent_rows(self, client: Any) -> Iterator[RowSpec]:
         key, result = f"{self.prefix}:result", {"charge": "ch_17", "cents": 4200}
         decorator = partial(redbolt.idempotent, name=self.prefix + ":pay:{request_id}")
         async_client = self.async_client()
@@ -274,33 +279,37 @@ class Blocks(Table):
         async def pay_async(request_id: int) -> object:
             return result
 
-        def calling(function: Any, argument: object, name: str, awaited: bool = False) -> Row:
+        def call_row(function: Any, argument: object, name: str, is_async: bool = False) -> Row:
             def call(number: int) -> Any:
                 return function(argument)
 
             client.set(key, json.dumps(result))
-            return TaskCallers(name, call, 1, self.loop) if awaited else Caller(name, call)
+            return TaskCallers(name, call, 1, self.loop) if is_async else Caller(name, call)
 
         peer = "redis-py: client.get(key)"
-        yield Form(peer, partial(calling, client.get, key))
-        yield ours("@idempotent, repeated call", partial(calling, decorator(client)(pay), 1), 1, peer)
+        yield RowSpec(peer, partial(call_row, client.get, key))
+        yield redbolt_row("@idempotent, repeated call", partial(call_row, decorator(client)(pay), 1), 1, peer)
         checked = decorator(client, fingerprint=True)(pay)
-        yield ours("@idempotent with fingerprint, repeated call", partial(calling, checked, 2), 1, peer)
-        pure = partial(calling, decorator(client, engine="pure")(pay), 3)
-        yield Form("@idempotent, repeated call, pure engine", pure, peer, 1, "pure")
-        peer, awaiting = "redis-py: await client.get(key)", partial(calling, awaited=True)
-        yield Form(peer, partial(awaiting, async_client.get, key))
-        repeated = partial(
-            awaiting, decorator(async_client, name=self.prefix + ":{request_id}")(pay_async), 4
+        yield redbolt_row(
+            "@idempotent with fingerprint, repeated call", partial(call_row, checked, 2), 1, peer
         )
-        yield ours("async @idempotent, repeated call", repeated, 1, peer)
+        pure = partial(call_row, decorator(client, engine="pure")(pay), 3)
+        yield RowSpec("@idempotent, repeated call, pure engine", pure, peer, 1, "pure")
+        peer, async_call_row = "redis-py: await client.get(key)", partial(call_row, is_async=True)
+        yield RowSpec(peer, partial(async_call_row, async_client.get, key))
+        repeated = partial(
+            async_call_row, decorator(async_client, name=self.prefix + ":{request_id}")(pay_async), 4
+        )
+        yield redbolt_row("async @idempotent, repeated call", repeated, 1, peer)
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        row = super().judge(name, slices)
-        plain = slices.get(AWAITED if name.startswith("async") else PLAIN)
-        if name in MOST_OF_PLAIN and plain:
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().evaluate(name, slices)
+        plain = slices.get(ASYNC_PLAIN if name.startswith("async") else PLAIN)
+        if name in MAX_RATIO_TO_PLAIN and plain:
             row["of_plain"] = summary(ratios(slices[name], plain))
-            row["targets"].append(at_most(MOST_OF_PLAIN[name], "a plain block", row["of_plain"]["median"]))
+            row["targets"].append(
+                at_most(MAX_RATIO_TO_PLAIN[name], "a plain block", row["of_plain"]["median"])
+            )
         return row
 
     def run(self, step: Callable[[], None]) -> Result:
@@ -313,19 +322,19 @@ class Blocks(Table):
                 client.delete(*batch)
 
 
-def bytes_each(make: Call, objects: int = 2000) -> float:
+def bytes_per_object(make: Call, objects: int = 2000) -> float:
     """Return the average bytes per live object, as allocated by Python's allocators."""
     gc.collect()
     tracemalloc.start()
     try:
-        kept = [make(number) for number in islice(NUMBERS, objects)]
+        alive = [make(number) for number in islice(CALL_COUNTER, objects)]
         gc.collect()
-        return tracemalloc.get_traced_memory()[0] / len(kept)
+        return tracemalloc.get_traced_memory()[0] / len(alive)
     finally:
         tracemalloc.stop()
 
 
-class Making(Table):
+class LockCreation(Table):
     """Measures the time and memory needed to create a lock object, without acquiring it."""
 
     note = NOTE
@@ -335,7 +344,7 @@ class Making(Table):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "making a lock")
 
-    def forms(self) -> Iterator[Form]:
+    def row_specs(self) -> Iterator[RowSpec]:
         url, client = self.url, self.client()
         self._calls: dict[str, Call] = {
             self.peer: lambda number: client.lock(f"order:{number}", timeout=LEASE),
@@ -344,40 +353,40 @@ class Making(Table):
         }
         for name, call in self._calls.items():
             make = partial(Caller, call=call)
-            yield Form(name, make) if name == self.peer else ours(name, make, 1, self.peer)
+            yield RowSpec(name, make) if name == self.peer else redbolt_row(name, make, 1, self.peer)
 
-    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
-        row = super().judge(name, slices) | {"bytes": bytes_each(self._calls[name])}
+    def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().evaluate(name, slices) | {"bytes": bytes_per_object(self._calls[name])}
         if name != self.peer:
-            row["memory_redis_py"] = row["bytes"] / bytes_each(self._calls[self.peer])
+            row["memory_redis_py"] = row["bytes"] / bytes_per_object(self._calls[self.peer])
             row["targets"].append(at_most(1, "the memory", row["memory_redis_py"]))
         return row
 
 
-class OnNodes(Table):
+class NewRedLockPerCall(Table):
     """Compares creating a new RedLock for each call with reusing one object."""
 
     note = NOTE
-    fastest = "apart"
+    best_pinning = "apart"
     speed_key = "speed_kept"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"a new RedLock each time, {len(setup.urls)} nodes")
 
-    def forms(self) -> Iterator[Form]:
+    def row_specs(self) -> Iterator[RowSpec]:
         urls, key = self.setup.urls, self.setup.key
-        kept = "kept RedLock, fixed lease, acquire and release"
-        yield Form(Baseline.name, lambda name: Baseline(urls, key()))
-        yield ours(
-            kept, lambda name: Caller(name, cycle(redbolt.RedLock(urls, key(), timeout=LEASE))), peer=""
+        reused = "kept RedLock, fixed lease, acquire and release"
+        yield RowSpec(Baseline.name, lambda name: Baseline(urls, key()))
+        yield redbolt_row(
+            reused, lambda name: Caller(name, cycle(redbolt.RedLock(urls, key(), timeout=LEASE))), peer=""
         )
-        ways: dict[str, Any] = {"clients": [self.client(url=url) for url in urls], "urls": urls}
-        for way, nodes in ways.items():
-            call = block(self.prefix, partial(redbolt.RedLock, nodes))
-            yield ours(f"with RedLock({way}, name)", partial(Caller, call=call), 1, kept)
+        styles: dict[str, Any] = {"clients": [self.client(url=url) for url in urls], "urls": urls}
+        for style, nodes in styles.items():
+            call = with_block(self.prefix, partial(redbolt.RedLock, nodes))
+            yield redbolt_row(f"with RedLock({style}, name)", partial(Caller, call=call), 1, reused)
 
 
-class _Baselines(Threads):
+class _ThreadedBaseline(ThreadedRow):
     """Computes throughput from the total elapsed time.
 
     Hundreds of threads do not start together, so the sum of their individual rates would be too high.
@@ -389,11 +398,11 @@ class _Baselines(Threads):
         return replace(done, rate=len(done.took_ns) / (perf_counter() - begin))
 
 
-class OnOwnKeys(Table):
+class UncontendedThreads(Table):
     """Threads that share a client, and never contend for the same lock."""
 
     note = NOTE
-    fastest = "free"
+    best_pinning = "free"
     concurrent = True
     scale = 0.25, 1.5
 
@@ -401,30 +410,33 @@ class OnOwnKeys(Table):
         self._threads = threads
         super().__init__(setup, f"{threads} threads, a new lock each time")
 
-    def forms(self) -> Iterator[Form]:
+    def row_specs(self) -> Iterator[RowSpec]:
         threads, key = self._threads, self.setup.key
 
-        def row(name: str, make: Make) -> Row:
-            return ThreadCallers(name, block(self.prefix, make), threads)
+        def row(name: str, make: LockFactory) -> Row:
+            return ThreadCallers(name, with_block(self.prefix, make), threads)
 
-        yield Form(
-            Baseline.name, lambda name: _Baselines([Baseline([self.url], key()) for _ in range(threads)])
+        yield RowSpec(
+            Baseline.name,
+            lambda name: _ThreadedBaseline([Baseline([self.url], key()) for _ in range(threads)]),
         )
-        yield Form(REDIS_PY, lambda name: row(name, partial(self.client(threads).lock, timeout=LEASE)))
-        yield ours("with Lock(client, name)", lambda name: row(name, partial(redbolt.Lock, self.client())), 6)
+        yield RowSpec(REDIS_PY, lambda name: row(name, partial(self.client(threads).lock, timeout=LEASE)))
+        yield redbolt_row(
+            "with Lock(client, name)", lambda name: row(name, partial(redbolt.Lock, self.client())), 6
+        )
 
 
 def tables(setup: Setup) -> Iterator[Table]:
     """Yield the tables that can run on these servers."""
-    yield Blocks(setup)
-    yield Making(setup)
+    yield LockPatterns(setup)
+    yield LockCreation(setup)
     if len(setup.urls) > 1:
-        yield OnNodes(setup)
+        yield NewRedLockPerCall(setup)
     for threads in THREADS:
-        yield OnOwnKeys(setup, threads)
+        yield UncontendedThreads(setup, threads)
 
 
 def plotted(slices: dict[str, list[Slice]]) -> dict[str, list[Slice]]:
-    """Return the rows of `Blocks` that the plot shows: the plain ``with`` block, on both engines."""
+    """Return the rows of `LockPatterns` that the plot shows: the plain ``with`` block, on both engines."""
     shown = Baseline.name, REDIS_PY, PLAIN, f"{PLAIN}, pure engine"
     return {name: row for name, row in slices.items() if name in shown}

@@ -37,7 +37,7 @@ class Requests:
         name: the row's name.
         make: returns the lock for a name.
         prefix: the prefix of each lock name.
-        setting: returns a context manager that is entered around each slice.
+        slice_context: returns a context manager that is entered around each slice.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class Requests:
         name: str,
         make: Callable[[str], Any],
         prefix: str,
-        setting: Callable[[], AbstractContextManager[object]] = nullcontext,
+        slice_context: Callable[[], AbstractContextManager[object]] = nullcontext,
         idle_time: float = 0.0,
     ) -> None:
         """``idle_time`` is the time between two requests in seconds, which simulates other work."""
@@ -53,11 +53,11 @@ class Requests:
         self.name = name
         self._make = make
         self._names = map(f"{prefix}{id(self):x}:{{}}".format, count())
-        self._setting = setting
+        self._slice_context = slice_context
 
     def run(self, seconds: float, limit: int) -> Slice:
         took_ns = array("q")
-        with self._setting():
+        with self._slice_context():
             begin = now = perf_counter_ns()
             while now < begin + seconds * 1e9 and len(took_ns) < limit:
                 name = next(self._names)

@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from time import monotonic_ns, sleep
 from typing import Any
 
-from bench.harness import aio_locks, contenders
+from bench.harness import aio_lock_adapters, lock_adapters
 from bench.peers import Process
 from bench.usage.callers import Caller, TaskCallers, ThreadCallers
 from bench.usage.sales import SoldOut, deduct
 from bench.workers.pools import REPLY_TIMEOUT
 
-__all__ = ["Crowd", "NodeCrowd", "Tally"]
+__all__ = ["ContenderGroup", "ContenderStats", "NodeJsContenderGroup"]
 
 
 @dataclass
-class Tally:
+class ContenderStats:
     """What one contender has measured.
 
     Attributes:
@@ -27,7 +27,7 @@ class Tally:
         wait_ns: how long each sale has waited for the lock, including failed attempts.
         gave_up: acquires that ended without the lock.
         unreleased: releases that failed, and transactions that were not confirmed.
-        asked_ns: when the contender began to wait for the lock.
+        requested_ns: when the contender began to wait for the lock.
         entered_ns: when the contender got the lock; 0 while it waits.
     """
 
@@ -35,15 +35,15 @@ class Tally:
     wait_ns: list[int] = field(default_factory=list)
     gave_up: int = 0
     unreleased: int = 0
-    asked_ns: int = 0
+    requested_ns: int = 0
     entered_ns: int = 0
 
     def add_sale(self) -> None:
         self.sold_ns.append(monotonic_ns())
-        self.wait_ns.append(self.entered_ns - self.asked_ns)
+        self.wait_ns.append(self.entered_ns - self.requested_ns)
 
 
-def _prefer(packages: str) -> None:
+def _prefer_packages(packages: str) -> None:
     """Give this folder priority for imports, so that the peer also gets its pinned redis-py version."""
     sys.path.insert(0, packages)
     for name in [name for name in sys.modules if name.partition(".")[0] == "redis"]:
@@ -51,18 +51,19 @@ def _prefer(packages: str) -> None:
 
 
 @dataclass
-class Crowd:
+class ContenderGroup:
     """The contenders of one process.
 
     Attributes:
-        library: a name in ``LIBRARIES`` of `bench.harness.contenders`, or of `bench.harness.aio_locks`.
+        library: a name in ``LIBRARIES`` of `bench.harness.lock_adapters`, or of
+            `bench.harness.aio_lock_adapters`.
         options: the library's options. With ``loop`` the contenders are tasks, and with ``transactions`` they
             sell in transactions. ``packages`` is the folder in which a peer is installed.
         urls: the nodes of the lock; the stock is on the first.
         key: the key of the lock, and the prefix of the keys for warming up.
         stock: the key of the stock.
         size: the number of threads or tasks.
-        most: the maximum number of sales of one contender.
+        max_sales: the maximum number of sales of one contender.
     """
 
     library: str
@@ -71,15 +72,15 @@ class Crowd:
     key: str
     stock: str
     size: int
-    most: int
+    max_sales: int
 
     def prepare(self) -> dict[str, str]:
         """Open the connections and create the locks. If the library is unusable, return the reason."""
         if packages := self.options.get("packages"):
-            _prefer(packages)
+            _prefer_packages(packages)
         try:
-            self._callers = self._tasks() if "loop" in self.options else self._threads()
-        except (ImportError, contenders.Unfit) as error:
+            self._callers = self._start_tasks() if "loop" in self.options else self._start_threads()
+        except (ImportError, lock_adapters.Unsupported) as error:
             return {"missing": str(error)}
         self._locks: list[Any] = []
         self._callers.run(0, 1)
@@ -90,115 +91,121 @@ class Crowd:
     def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
         """Sell from ``start_ns`` until ``end_ns`` at the latest.
 
-        Return each contender's `Tally`, the report notes, and the wait queue's attempt and grant counts.
+        Return each contender's `ContenderStats`, the report notes, and the wait queue's attempt and grant
+        counts.
         """
-        tallies = [Tally(asked_ns=start_ns) for _ in self._locks]
-        self._idle, self._end_ns = [*zip(self._locks, tallies, strict=True)], end_ns
+        all_stats = [ContenderStats(requested_ns=start_ns) for _ in self._locks]
+        self._unassigned, self._end_ns = [*zip(self._locks, all_stats, strict=True)], end_ns
         self._callers.call = self._contend_async if "loop" in self.options else self._contend
         sleep(max(0, start_ns - monotonic_ns()) / 1e9)
         self._callers.run(0, 1)
         queue = getattr(self._locks[0], "_wait_queue", None)  # same-name locks share one wait queue
         counts = {name: getattr(queue, name, 0) for name in ("tries", "grants")}
-        return {"tallies": tallies, "notes": self._library.notes, **counts}
+        return {"tallies": all_stats, "notes": self._library.notes, **counts}
 
-    def _threads(self) -> Caller:
+    def _start_threads(self) -> Caller:
         import redis  # imported late, because a peer may pin its own version
 
-        library = self._library = contenders.LIBRARIES[self.library](self.urls, self.options)
+        library = self._library = lock_adapters.LIBRARIES[self.library](self.urls, self.options)
         self._client: Any = redis.Redis.from_url(self.urls[0], max_connections=self.size)
 
         def warm_up(number: int) -> None:
-            contenders.warm_up(library.lock(f"{self.key}:{number}"), library)
+            lock_adapters.warm_up(library.lock(f"{self.key}:{number}"), library)
             self._client.get(self.stock)
             self._locks.append(library.lock(self.key))
 
         return ThreadCallers(self.key, warm_up, self.size)
 
-    def _tasks(self) -> Caller:
+    def _start_tasks(self) -> Caller:
         import redis.asyncio
 
-        loop = asyncio.Runner(loop_factory=aio_locks.loop_factory(self.options["loop"]))
-        library = self._library = aio_locks.LIBRARIES[self.library](self.urls, self.options)
+        loop = asyncio.Runner(loop_factory=aio_lock_adapters.loop_factory(self.options["loop"]))
+        library = self._library = aio_lock_adapters.LIBRARIES[self.library](self.urls, self.options)
         self._client = redis.asyncio.Redis.from_url(self.urls[0], max_connections=self.size)
 
         async def warm_up(number: int) -> None:
-            await aio_locks.warm_up(library.lock(f"{self.key}:{number}"), library)
+            await aio_lock_adapters.warm_up(library.lock(f"{self.key}:{number}"), library)
             await self._client.get(self.stock)
             self._locks.append(library.lock(self.key))
 
         return TaskCallers(self.key, warm_up, self.size, loop)
 
     def _contend(self, number: int) -> None:
-        (lock, tally), stock = self._idle.pop(), self.stock
-        while self._goes_on(tally):
+        (lock, stats), stock = self._unassigned.pop(), self.stock
+        while self._should_continue(stats):
             try:
                 if self.options.get("transactions"):
                     with lock.transaction(stock) as tx:
-                        tally.entered_ns = monotonic_ns()
+                        stats.entered_ns = monotonic_ns()
                         deduct(stock, tx)
-                    tally.add_sale()
+                    stats.add_sale()
                 elif lock.acquire():
                     try:
-                        tally.entered_ns = monotonic_ns()
+                        stats.entered_ns = monotonic_ns()
                         deduct(stock, self._client)
-                        tally.add_sale()
+                        stats.add_sale()
                     finally:
                         lock.release()
                 else:
-                    tally.gave_up += 1
+                    stats.gave_up += 1
             except Exception as error:
-                self._note(tally, error)
+                self._record_error(stats, error)
 
     async def _contend_async(self, number: int) -> None:
-        (lock, tally), stock = self._idle.pop(), self.stock
-        while self._goes_on(tally):
+        (lock, stats), stock = self._unassigned.pop(), self.stock
+        while self._should_continue(stats):
             try:
                 if self.options.get("transactions"):
                     async with lock.transaction(stock) as tx:
-                        tally.entered_ns = monotonic_ns()
+                        stats.entered_ns = monotonic_ns()
                         deduct(stock, tx)
-                    tally.add_sale()
+                    stats.add_sale()
                 elif await lock.acquire(blocking=True):
                     try:
-                        tally.entered_ns = monotonic_ns()
+                        stats.entered_ns = monotonic_ns()
                         await self._client.set(stock, deduct(stock, {stock: await self._client.get(stock)}))
-                        tally.add_sale()
+                        stats.add_sale()
                     finally:
                         await lock.release()
                 else:
-                    tally.gave_up += 1
+                    stats.gave_up += 1
             except Exception as error:
-                self._note(tally, error)
+                self._record_error(stats, error)
 
-    def _goes_on(self, tally: Tally) -> bool:
+    def _should_continue(self, stats: ContenderStats) -> bool:
         now_ns = monotonic_ns()
-        if tally.entered_ns:
-            tally.asked_ns, tally.entered_ns = now_ns, 0
-        return now_ns < self._end_ns and len(tally.sold_ns) < self.most
+        if stats.entered_ns:
+            stats.requested_ns, stats.entered_ns = now_ns, 0
+        return now_ns < self._end_ns and len(stats.sold_ns) < self.max_sales
 
-    def _note(self, tally: Tally, error: Exception) -> None:
+    def _record_error(self, stats: ContenderStats, error: Exception) -> None:
         """Count a failed acquire or release. Stop all contenders on `SoldOut` or an unexpected error."""
-        if tally.entered_ns and isinstance(error, self._library.unreleased):
-            tally.unreleased += 1
-        elif not tally.entered_ns and isinstance(error, self._library.unavailable):
-            tally.gave_up += 1
+        if stats.entered_ns and isinstance(error, self._library.release_errors):
+            stats.unreleased += 1
+        elif not stats.entered_ns and isinstance(error, self._library.acquire_errors):
+            stats.gave_up += 1
         else:
             self._end_ns = 0
             if not isinstance(error, SoldOut):
                 raise error
 
 
-class NodeCrowd(Crowd):
+class NodeJsContenderGroup(ContenderGroup):
     """Runs the contenders in Node.js. ``options["program"]`` holds the command line and environment."""
 
     def prepare(self) -> dict[str, str]:
         command, env = self.options["program"]
-        job = {name: getattr(self, name) for name in ("key", "stock", "size", "most")}
+        job = {name: getattr(self, name) for name in ("key", "stock", "size", "max_sales")}
         self._process = Process(self.library, command, self.urls, env, **job)
         return {}
 
     def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
         # Send strings, because the values may exceed the precision of JavaScript numbers.
-        self._process.say({"start_ns": str(start_ns), "end_ns": str(end_ns)})
-        tallies = self._process.hear((end_ns - monotonic_ns()) / 1e9 + REPLY_TIMEOUT)
-        return {"tallies": [Tally(**tally) for tally in tallies], "notes": (), "tries": 0, "grants": 0}
+        self._process.send({"start_ns": str(start_ns), "end_ns": str(end_ns)})
+        all_stats = self._process.receive((end_ns - monotonic_ns()) / 1e9 + REPLY_TIMEOUT)
+        return {
+            "tallies": [ContenderStats(**stats) for stats in all_stats],
+            "notes": (),
+            "tries": 0,
+            "grants": 0,
+        }

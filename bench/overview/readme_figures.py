@@ -6,22 +6,22 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-__all__ = ["PANELS", "SPEED_TABLE", "WIDEST_RATIO", "panels", "section", "with_figures"]
+__all__ = ["MAX_BAR_RATIO", "PANELS", "SPEED_TABLE", "panels", "section", "with_figures"]
 
 Results = Mapping[str, Any]
 
-NEAR_QUORUM = "Uncontended RedLock on 5 servers, on loopback"
-DISTANT_QUORUM = "Uncontended RedLock on 5 servers, +0.5"
-NEAR_LOCK, DISTANT_LOCK = "Uncontended lock, on loopback", "Uncontended lock, +0.5"
+LOOPBACK_REDLOCK = "Uncontended RedLock on 5 servers, on loopback"
+REMOTE_REDLOCK = "Uncontended RedLock on 5 servers, +0.5"
+LOOPBACK_LOCK, REMOTE_LOCK = "Uncontended lock, on loopback", "Uncontended lock, +0.5"
 CONTENDED = "Contended lock"
 LOCK_SALES = "Sales per second under a lock"
-QUORUM_SALES = "Sales per second under a RedLock"
+REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
 TUNED = "redis-py, sleep=0.005"
 
 SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
 """Matches the rows of a README's speed table. The first cell is a label, and the rest are figures."""
-WIDEST_RATIO = 8
+MAX_BAR_RATIO = 8
 """A bar is truncated at this multiple of the shortest bar in its panel."""
 
 
@@ -35,15 +35,15 @@ class Panel(NamedTuple):
 
 
 PANELS = (
-    Panel(DISTANT_QUORUM, "Uncontended RedLock, 5 servers, +0.5 ms RTT", "Time to acquire and release"),
-    Panel(NEAR_QUORUM, "The same on loopback", "Time to acquire and release", "redlock-py|RedLock"),
-    Panel(DISTANT_LOCK, "Uncontended lock, +0.5 ms RTT", "Time to acquire and release"),
-    Panel(NEAR_LOCK, "The same on loopback", "Time to acquire and release"),
+    Panel(REMOTE_REDLOCK, "Uncontended RedLock, 5 servers, +0.5 ms RTT", "Time to acquire and release"),
+    Panel(LOOPBACK_REDLOCK, "The same on loopback", "Time to acquire and release", "redlock-py|RedLock"),
+    Panel(REMOTE_LOCK, "Uncontended lock, +0.5 ms RTT", "Time to acquire and release"),
+    Panel(LOOPBACK_LOCK, "The same on loopback", "Time to acquire and release"),
     Panel("Workers that", "One lock every 3 seconds, +0.5 ms RTT", "Time to acquire and release"),
     Panel("ReentrantLock", "ReentrantLock, +0.5 ms RTT", "Time for ten nested blocks"),
     Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
     Panel(LOCK_SALES, "Sales under a lock, +0.5 ms RTT", "Per second, 16 processes; longer is better"),
-    Panel(QUORUM_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
+    Panel(REDLOCK_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
     Panel(STOCK_SALES, "Sales without a lock, +0.5 ms RTT", "Per second, 16 processes; both use order ids"),
 )
 
@@ -58,17 +58,17 @@ def with_figures(readme: str, results: Results) -> str:
     """Return a README, in any language, with new figures in its table of speeds."""
     [old] = SPEED_TABLE.findall(readme)
     figures = [
-        _uncontended(results, DISTANT_QUORUM, "redlock-py", "RedLock"),
-        _uncontended(results, NEAR_LOCK, "redis-py", "Lock"),
-        _uncontended(results, DISTANT_LOCK, "redis-py", "Lock"),
-        _contended(results),
-        _sales(results, LOCK_SALES, "redis-py", "Lock"),
-        _sales(results, QUORUM_SALES, "redlock-py", "RedLock"),
-        _sales(results, STOCK_SALES, "Lua script", "Stock.take"),
+        _uncontended_cells(results, REMOTE_REDLOCK, "redlock-py", "RedLock"),
+        _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock"),
+        _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock"),
+        _contended_cells(results),
+        _sales_cells(results, LOCK_SALES, "redis-py", "Lock"),
+        _sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock"),
+        _sales_cells(results, STOCK_SALES, "Lua script", "Stock.take"),
     ]
 
-    near, distant = _round_trip(results, NEAR_LOCK), _round_trip(results, DISTANT_LOCK)
-    round_trips = [distant, near, *[distant] * 5]
+    loopback, remote = _round_trip(results, LOOPBACK_LOCK), _round_trip(results, REMOTE_LOCK)
+    round_trips = [remote, loopback, *[remote] * 5]
 
     new = ""
     for row, round_trip, cells in zip(old.splitlines(), round_trips, figures, strict=True):
@@ -86,26 +86,30 @@ def _round_trip(results: Results, title: str) -> str:
     return f"{_values(results, title)['C baseline'] / 2:,.0f} µs"
 
 
-def _factors(*ratios: float) -> str:
+def _format_speedups(*ratios: float) -> str:
     return "<br>".join(f"{ratio:.0f}x" if ratio >= 10 else f"{ratio:.1f}x" for ratio in ratios)
 
 
-def _uncontended(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
-    took = _values(results, title)
-    return f"{peer}: {took[peer]:,.0f} µs", f"{took[ours]:,.0f} µs", _factors(took[peer] / took[ours])
+def _uncontended_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+    times = _values(results, title)
+    return (
+        f"{peer}: {times[peer]:,.0f} µs",
+        f"{times[ours]:,.0f} µs",
+        _format_speedups(times[peer] / times[ours]),
+    )
 
 
-def _contended(results: Results) -> tuple[str, str, str]:
+def _contended_cells(results: Results) -> tuple[str, str, str]:
     waits = _values(results, CONTENDED)
     default, tuned, ours = waits["redis-py"], waits[TUNED], waits["Lock"]
     peers = f"redis-py: {default:,.0f} ms<br>`sleep=0.005`: {tuned:,.0f} ms"
-    return peers, f"{ours:,.0f} ms", _factors(default / ours, tuned / ours)
+    return peers, f"{ours:,.0f} ms", _format_speedups(default / ours, tuned / ours)
 
 
-def _sales(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+def _sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
     rates = _values(results, title)
     # In a trial run, the slices can be too short for the peer to sell anything.
-    gain = _factors(rates[ours] / rates[peer]) if rates[peer] else "n/a"
+    gain = _format_speedups(rates[ours] / rates[peer]) if rates[peer] else "n/a"
     return f"{peer}: {rates[peer]:,.0f}", f"{rates[ours]:,.0f}", gain
 
 
@@ -119,7 +123,7 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
     rows = section(results, panel.section)["rows"]
     shown = [row for row in rows if row["value"] and re.fullmatch(panel.rows, row["name"])]
     values = [row["value"] for row in shown]
-    full_width = min(max(values, default=0), WIDEST_RATIO * min(values, default=0))
+    full_width = min(max(values, default=0), MAX_BAR_RATIO * min(values, default=0))
 
     return [
         {

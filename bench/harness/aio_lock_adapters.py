@@ -11,12 +11,12 @@ from contextlib import suppress
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.harness.contenders import LEASE, WARM_UP_TIMEOUT, Library, Options, Urls, of_redbolt
+from bench.harness.lock_adapters import LEASE, WARM_UP_TIMEOUT, Library, Options, Urls, adapt_redbolt
 
-__all__ = ["LIBRARIES", "Holder", "loop_factory", "versions", "warm_up"]
+__all__ = ["LIBRARIES", "LockLike", "loop_factory", "versions", "warm_up"]
 
 
-class Holder(Protocol):
+class LockLike(Protocol):
     """The lock interface that the tasks use."""
 
     def acquire(self, *, blocking: bool) -> Awaitable[bool]: ...
@@ -32,14 +32,14 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
     return asyncio.new_event_loop
 
 
-async def warm_up(lock: Holder, library: Library[Holder]) -> None:
+async def warm_up(lock: LockLike, library: Library[LockLike]) -> None:
     """Acquire and release an uncontended lock once, to open the connections."""
     granted = False
     async with asyncio.timeout(WARM_UP_TIMEOUT):
         while not granted:
-            with suppress(*library.unavailable):
+            with suppress(*library.acquire_errors):
                 granted = await lock.acquire(blocking=True)
-    with suppress(*library.unreleased):
+    with suppress(*library.release_errors):
         await lock.release()
 
 
@@ -51,18 +51,18 @@ class _NoLock:
         pass
 
 
-def _no_lock(urls: Urls, options: Options) -> Library[Holder]:
+def _no_lock(urls: Urls, options: Options) -> Library[LockLike]:
     return Library(lambda key: _NoLock())
 
 
-def _redbolt(urls: Urls, options: Options) -> Library[Holder]:
+def _redbolt(urls: Urls, options: Options) -> Library[LockLike]:
     """Adapt redbolt. Each task gets its own lock object, and all share the event loop's connections."""
     import redbolt.asyncio
 
-    return of_redbolt(redbolt.asyncio, urls, options)
+    return adapt_redbolt(redbolt.asyncio, urls, options)
 
 
-def _redis_asyncio(urls: Urls, options: Options) -> Library[Holder]:
+def _redis_asyncio(urls: Urls, options: Options) -> Library[LockLike]:
     """Adapt redis.asyncio. Each task gets its own lock object, and all share one client."""
     import redis.asyncio
     from redis.exceptions import LockError
@@ -84,7 +84,7 @@ class _RedlockNgLock:
         await self._manager.release(self._held)
 
 
-def _redlock_ng(urls: Urls, options: Options) -> Library[Holder]:
+def _redlock_ng(urls: Urls, options: Options) -> Library[LockLike]:
     """Adapt redlock-ng. All tasks share one lock manager."""
     from redlock import AsyncRedlock
 
@@ -106,7 +106,7 @@ class _AioredlockLock:
         await self._manager.unlock(self._held)
 
 
-def _aioredlock(urls: Urls, options: Options) -> Library[Holder]:
+def _aioredlock(urls: Urls, options: Options) -> Library[LockLike]:
     """Adapt aioredlock. All tasks share one lock manager, which gives up after three acquire attempts."""
     from aioredlock import Aioredlock, LockError  # type: ignore[import-not-found]
 
@@ -114,23 +114,23 @@ def _aioredlock(urls: Urls, options: Options) -> Library[Holder]:
     return Library(lambda key: _AioredlockLock(manager, key), (LockError,), (LockError,))
 
 
-def _pottery(urls: Urls, options: Options) -> Library[Holder]:
+def _pottery(urls: Urls, options: Options) -> Library[LockLike]:
     """Adapt pottery. Each task gets its own lock object, and all share the same clients."""
     import pottery  # type: ignore[import-not-found]
     import redis.asyncio
 
     masters = {redis.asyncio.Redis.from_url(url) for url in urls}
 
-    def lock(key: str) -> Holder:
-        made: Holder = pottery.AIORedlock(key=key, masters=masters, auto_release_time=LEASE)
-        return made
+    def lock(key: str) -> LockLike:
+        new_lock: LockLike = pottery.AIORedlock(key=key, masters=masters, auto_release_time=LEASE)
+        return new_lock
 
     return Library(
         lock, (pottery.QuorumNotAchieved, pottery.QuorumIsImpossible), (pottery.ReleaseUnlockedLock,)
     )
 
 
-LIBRARIES: dict[str, Callable[[Urls, Options], Library[Holder]]] = {
+LIBRARIES: dict[str, Callable[[Urls, Options], Library[LockLike]]] = {
     "none": _no_lock,
     "redbolt": _redbolt,
     "redis.asyncio": _redis_asyncio,
@@ -139,7 +139,7 @@ LIBRARIES: dict[str, Callable[[Urls, Options], Library[Holder]]] = {
     "pottery": _pottery,
 }
 
-_BESIDE = {
+_REPORTED_PACKAGES = {
     "redlock-ng": ("redis", "hiredis", "uvloop"),
     "aioredlock": ("aioredis", "hiredis", "uvloop"),
     "pottery": ("redis", "hiredis", "uvloop"),
@@ -149,7 +149,7 @@ _BESIDE = {
 
 def versions(library: str, loop: str) -> str:
     """Return the package versions that the report header does not already list."""
-    if library in _BESIDE:
-        using = ", ".join(f"{package} {version(package)}" for package in _BESIDE[library])
+    if library in _REPORTED_PACKAGES:
+        using = ", ".join(f"{package} {version(package)}" for package in _REPORTED_PACKAGES[library])
         return f"{library} {version(library)} ({using})"
     return f"uvloop {version('uvloop')}" if loop == "uvloop" else ""

@@ -16,7 +16,7 @@ ROUNDS = 200
 
 
 @pytest.fixture
-def _held(urls: list[str]) -> Iterator[None]:
+def _held_by_other_client(urls: list[str]) -> Iterator[None]:
     """Set the key on every server, as if another client held the lock."""
     clients = [redis.Redis.from_url(url) for url in urls]
     for client in clients:
@@ -27,27 +27,27 @@ def _held(urls: list[str]) -> Iterator[None]:
         client.close()
 
 
-def _lock(urls: list[str], kind: str, key: str = KEY) -> redbolt.Lock:
+def _lock(urls: list[str], engine_kind: str, key: str = KEY) -> redbolt.Lock:
     if len(urls) == 1:
-        return redbolt.Lock(urls[0], key, timeout=10, engine=kind)
-    return redbolt.RedLock(urls, key, timeout=10, engine=kind)
+        return redbolt.Lock(urls[0], key, timeout=10, engine=engine_kind)
+    return redbolt.RedLock(urls, key, timeout=10, engine=engine_kind)
 
 
 @pytest.mark.benchmark(group="a refused try")
-@pytest.mark.usefixtures("_held")
-def test_refused(benchmark: Any, urls: list[str], kind: str) -> None:
-    lock = _lock(urls, kind)
+@pytest.mark.usefixtures("_held_by_other_client")
+def test_latency_of_a_refused_acquire(benchmark: Any, urls: list[str], engine_kind: str) -> None:
+    lock = _lock(urls, engine_kind)
     assert benchmark(lock.acquire, blocking=False) is False
 
 
 @pytest.mark.benchmark(group="an acquire that has to connect")
-def test_cold_connect(benchmark: Any, urls: list[str], kind: str) -> None:
+def test_latency_of_an_acquire_that_has_to_connect(benchmark: Any, urls: list[str], engine_kind: str) -> None:
     # Use a new key for each benchmark round: --benchmark-disable skips the teardown that releases the lock.
-    keys = (f"{KEY}:{kind}:{len(urls)}:{number}" for number in count())
+    keys = (f"{KEY}:{engine_kind}:{len(urls)}:{number}" for number in count())
 
-    def closed() -> tuple[tuple[redbolt.Lock], dict[str, Any]]:
+    def disconnected_lock() -> tuple[tuple[redbolt.Lock], dict[str, Any]]:
         redbolt.close()
-        return (_lock(urls, kind, next(keys)),), {}
+        return (_lock(urls, engine_kind, next(keys)),), {}
 
     def acquire(lock: redbolt.Lock) -> bool:
         return lock.acquire(blocking=False)
@@ -55,5 +55,5 @@ def test_cold_connect(benchmark: Any, urls: list[str], kind: str) -> None:
     def release(lock: redbolt.Lock) -> None:
         lock.release()
 
-    found = benchmark.pedantic(acquire, setup=closed, teardown=release, rounds=ROUNDS)
-    assert found is True
+    acquired = benchmark.pedantic(acquire, setup=disconnected_lock, teardown=release, rounds=ROUNDS)
+    assert acquired is True
