@@ -1,5 +1,5 @@
 -- include now.lua
--- include fair_places.lua
+-- include fair_entry_expiry.lua
 -- Acquire a fair lock (Redisson's RFairLock) with a hold count of 1, if the lock is free and no other owner
 -- is ahead in the queue. Otherwise queue the owner, which must keep refreshing its queue entry.
 -- KEYS[1]  the lock's key

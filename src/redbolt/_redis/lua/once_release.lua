@@ -6,16 +6,18 @@
 -- ARGV[2]  the period
 -- ARGV[3]  the minimum time from the start of this run to the next run, even after a failure
 -- ARGV[4]  how long ago the run started
--- ARGV[5]  how early the next run may start
--- ARGV[6]  0 if the job failed; otherwise 1, or for a cron schedule the time of the next run
+-- ARGV[5]  how long before its scheduled time the next run may start
+-- ARGV[6]  0 if the job failed. After a success: 1, or for a cron job the scheduled time of the next run
 -- reply    1 if released; 0 if the key did not hold the token
 --
--- If the run record is the only key, the script only records the run; the holder releases the lock
--- afterwards.
--- The run is recorded even on a server that was too slow to grant the lock, so that a quorum still has the
--- record if another server fails.
--- The request may arrive twice or, if the lock was lost, after the release of a later run. In both cases it
--- leaves the record unchanged.
+-- If the caller omits the lock's key, the script only records the run. The caller then releases the lock
+-- itself.
+--
+-- A server on which the lock is free records the run too. It may have been too slow to grant the lock, and
+-- its copy of the record preserves the quorum if another server fails.
+--
+-- A duplicate of this request leaves the record unchanged. So does a request that arrives after a later run
+-- has been recorded, which can happen if the lock was lost.
 local record, has_lock = KEYS[#KEYS], #KEYS == 2
 local held = has_lock and redis.call('get', KEYS[1])
 if held and held ~= ARGV[1] then
@@ -37,7 +39,8 @@ if outcome > 1 then
   free = math.max(free, outcome - early)
 elseif outcome == 1 then
   if held or not has_lock or due <= began + early then
-    -- A late or early run does not shift the schedule, unless the next run would then follow immediately.
+    -- Schedule the next run one period after this run's scheduled time, so that delays do not accumulate. If
+    -- this run started far from its scheduled time, count the period from its actual start instead.
     if due > began + early or due + every <= began + 2 * early then
       due = began
     end
@@ -47,14 +50,13 @@ elseif outcome == 1 then
   free = math.max(free, due - early)
 end
 local ttl = math.max(free, due + every) - now
--- Record a cron run even if the next run is already due. Another caller may have read the clock earlier, and
--- would otherwise repeat this run.
+-- Record a cron run even if the next run is already due. A slow caller may still be about to start the run
+-- that has just finished, and only the record stops it.
 if free > now or (outcome > 1 and ttl > 0) then
   redis.call('set', record, string.format('%.0f %.0f', free, due), 'px', ttl)
-  -- Store the start time, which only `redbolt who` reads. It needs a separate key, because earlier versions
-  -- reject a third number in the record. The key is not declared in KEYS, so that an ACL user without access
-  -- to it can still run jobs. During a slot migration, EXISTS fails if the key may be on the other server,
-  -- and the write is then skipped.
+  -- Store the run's start time for `redbolt who`, in a separate key because earlier versions cannot parse a
+  -- longer record. This write is optional. Its key is not declared in KEYS, so an ACL user without access to
+  -- it can still run jobs. The EXISTS call skips the write if a cluster is migrating these keys.
   if outcome > 0 and due ~= due_before and tonumber(redis.pcall('exists', record, record .. ':last')) then
     redis.pcall('set', record .. ':last', string.format('%.0f %.0f', due, began), 'px', ttl)
   end

@@ -104,7 +104,7 @@ if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then
   return redis.error_reply(problem)
 end
 
--- include transaction_rehearse.lua
+-- include transaction_dry_run.lua
 local is_rehearsed, obstacle = types ~= '', nil
 for i = 1, #types do
   local outcome

@@ -9,15 +9,15 @@
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua
--- include stock/include/states.lua
--- include stock/include/shrink.lua
+-- include stock/include/expiry_metadata.lua
+-- include stock/include/metadata_cleanup.lua
 -- include stock/include/holds.lua
 -- include stock/include/quantities.lua
 -- include stock/include/counts.lua
 -- include stock/include/changes.lua
 -- include stock/include/records.lua
 -- include stock/include/orders.lua
--- include stock/include/save.lua
+-- include stock/include/save_order.lua
 -- include stock/include/purchases.lua
 
 local call = read_call()

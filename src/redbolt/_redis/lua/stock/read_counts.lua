@@ -4,7 +4,7 @@
 -- reply       "DONE numbers", or "BAD i" if the key of item i does not hold a count
 -- include stock/include/call.lua
 -- include stock/include/members.lua
--- include stock/include/states.lua
+-- include stock/include/expiry_metadata.lua
 -- include stock/include/quantities.lua
 
 local call = read_call()

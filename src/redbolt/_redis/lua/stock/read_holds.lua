@@ -7,7 +7,7 @@
 --             `has_more`, which tells whether this power may have another page
 -- include stock/include/call.lua
 -- include stock/include/members.lua
--- include stock/include/states.lua
+-- include stock/include/expiry_metadata.lua
 
 local PAGE, MAX_BYTES = 200, 64000
 local call = read_call()

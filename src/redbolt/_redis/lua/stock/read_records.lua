@@ -1,9 +1,9 @@
--- Read the records for several ids.
--- KEYS, ARGV  see include/call.lua; the records' keys replace the counts' keys
+-- Read the records of several orders; see include/records.lua.
+-- KEYS, ARGV  see include/call.lua, except that KEYS[4 + i] is the record of order i
 -- reply       "DONE records", where records is a JSON array with false for each unknown id. The array ends
 --             early once the records exceed MAX_BYTES.
 -- include stock/include/call.lua
--- include stock/include/states.lua
+-- include stock/include/expiry_metadata.lua
 -- include stock/include/records.lua
 
 local MAX_BYTES = 16000

@@ -12,14 +12,14 @@
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua
--- include stock/include/states.lua
--- include stock/include/shrink.lua
+-- include stock/include/expiry_metadata.lua
+-- include stock/include/metadata_cleanup.lua
 -- include stock/include/quantities.lua
 -- include stock/include/counts.lua
 -- include stock/include/records.lua
 -- include stock/include/orders.lua
--- include stock/include/save.lua
--- include stock/include/repeats.lua
+-- include stock/include/save_order.lua
+-- include stock/include/retries.lua
 -- include stock/include/purchases.lua
 
 -- Subtract `part` from a JSON cart. Carts are compared as text, so the items keep their order and escaping.

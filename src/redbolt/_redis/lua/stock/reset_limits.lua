@@ -14,8 +14,9 @@ end
 local last = tonumber(redis.call('hget', call.bought, 'sale') or 0)
 local sale = string.format('%d', math.max(now_ms(call), last + 1))
 
--- If the server rejects either of the next two commands, the totals are unchanged. The temporary receipt has
--- the previous sequence number, so it blocks duplicates of earlier calls but allows a retry of this call.
+-- Test that the receipt can be written before deleting the totals, so that a rejected write changes nothing.
+-- The test write stores the previous sequence number: delayed duplicates of earlier calls are still rejected,
+-- and this call can be retried if UNLINK fails.
 redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
 reply = answer('DONE')

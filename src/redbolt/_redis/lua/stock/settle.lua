@@ -1,12 +1,12 @@
 -- Add the given items' expired reservations back to their counts, and find more items that need this cleanup.
 -- KEYS, ARGV  see include/call.lua; the quantities are unused
--- reply       "DONE items" with the next abandoned items as JSON; see include/abandoned.lua
+-- reply       "DONE items" with a JSON array of further items that have expired reservations
 -- Any of the common replies in include/receipts.lua is also possible.
 -- include stock/include/call.lua
 -- include stock/include/receipts.lua
 -- include stock/include/members.lua
--- include stock/include/states.lua
--- include stock/include/shrink.lua
+-- include stock/include/expiry_metadata.lua
+-- include stock/include/metadata_cleanup.lua
 -- include stock/include/quantities.lua
 -- include stock/include/counts.lua
 -- include stock/include/abandoned.lua

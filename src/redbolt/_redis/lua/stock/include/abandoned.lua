@@ -1,6 +1,7 @@
--- Finds abandoned items: items that have expired reservations, and that no call may ever access again. The
--- scan cycles through the sorted set of holds (see members.lua) one page at a time, and stores its cursor in
--- the states hash. Needs states.lua.
+-- An expired reservation normally returns to the stock when a later call changes the same item. This file
+-- finds "abandoned" items, whose expired reservations are still waiting for such a call. It scans the sorted
+-- set of reserved quantities (members.lua) one page per call, and stores the scan cursor on the server. Needs
+-- expiry_metadata.lua.
 
 -- Return the items on the next page that have expired reservations, and a function that advances the cursor.
 local function find_abandoned(call)
@@ -19,7 +20,8 @@ local function find_abandoned(call)
       bytes = bytes + #article
     end
     if i == PAGE or bytes > MAX_BYTES then
-      -- Skip the remaining members with the same prefix (item and power of two), because they expire later.
+      -- The page is full. The next page skips the remaining members for this item and power of two: they are
+      -- sorted by expiry time, so they cannot have expired unless this member has.
       next_cursor = string.sub(member, 1, power_at) .. ':'
       break
     end

@@ -1,13 +1,14 @@
--- The keys and arguments of the stock scripts. n is the number of items (`article` in the code).
--- KEYS[1]        the receipt: the sequence number and result of the last call recorded for this producer ID;
---                see redbolt._stock.exactly_once
--- KEYS[2]        the record for the call's id; see records.lua
--- KEYS[3]        a hash with the state of each item that has reservations; see states.lua
--- KEYS[4]        a sorted set of the reserved quantities ("holds"); see members.lua
--- KEYS[4 + i]    the count of item i
--- KEYS[5 + n]    the customers' purchase totals; omitted in a fast-path sale without options
--- KEYS[6 + n]    the log, if the option `has_log` is set
--- KEYS[7 + n]    the first of `lock_count` locks
+-- The keys and arguments of the stock scripts. A cart maps item names (`article`) to quantities, and n is the
+-- number of items in the call.
+-- KEYS[1]        the receipt, which stores the sequence number and result of this client's last call; see
+--                receipts.lua and redbolt._stock.exactly_once
+-- KEYS[2]        the record of the order or change whose id is ARGV[2]; see records.lua
+-- KEYS[3]        a hash with expiry metadata for each item that has reservations; see expiry_metadata.lua
+-- KEYS[4]        a sorted set of the reserved quantities; see members.lua
+-- KEYS[4 + i]    the stock count of item i
+-- KEYS[5 + n]    a hash of the customers' purchase totals; omitted in a fast-path sale without options
+-- KEYS[6 + n]    the event log (a stream), if the option `has_log` is set
+-- KEYS[7 + n]..  the locks that guard the items; the option `lock_count` says how many there are
 -- ARGV[1]        the call's sequence number, 15 digits long
 -- ARGV[2]        the id that the caller gave the order or change, or empty
 -- ARGV[3]        how long to keep a record, in milliseconds
@@ -18,9 +19,9 @@
 -- ARGV[6 + 2 i]  the quantity of item i
 -- ARGV[7 + 2 n]  the customer, if the sale has one
 --
--- In a cluster, the call also declares a key that never exists, so that the server rejects the script during
--- a slot migration. Otherwise the server could abort the script halfway, at a key that the script has
--- emptied.
+-- In a cluster, KEYS also contains a key that never exists. During a slot migration, the missing key makes
+-- the server reject the script before it starts. Otherwise the script could delete a key, access it again,
+-- and be aborted halfway, because the server assumes that a missing key has migrated.
 
 -- Return the keys and arguments as a table with named fields. `lines` has one entry per item.
 local function read_call()

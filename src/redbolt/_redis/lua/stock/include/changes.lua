@@ -1,6 +1,6 @@
--- Helpers for calls that change the counts by amounts other than the quantities in their cart.
+-- Helpers for calls such as `cancel` and `set`, where the script computes how much each stock count changes.
 
--- Return whether every item in `goods` is in `call.lines`, which means that its key is declared in KEYS.
+-- Return whether the caller declared the key of every item in `goods`, a table of quantities by item.
 local function covers(call, goods)
   local declared = {}
   for _, line in ipairs(call.lines) do

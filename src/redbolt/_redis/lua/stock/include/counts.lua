@@ -1,8 +1,9 @@
 -- Reads and changes the items' stock counts. For each item in `call.lines`, `load_counts` sets the field
--- `count`, and the calling script sets the field `change`. Needs receipts.lua, shrink.lua and quantities.lua.
+-- `count`, and the calling script sets the field `change`. Needs receipts.lua, metadata_cleanup.lua and quantities.lua.
 
--- Add the quantities of an item's expired reservations back to its count. Also delete their sorted-set
--- members, up to `most` for each power of two; see members.lua.
+-- Add the quantities of an item's expired reservations back to its stock count, and delete these reservations
+-- from the sorted set (members.lua). To keep the script short, each range query deletes at most `most`
+-- members; later calls delete the rest.
 local function put_back(call, line, most)
   local article = line.article
   local state = redis.call('hget', call.states, article)
@@ -44,8 +45,8 @@ local function is_locked(call)
   local first = 7 + #call.lines
   for i = first, first + (call.options.lock_count or 0) - 1 do
     local token = redis.pcall('get', KEYS[i])
-    -- Ignore a lock that another Stock call holds. Such a call acquires the lock only to wait for other
-    -- holders, and reads no count that this change could make stale.
+    -- Ignore the lock if another Stock call holds it. Stock calls are atomic, so they need not exclude one
+    -- another. They acquire the lock only to wait for application code that holds it.
     if token and not (type(token) == 'string' and string.find(token, ':redbolt.Stock:', 1, true)) then
       return true
     end
@@ -53,8 +54,8 @@ local function is_locked(call)
   return false
 end
 
--- Read the counts, and add expired reservations back to them. Returns "LOCKED" or "BAD i" if the counts must
--- not be changed.
+-- Read the stock counts, and add expired reservations back to them. Returns nil on success, "LOCKED" if an
+-- item's lock is held, or "BAD i" if the key of item i does not hold an integer.
 local function load_counts(call)
   if is_locked(call) then
     return 'LOCKED'
@@ -69,8 +70,9 @@ local function load_counts(call)
   end
 end
 
--- Return the counts that the first `size` items would have after the changes. The second result is a FULL or
--- SHORT reply if the changes are not allowed. With `needs_goods`, no count may be lowered below 0.
+-- Compute the new stock counts without writing them, and return the first `size` of them as text. The second
+-- result is nil, or the reply that rejects the call: FULL if a count would overflow, or SHORT if
+-- `needs_goods` is set and a count would drop below 0.
 local function plan_changes(call, size, needs_goods)
   local counts, lacks = {}, {}
   local is_short = false

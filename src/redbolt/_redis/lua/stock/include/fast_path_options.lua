@@ -1,7 +1,8 @@
 -- Implements the lock, log and customer options for the fast path of take.lua. `size` is the number of items.
 
--- Check the options. Return the notes to store in the order's record, such as " limit=4", or nil if the sale
--- needs the general path. Stores the customer's new purchase totals in `options.purchases`.
+-- Check the item locks, the event log and the customer's purchase limit. Returns nil if the fast path cannot
+-- handle the sale. Otherwise returns the extra fields for the order's record, such as " limit=4". For a sale
+-- to a customer, also sets `options.purchases` to the new purchase totals.
 local function check_options(options, size, customer, is_reservation, has_holds)
   local call = redis.call
   local holds, bought, log = KEYS[4], KEYS[5 + size], KEYS[6 + size]
@@ -21,7 +22,8 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   end
 
   local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
-  -- A customer with reservations needs the general path, which counts reserved goods towards the limit.
+  -- Reserved items count towards the purchase limit, and only the general path adds them up. So leave the
+  -- fast path if the customer has a reservation.
   if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end

@@ -1,5 +1,5 @@
--- Adds and removes an order's holds, which are its reserved quantities of each item. Needs receipts.lua,
--- members.lua, states.lua and shrink.lua.
+-- Adds an order's reserved quantities to the sorted set (members.lua), and removes them from it. Needs
+-- receipts.lua, members.lua, expiry_metadata.lua and metadata_cleanup.lua.
 
 local function add_holds(call, order)
   for article, quantity in pairs(order.goods) do
@@ -22,8 +22,8 @@ local function remove_holds(call, order)
   end
 end
 
--- Clean up the states hash for each item in `goods`; see shrink.lua. Call this after `remove_holds`, and
--- after any `add_holds` that follows it.
+-- Update or delete the expiry metadata of each item in `goods`; see metadata_cleanup.lua. Call this once the script has
+-- finished removing and adding reservations.
 local function shrink_states(call, goods)
   for article in pairs(goods) do
     shrink_state(call, article, state_of(call, article))

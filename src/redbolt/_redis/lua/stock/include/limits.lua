@@ -6,7 +6,8 @@ local function check_limit(call, customer, limit)
   local buyer = string.format('%d:', #customer) .. customer
   local rooms, is_over = {}, false
   for i, line in ipairs(call.lines) do
-    -- Read this even without a limit, so that a key of the wrong type fails the call before its first write.
+    -- Read the purchase total even if there is no limit, so that a WRONGTYPE error occurs before the first
+    -- write.
     local bought = redis.call('hget', call.bought, buyer .. line.article) or 0
     local room = 0
     if limit and line.change < 0 then

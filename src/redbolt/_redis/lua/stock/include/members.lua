@@ -1,9 +1,11 @@
--- A hold is the quantity of one item in a reservation. Holds are stored in a sorted set whose scores are all
--- 0, so it is ordered lexicographically. A quantity is split into powers of two, with one member per power. A
--- member concatenates:
---   item, power, expiry time, customer, id
--- If the hold has a customer, each member is stored a second time, prefixed with "~" and the customer.
--- One ZLEXCOUNT per power can thus add up all holds that expire in a time range, however many there are.
+-- The format of the sorted set that stores the reserved quantities. All scores are 0, so the members are
+-- ordered lexicographically. Each member concatenates these fields:
+--   item, power of two, expiry time, customer, order id
+-- A quantity is stored in binary, with one member for each bit that is set: 5 chairs are one member for 2^0
+-- and one for 2^2. So the total quantity that expires in a time range takes one ZLEXCOUNT per power of two,
+-- however many reservations there are.
+-- If the order has a customer, each member is stored a second time, prefixed with "~" and the customer. That
+-- allows the same query for one customer.
 
 -- Return the prefix shared by all sorted-set members for this item and power of two.
 local function group(article, power)

@@ -6,7 +6,8 @@ local function load_order(call, key)
   local record = redis.call('get', key)
   local order = record and parse_record(call, record) or nil
   if order then
-    -- Never shorten the retention time that an earlier call has set. Use pcall, because PTTL may be denied.
+    -- Never shorten the record's TTL, which an earlier call may have set higher. Use pcall, because the ACL
+    -- user may lack the PTTL permission.
     local left = tonumber(redis.pcall('pttl', key)) or 0
     if order.state == 'reserved' and not order.is_over then
       left = left - (order.ends - now_ms(call))
@@ -20,8 +21,9 @@ local function load_order(call, key)
   return order
 end
 
--- Return "ENDED state" if the order is unknown, cancelled or expired, and "OTHER state" if the id belongs to
--- another kind of call. Return nil if the order is reserved or sold.
+-- Return nil if the order is reserved or sold. Otherwise return the reply that rejects the call: "ENDED
+-- state" for an unknown, cancelled or expired order, or "OTHER state" if the id belongs to a call such as
+-- `add`.
 local function without_goods(order)
   if not order or order.cart == '' then
     return 'ENDED unknown'

@@ -14,7 +14,8 @@ local function add_purchases(call, customer, goods, sign)
   end
 end
 
--- Count the goods of an order towards the limits of its customer. The caller saves the order.
+-- Add an order's quantities to its customer's purchase totals, and note the current sales period in `order`.
+-- The caller must save the order afterwards.
 local function count_purchase(call, order)
   if order.customer ~= '' then
     add_purchases(call, order.customer, order.goods, 1)

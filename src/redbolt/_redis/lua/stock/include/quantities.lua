@@ -1,4 +1,4 @@
--- Reads the available, reserved and expired quantities of an item. Needs members.lua and states.lua.
+-- Reads the available, reserved and expired quantities of an item. Needs members.lua and expiry_metadata.lua.
 
 -- Return the count stored at `key`, or nil if the value is not an integer that Lua can represent exactly.
 local function read_count(key)
@@ -39,8 +39,9 @@ local function reserved(call, prefix, article, since, powers)
   return sum_holds(call, prefix, article, powers, math.max(now_ms(call), since))
 end
 
--- Return the count to report to the caller. After a recount, more may be reserved than exists; the negative
--- count is then reported as 0. `released` is the quantity that this call is about to unreserve, or nil.
+-- Return the available quantity to report to the caller. `Stock.set` can lower the stock below the reserved
+-- quantity, which makes the stored count negative. Such a count is reported as 0. `released` is the reserved
+-- quantity that this call is about to free, or nil.
 local function for_sale(call, article, count, released)
   if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= (released or 0) then
     return 0

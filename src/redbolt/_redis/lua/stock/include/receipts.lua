@@ -28,9 +28,9 @@ local function write(...)
   return reply
 end
 
--- Return a reply if the call must not run, because it is a duplicate or would fail between two writes.
--- Otherwise return nil. `ends_order` means that the call needs almost no memory if its order exists, so it
--- may run on an out-of-memory server.
+-- Return nil if the call may run. Otherwise return its reply: the call is a duplicate, or a missing
+-- permission or a wrong key type would abort it between two writes. Pass `ends_order` to let a call for an
+-- existing order run even if the server is out of memory; confirming and cancelling need almost none.
 local function check_call(call, ends_order)
   -- Redis 5 and 6 need replicate_commands() before a script can write after calling TIME.
   if redis.replicate_commands then
@@ -49,7 +49,8 @@ local function check_call(call, ends_order)
     if last > number then
       return 'LATE'
     elseif last == number then
-      -- Rewrite the receipt, because WAIT covers only the writes of its own connection.
+      -- This is a retry, so return the stored result. Write the receipt again, because the client may send
+      -- WAIT next, and WAIT covers only the writes of its own connection.
       return answer(string.sub(receipt, 17))
     end
   end

@@ -1,15 +1,18 @@
--- The record for an id has three lines: "state expiry counts notes", the cart as JSON, and the customer.
--- The state is added, taken, reserved, confirmed, cancelled or expired. If an unknown id is cancelled, its
--- record has no cart. The counts are the items' counts just after the call.
--- Notes are optional name=value pairs such as "limit=4". The scripts of version 0.1.0 leave them intact.
+-- Each call with an id, such as an order, stores a record. The record is a string with three lines:
+--   1. "state expiry counts notes"
+--   2. the cart as JSON; empty if the id was cancelled before any order used it
+--   3. the customer
+-- The state is added, taken, reserved, confirmed, cancelled or expired. The counts are the items' stock counts
+-- just after the call, which a retry returns again.
+-- The notes are optional name=value fields such as "limit=4". The scripts of version 0.1.0 leave them intact.
 --   limit     the per-customer limit of a reservation
---   first     "digest:counts" of the call that created the order, if the cart has changed since
+--   first     if the cart has changed: the SHA-1 of the original cart and the original counts, as "sha:counts"
 --   refunded  1 after a partial refund, when the stored counts no longer correspond to the cart
---   sale      the sales period whose per-customer limits the order counts towards; see purchases.lua
+--   sale      the ID of the sales period in which the order was bought; see purchases.lua
 --   call      which call created the record: set, adjust or refund; used only in the state "added"
 
 -- Parse a record into an order. `is_over` is true if the record says "reserved" but the reservation has
--- expired. Needs states.lua.
+-- expired. Needs expiry_metadata.lua.
 local function parse_record(call, record)
   local state, ends, left, cart, customer = string.match(record, '^(%a+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)')
   if not state then

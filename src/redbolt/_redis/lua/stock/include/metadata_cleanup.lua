@@ -1,8 +1,8 @@
--- Cleans up an item's field in the states hash after reservations were removed. Needs receipts.lua,
--- members.lua and states.lua.
+-- Updates an item's expiry metadata (expiry_metadata.lua) after reservations were removed. Needs receipts.lua,
+-- members.lua and expiry_metadata.lua.
 
--- Lower the item's `powers` to the bit length of its largest remaining reservation; see states.lua. If the
--- item has no sorted-set members left, delete its state.
+-- Lower `powers` to the bit length of the item's largest remaining reservation, so that later calls need
+-- fewer range queries. If the item has no reservations left, delete its metadata.
 local function shrink_state(call, article, since, powers)
   local used = powers
   while used > 0 do

@@ -1,5 +1,5 @@
 -- include now.lua
--- include fair_places.lua
+-- include fair_entry_expiry.lua
 -- Refresh the queue entries of the sleeping waiters of a fair lock.
 -- KEYS[1]  the lock's key
 -- ARGV[1]  the owners, one per line

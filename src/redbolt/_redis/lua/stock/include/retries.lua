@@ -1,6 +1,6 @@
 -- Handles calls that are retried with the same id.
 
--- Return the counts and the notes from an order's record.
+-- Return two parts of an order's record: the stock counts, and the name=value fields after them.
 local function counts_and_notes(order)
   return string.match(order.left, '^([%d %-]*%d)(.*)')
 end
@@ -14,8 +14,8 @@ local function note_first_call(order)
   end
 end
 
--- Return the result for a call whose id already has a record. `name` is add, take, reserve, set, adjust or
--- refund.
+-- Return the reply to a call whose id has been used before: the original result if the call is a retry, and
+-- otherwise a rejection. `name` is the method: add, take, reserve, set, adjust or refund.
 local function answer_to_repeat(call, order, name, customer)
   if order.cart == '' then
     return 'ENDED barred'

@@ -1,8 +1,8 @@
 -- include now.lua
 -- Check whether a periodic job has already run in this period.
 -- KEYS[1]  the run record; see once_acquire.lua
--- ARGV[1]  the longest time for which a record may block the job, in milliseconds
--- ARGV[2]  for a cron schedule, the time that the caller used to select the scheduled run; otherwise empty
+-- ARGV[1]  the maximum time until the next run, in milliseconds; a record that lies further ahead is ignored
+-- ARGV[2]  for a cron job, the time that the caller read, which is used as the current time; otherwise empty
 -- reply    1 if the job has already run; 0 if it may run now
 local free = tonumber(string.match(redis.call('get', KEYS[1]) or '', '^%d+'))
 return free and (tonumber(ARGV[2]) or now) < free and free - now <= tonumber(ARGV[1]) and 1 or 0

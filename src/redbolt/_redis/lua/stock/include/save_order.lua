@@ -1,4 +1,4 @@
--- Writes a record; see records.lua. Needs receipts.lua.
+-- Writes an order's record in the format of records.lua. Needs receipts.lua.
 
 local function save_order(call, key, order)
   local head, keep = order.state .. ' 0 ', order.keep or call.keep
