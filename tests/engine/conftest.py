@@ -13,14 +13,14 @@ from tests.support.key_trackers import Watching
 
 
 @pytest.fixture
-def watching(engine_of: Callable[..., Engine]) -> Iterator[Watching]:
-    """Make an engine for some URLs, and a key tracker, which is closed after the test."""
+def make_tracker(engine_of: Callable[..., Engine]) -> Iterator[Watching]:
+    """Create an engine for the given URLs, and a key tracker that is closed after the test."""
     with ExitStack() as stack:
 
         def make(*urls: str, tracking: bool = True) -> tuple[Engine, ThreadTracker]:
             engine = engine_of(*urls)
-            watch = ThreadTracker(engine, tracking)
-            stack.callback(watch.close)
-            return engine, watch
+            tracker = ThreadTracker(engine, tracking)
+            stack.callback(tracker.close)
+            return engine, tracker
 
         yield make

@@ -1,5 +1,5 @@
-"""A temporary error ends at most one connection. It does not mean that the node lacks a command. A command
-that the node does lack is tried again after five minutes.
+"""A transient error closes at most one connection, and does not mark a command as unsupported. An unsupported
+command is tried again after five minutes.
 """
 
 from __future__ import annotations
@@ -19,53 +19,53 @@ from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, handshake
 
-S = 1_000_000_000
-LIMIT = round(2 * SLACK * S)
-FORGOTTEN = 300.0  # seconds until a missing command is tried again
-PASSING = {
+SECOND_NS = 1_000_000_000
+TIMEOUT_NS = round(2 * SLACK * SECOND_NS)
+UNSUPPORTED_RETRY_INTERVAL = 300.0  # seconds until a missing command is tried again
+TRANSIENT_ERRORS = {
     "busy": "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.",
     "loading": "LOADING Redis is loading the dataset in memory",
     "a proxy without a server": "upstream failure",
 }
-LASTING = {
+PERMANENT_ERRORS = {
     "unknown": "ERR unknown command 'X', with args beginning with: ",
     "a proxy": "unsupported command 'X'",
     "not permitted": "NOPERM User worker has no permissions to run the 'x' command",
 }
 
-Listening = Callable[..., ThreadTracker]
+TrackerFactory = Callable[..., ThreadTracker]
 
 
 @pytest.fixture
-def listening(engine_of: Callable[..., Engine]) -> Iterator[Listening]:
+def tracker_for(engine_of: Callable[..., Engine]) -> Iterator[TrackerFactory]:
     """Make a key tracker for a URL."""
-    made: list[ThreadTracker] = []
+    trackers: list[ThreadTracker] = []
 
     def make(url: str, tracking: bool = True) -> ThreadTracker:
-        made.append(ThreadTracker(engine_of(url), tracking))
-        return made[-1]
+        trackers.append(ThreadTracker(engine_of(url), tracking))
+        return trackers[-1]
 
     yield make
-    for watch in made:
-        watch.close()
+    for tracker in trackers:
+        tracker.close()
 
 
-def next_event(watch: ThreadTracker, topic: bytes = b"") -> Event:
+def next_event(tracker: ThreadTracker, topic: bytes = b"") -> Event:
     """Track the key once, and return the first event."""
-    watch.track(KEY, 1, LIMIT, topic)
-    events = watch.wait(now_ns() + 2 * LIMIT)
+    tracker.track(KEY, 1, TIMEOUT_NS, topic)
+    events = tracker.wait(now_ns() + 2 * TIMEOUT_NS)
     assert events, "nothing was told"
     return events[0]
 
 
-def hears(watch: ThreadTracker, topic: bytes = b"") -> bool:
+def reports_ttl(tracker: ThreadTracker, topic: bytes = b"") -> bool:
     """Whether the node reports the TTL of the key."""
-    event = next_event(watch, topic)
+    event = next_event(tracker, topic)
     assert event[0] in (TTL_REPORTED, NODE_READY) or event[::3] == (TRACKING_LOST, 0), event
     return event[0] == TTL_REPORTED
 
 
-class Refusing:
+class CommandRejecter:
     """Answers one command with an error until ``text`` is None."""
 
     def __init__(self, name: str, text: str) -> None:
@@ -82,67 +82,73 @@ class Refusing:
         return handshake(argv) or b":-2\r\n"
 
 
-@pytest.mark.parametrize("text", PASSING.values(), ids=PASSING)
+@pytest.mark.parametrize("text", TRANSIENT_ERRORS.values(), ids=TRANSIENT_ERRORS)
 @pytest.mark.parametrize("name", ["TRACKING", "HELLO", "SUBSCRIBE"])
-def test_an_error_that_passes_is_no_lack(listening: Listening, name: str, text: str) -> None:
-    server = Refusing(name, text)
+def test_transient_error_does_not_mark_notifications_as_unsupported(
+    tracker_for: TrackerFactory, name: str, text: str
+) -> None:
+    server = CommandRejecter(name, text)
     with ScriptedNode(answer=server) as node:
-        watch = listening(node.url, name != "SUBSCRIBE")
+        tracker = tracker_for(node.url, name != "SUBSCRIBE")
         topic = b"channel" if name == "SUBSCRIBE" else b""
-        eventually(lambda: hears(watch, topic) or server.refused, what="it is refused")
-        events = [next_event(watch, topic) for _ in range(3)]
+        eventually(lambda: reports_ttl(tracker, topic) or server.refused, what="it is refused")
+        events = [next_event(tracker, topic) for _ in range(3)]
         assert (TRACKING_LOST, 1) not in [event[::3] for event in events]
         server.text = None
-        eventually(lambda: hears(watch, topic), what="the node tells of the key")
+        eventually(lambda: reports_ttl(tracker, topic), what="the node tells of the key")
         assert len(node.peers) >= 2  # the first connection was ended
 
 
-@pytest.mark.parametrize("text", LASTING.values(), ids=LASTING)
+@pytest.mark.parametrize("text", PERMANENT_ERRORS.values(), ids=PERMANENT_ERRORS)
 @pytest.mark.parametrize("name", ["TRACKING", "HELLO", "SUBSCRIBE"])
-def test_all_other_errors_are_a_lack(listening: Listening, name: str, text: str) -> None:
-    with ScriptedNode(answer=Refusing(name, text)) as node:
-        watch = listening(node.url, name != "SUBSCRIBE")
+def test_permanent_error_marks_notifications_as_unsupported(
+    tracker_for: TrackerFactory, name: str, text: str
+) -> None:
+    with ScriptedNode(answer=CommandRejecter(name, text)) as node:
+        tracker = tracker_for(node.url, name != "SUBSCRIBE")
         topic = b"channel" if name == "SUBSCRIBE" else b""
-        events = [next_event(watch, topic)]
+        events = [next_event(tracker, topic)]
         if events[0][0] == NODE_READY:
-            events.append(next_event(watch, topic))
+            events.append(next_event(tracker, topic))
         assert events[-1][::3] == (TRACKING_LOST, 1)
 
 
-def test_a_lack_of_tracking_is_forgotten_after_five_minutes(listening: Listening, clock) -> None:
-    server = Refusing("TRACKING", LASTING["not permitted"])
+def test_unsupported_tracking_is_tried_again_after_five_minutes(tracker_for: TrackerFactory, clock) -> None:
+    server = CommandRejecter("TRACKING", PERMANENT_ERRORS["not permitted"])
     with ScriptedNode(answer=server) as node:
-        watch = listening(node.url)
-        assert next_event(watch)[::3] == (TRACKING_LOST, 1)
+        tracker = tracker_for(node.url)
+        assert next_event(tracker)[::3] == (TRACKING_LOST, 1)
         server.text = None
-        clock(FORGOTTEN - 10)
-        assert next_event(watch)[::3] == (TRACKING_LOST, 1)
+        clock(UNSUPPORTED_RETRY_INTERVAL - 10)
+        assert next_event(tracker)[::3] == (TRACKING_LOST, 1)
         clock(11)
-        eventually(lambda: hears(watch), what="it is asked again")
+        eventually(lambda: reports_ttl(tracker), what="it is asked again")
 
 
-BUSY = "while redis.call('exists', KEYS[1]) == 1 do end"
+BUSY_SCRIPT = "while redis.call('exists', KEYS[1]) == 1 do end"
 
 
-def test_a_tracker_started_on_a_busy_server_is_notified_after_the_script_ends(listening: Listening) -> None:
+def test_a_tracker_started_on_a_busy_server_is_notified_after_the_script_ends(
+    tracker_for: TrackerFactory,
+) -> None:
     """A real server that is busy until its script is killed."""
     with LocalNodes(1, config=("--busy-reply-threshold", "20")) as (node,):
         raw(node, "SET", "busy", "1")
-        script = InBackground(lambda: is_killed(node.url))
+        script = InBackground(lambda: run_script_until_killed(node.url))
         eventually(lambda: is_busy(node.url), what="the server is busy")
-        watch = listening(node.url)
-        told: list[Event] = []
-        while not told or told[-1][0] != TRACKING_LOST:
-            told.append(next_event(watch))
-        assert [event for event in told if event[::3] == (TRACKING_LOST, 1)] == []
+        tracker = tracker_for(node.url)
+        events: list[Event] = []
+        while not events or events[-1][0] != TRACKING_LOST:
+            events.append(next_event(tracker))
+        assert [event for event in events if event[::3] == (TRACKING_LOST, 1)] == []
         raw(node, "SCRIPT", "KILL")
         assert script.result()
-        eventually(lambda: hears(watch), what="the node tells of the key")
+        eventually(lambda: reports_ttl(tracker), what="the node tells of the key")
 
 
-def is_killed(url: str) -> bool:
+def run_script_until_killed(url: str) -> bool:
     try:
-        raw(url, "EVAL", BUSY, 1, "busy")
+        raw(url, "EVAL", BUSY_SCRIPT, 1, "busy")
     except Exception as problem:
         return "killed" in str(problem).lower()
     return False

@@ -1,4 +1,4 @@
-"""At a server's `maxclients`, calls, releases and renewals take turns at the connections of the process."""
+"""When a server is at `maxclients`, calls, releases and renewals share the process's open connections."""
 
 import asyncio
 import time
@@ -16,12 +16,12 @@ from tests.support.client_limit import client_limit
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground, ask, attempt, causes, said
 
-PATIENT = {"node_timeout": 20}
+LONG_TIMEOUT = {"node_timeout": 20}
 
 
 @pytest.fixture(params=["plain", "login", pytest.param("TLS", marks=pytest.mark.optional)])
 def url(request, engine_kind, monkeypatch):
-    """Without a login, a command is on its way when the server turns the connection away."""
+    """A server URL. Without credentials, a command is already in flight when the connection is rejected."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     options = {"tls": True, "server": "redis-server"} if request.param == "TLS" else {}
     with LocalNodes(**options) as (node,):
@@ -33,23 +33,23 @@ def url(request, engine_kind, monkeypatch):
         redbolt.close()
 
 
-def refusals(admin):
+def rejected_connections(admin):
     return admin.info("stats")["rejected_connections"]
 
 
 def await_renewal(admin):
-    """Wait until the lease of "name", which is 3 seconds long, is set anew."""
+    """Wait until the 3-second lease of "name" is renewed."""
     admin.pexpire("name", 100_000)
     eventually(lambda: 0 < admin.pttl("name") <= 3000)
 
 
-def sell_under_locks(url, goes_on, **options):
+def sell_under_locks(url, should_continue, **options):
     """Let 40 threads lock and sell, and check the stock."""
     stock = redbolt.Stock(url, **options)
 
     def work(number):
         sold = 0
-        while goes_on(sold):
+        while should_continue(sold):
             with redbolt.Lock(url, f"lock:{number % 30}", **options):
                 stock.take({"ticket": 1})
             sold += 1
@@ -61,9 +61,9 @@ def sell_under_locks(url, goes_on, **options):
     assert stock.available("ticket") == 10**9 - sold
 
 
-def test_threads_share_what_the_server_leaves_them(url):
+def test_threads_share_the_connections_that_maxclients_allows(url):
     with client_limit(url, 3) as admin:
-        sell_under_locks(url, lambda sold: sold < 5 or not refusals(admin), **PATIENT)
+        sell_under_locks(url, lambda sold: sold < 5 or not rejected_connections(admin), **LONG_TIMEOUT)
 
 
 @pytest.mark.timing
@@ -71,7 +71,7 @@ def test_a_minute_of_sales_on_three_connections_loses_no_lease(url):
     end = time.monotonic() + 60
     with client_limit(url, 3) as admin, redbolt.Lock(url, "name"):
         sell_under_locks(url, lambda sold: time.monotonic() < end)
-        assert 0 < refusals(admin) < 500
+        assert 0 < rejected_connections(admin) < 500
 
 
 def test_a_lease_is_renewed_on_the_only_connection(url):
@@ -80,7 +80,7 @@ def test_a_lease_is_renewed_on_the_only_connection(url):
     with client_limit(url) as admin:
         with lock:
             await_renewal(admin)
-        assert refusals(admin)
+        assert rejected_connections(admin)
         assert not admin.exists("name")
 
 
@@ -88,9 +88,9 @@ def test_a_lease_is_renewed_on_the_only_connection(url):
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["blocked", "idle", "busy"])
 def test_a_lease_is_renewed_on_the_connection_of_an_event_loop(url, state):
-    async def keep_asking(renewed):
+    async def keep_sending(renewed):
         while not renewed.done():
-            await redbolt.asyncio.Lock(url, "other", **PATIENT).locked()
+            await redbolt.asyncio.Lock(url, "other", **LONG_TIMEOUT).locked()
 
     async def main():
         lock = redbolt.asyncio.Lock(url, "name", 3, renew=True, node_timeout=1)
@@ -100,7 +100,7 @@ def test_a_lease_is_renewed_on_the_connection_of_an_event_loop(url, state):
                 renewed = asyncio.get_running_loop().run_in_executor(None, await_renewal, admin)
                 if state == "blocked":
                     await_renewal(admin)
-                await asyncio.gather(renewed, *(keep_asking(renewed) for _ in range(50 * (state == "busy"))))
+                await asyncio.gather(renewed, *(keep_sending(renewed) for _ in range(50 * (state == "busy"))))
             assert not admin.exists("name")
 
     asyncio.run(main())
@@ -109,7 +109,7 @@ def test_a_lease_is_renewed_on_the_connection_of_an_event_loop(url, state):
 def test_threads_and_busy_event_loops_share_one_connection(url):
     async def use(name):
         for _ in range(10):
-            async with redbolt.asyncio.Lock(url, name, **PATIENT):
+            async with redbolt.asyncio.Lock(url, name, **LONG_TIMEOUT):
                 pass
 
     async def main(loop_name):
@@ -118,19 +118,19 @@ def test_threads_and_busy_event_loops_share_one_connection(url):
     assert not redbolt.Lock(url, "name").locked()
     with client_limit(url):
         loops = [InBackground(lambda name=name: asyncio.run(main(name))) for name in "ab"]
-        sell_under_locks(url, lambda sold: sold < 2, **PATIENT)
+        sell_under_locks(url, lambda sold: sold < 2, **LONG_TIMEOUT)
         for loop in loops:
             loop.result(30)
         assert not redbolt.Lock(url, "name").locked()
 
 
-def test_without_a_connection_a_sale_is_known_to_have_failed(url):
+def test_stock_take_without_a_free_connection_fails_with_a_known_outcome(url):
     with client_limit(url), pytest.raises(redbolt.NodesUnavailable, match="max number of clients") as caught:
         redbolt.Stock(url).take({"ticket": 1})
     assert not isinstance(caught.value, redbolt.OutcomeUnknown)
 
 
-def test_a_caller_that_waits_in_vain_is_told_of_the_limit(url, engine_of):
+def test_timeout_while_waiting_for_a_connection_names_the_client_limit(url, engine_of):
     engine = engine_of(url)
     ask(engine, EXISTS)
     with client_limit(url) as admin:
@@ -143,7 +143,7 @@ def test_a_caller_that_waits_in_vain_is_told_of_the_limit(url, engine_of):
         assert said(held.result()) != [FAULT]
 
 
-def test_connections_are_opened_again_when_there_is_room(url, engine_of, clock):
+def test_new_connections_are_opened_after_maxclients_is_raised(url, engine_of, clock):
     engine = engine_of(url)
     ask(engine, EXISTS)
     with client_limit(url) as admin:

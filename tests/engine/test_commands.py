@@ -1,5 +1,5 @@
-"""The commands of the reentrant lock, and those for plain keys as redis-py uses them. Both engines send the
-same bytes, read replies in the same way, and undo each command with the delete that it names.
+"""The commands of the reentrant lock and the redis-py-compatible lock. Both engines send the same bytes,
+parse replies in the same way, and undo each command with the delete that it specifies.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ OWNER = b"client:1"
 CHANNEL = b"redisson_lock__channel:{name}"
 LATCH = b"latch"
 NO_SCRIPT = error("NOSCRIPT No matching script.")
-SOON = 0.1  # seconds: for requests that are not answered; long enough to send the command
+SHORT_TIMEOUT = 0.1  # seconds: for requests that are not answered; long enough to send the command
 YEAR_NS = 365 * 86_400_000_000_000
 
 
-class Use(NamedTuple):
+class CommandCall(NamedTuple):
     """A command with its arguments. A server receives ``plain``, or ``call`` after a script or its digest."""
 
     program: Command
@@ -64,52 +64,55 @@ class Use(NamedTuple):
         return text
 
     @property
-    def forms(self) -> list[bytes]:
+    def encoded_variants(self) -> list[bytes]:
         """The bytes of each variant."""
         if self.plain:
             return [command(*self.plain)]
         digest = hashlib.sha1(self.script).hexdigest()
-        forms = [command("EVALSHA", digest, *self.call), command("EVAL", self.script, *self.call)]
-        return forms[1:] if self.program is ADD_TIME else forms  # it must not run twice
+        encoded_variants = [command("EVALSHA", digest, *self.call), command("EVAL", self.script, *self.call)]
+        # ADD_TIME is not idempotent.
+        return encoded_variants[1:] if self.program is ADD_TIME else encoded_variants
 
 
-def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch: bytes = LATCH) -> list[Use]:
+def command_calls(
+    key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch: bytes = LATCH
+) -> list[CommandCall]:
     """All tested commands, with these arguments."""
     return [
-        Use(ACQUIRE_FOREVER, (owner,), plain=(b"SET", key, owner, b"NX")),
-        Use(ADD_TIME, (owner, b"-7", b"0", b"1"), call=(b"1", key, owner, b"-7", b"0", b"1")),
-        Use(SET_TTL, (owner, b"777"), call=(b"1", key, owner, b"777")),
-        Use(REENTRANT_ACQUIRE, (owner, channel, b"10000"), call=(b"1", key, owner, b"10000")),
-        Use(REENTRANT_SET_COUNT, (owner, b"777", b"3"), call=(b"1", key, owner, b"777", b"3")),
-        Use(
+        CommandCall(ACQUIRE_FOREVER, (owner,), plain=(b"SET", key, owner, b"NX")),
+        CommandCall(ADD_TIME, (owner, b"-7", b"0", b"1"), call=(b"1", key, owner, b"-7", b"0", b"1")),
+        CommandCall(SET_TTL, (owner, b"777"), call=(b"1", key, owner, b"777")),
+        CommandCall(REENTRANT_ACQUIRE, (owner, channel, b"10000"), call=(b"1", key, owner, b"10000")),
+        CommandCall(REENTRANT_SET_COUNT, (owner, b"777", b"3"), call=(b"1", key, owner, b"777", b"3")),
+        CommandCall(
             REENTRANT_RELEASE,
             (owner, channel, latch, b"20000"),
             call=(b"3", key, channel, latch, owner, b"20000"),
         ),
-        Use(REENTRANT_UNDO, (owner,), call=(b"1", key, owner)),
-        Use(REENTRANT_IS_OWNER, (owner,), plain=(b"HEXISTS", key, owner)),
-        Use(REENTRANT_FORCE_UNLOCK, (channel,), call=(b"2", key, channel)),
-        Use(DELETE_RECEIPT, (), plain=(b"DEL", key)),
+        CommandCall(REENTRANT_UNDO, (owner,), call=(b"1", key, owner)),
+        CommandCall(REENTRANT_IS_OWNER, (owner,), plain=(b"HEXISTS", key, owner)),
+        CommandCall(REENTRANT_FORCE_UNLOCK, (channel,), call=(b"2", key, channel)),
+        CommandCall(DELETE_RECEIPT, (), plain=(b"DEL", key)),
     ]
 
 
-USES = uses()
-SCRIPTS = [use for use in USES if use.call]
-TRIES = [use for use in USES if use.program.is_attempt]
-USED: dict[Command, Use] = {use.program: use for use in USES}
+CALLS = command_calls()
+SCRIPT_CALLS = [invocation for invocation in CALLS if invocation.call]
+ACQUIRE_CALLS = [invocation for invocation in CALLS if invocation.program.is_attempt]
+CALL_BY_COMMAND: dict[Command, CommandCall] = {invocation.program: invocation for invocation in CALLS}
 
 
-def yes_to(program: Command) -> bytes:
+def success_reply(program: Command) -> bytes:
     return OK if program is ACQUIRE_FOREVER else b":1\r\n"
 
 
-def name_of(program: Command) -> str:
-    word = program.variants[0][0]
-    assert isinstance(word, bytes)
-    return word.decode()
+def redis_command_name(program: Command) -> str:
+    name = program.variants[0][0]
+    assert isinstance(name, bytes)
+    return name.decode()
 
 
-def try_once(
+def attempt_with(
     engine: Engine,
     program: Command,
     token: bytes | None = OWNER,
@@ -133,18 +136,18 @@ def try_once(
     return votes
 
 
-def perform(engine: Engine, use: Use, key: bytes = KEY, limit: float = LIMIT) -> Votes:
+def send_call(engine: Engine, invocation: CommandCall, key: bytes = KEY, limit: float = LIMIT) -> Votes:
     """Send the command as its lock does."""
-    if use.program is ACQUIRE_FOREVER:
-        return try_once(engine, ACQUIRE_FOREVER, use.args[0], key=key, lease_ms=0, limit=limit)
-    if use.program is REENTRANT_ACQUIRE:
-        return try_once(engine, REENTRANT_ACQUIRE, *use.args[:2], key=key, limit=limit)
-    return ask(engine, use.program, *use.args, key=key, limit=limit)
+    if invocation.program is ACQUIRE_FOREVER:
+        return attempt_with(engine, ACQUIRE_FOREVER, invocation.args[0], key=key, lease_ms=0, limit=limit)
+    if invocation.program is REENTRANT_ACQUIRE:
+        return attempt_with(engine, REENTRANT_ACQUIRE, *invocation.args[:2], key=key, limit=limit)
+    return ask(engine, invocation.program, *invocation.args, key=key, limit=limit)
 
 
 # ---- what is sent ----
 
-AWKWARD = {
+AWKWARD_ARGUMENTS = {
     "plain": (KEY, OWNER, CHANNEL, LATCH),
     "nul and line ends": (b"a\0\r\nb", b"\r\n*1\r\n$4\r\nPING\r\n", b"\0", b"\r\n"),
     "no text": (bytes(range(256)), bytes(reversed(range(256))), b"\xff\xfe", b"%s%n"),
@@ -153,53 +156,58 @@ AWKWARD = {
 }
 
 
-@pytest.mark.parametrize("words", AWKWARD.values(), ids=AWKWARD)
+@pytest.mark.parametrize("arguments", AWKWARD_ARGUMENTS.values(), ids=AWKWARD_ARGUMENTS)
 def test_every_command_is_sent_with_the_expected_bytes(
-    engine_of, words: tuple[bytes, bytes, bytes, bytes]
+    engine_of, arguments: tuple[bytes, bytes, bytes, bytes]
 ) -> None:
-    """A script is sent as text at first and if its digest is unknown, and otherwise by its digest."""
+    """A script is sent with EVAL the first time and after NOSCRIPT, and otherwise with EVALSHA."""
     script: list[Step] = []
-    for use in uses(*words):
-        *digest, whole = use.forms
-        script += [expect(whole), send(yes_to(use.program))]
+    for invocation in command_calls(*arguments):
+        *digest, full_text = invocation.encoded_variants
+        script += [expect(full_text), send(success_reply(invocation.program))]
         for form in digest:
             script += [expect(form), send(NO_SCRIPT)]
-        script += [expect(whole), send(yes_to(use.program)), expect(use.forms[0]), send(yes_to(use.program))]
+        script += [
+            expect(full_text),
+            send(success_reply(invocation.program)),
+            expect(invocation.encoded_variants[0]),
+            send(success_reply(invocation.program)),
+        ]
     with ScriptedNode(script) as node:
         engine = engine_of(node.url)
-        for use in uses(*words):
+        for invocation in command_calls(*arguments):
             for _ in range(3):
-                votes = perform(engine, use, words[0])
-                assert said(votes) == [YES], use
-                assert not use.program.writes or votes.token == use.args[0], use
+                votes = send_call(engine, invocation, arguments[0])
+                assert said(votes) == [YES], invocation
+                assert not invocation.program.writes or votes.token == invocation.args[0], invocation
 
 
-@pytest.mark.parametrize("use", SCRIPTS, ids=str)
-def test_a_script_begins_with_code(use: Use) -> None:
+@pytest.mark.parametrize("invocation", SCRIPT_CALLS, ids=str)
+def test_scripts_are_sent_without_their_comments(invocation: CommandCall) -> None:
     """The comments of the script file are not sent; the code is."""
-    assert b"--" not in use.script
-    assert b"redis.call(" in use.script
-    assert use.script.count(b"return") >= 2
+    assert b"--" not in invocation.script
+    assert b"redis.call(" in invocation.script
+    assert invocation.script.count(b"return") >= 2
 
 
 def test_every_acquire_command_can_generate_a_new_token(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, EVALSHA=b":1\r\n")) as node:
         engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
         for program, extra in ((ACQUIRE_FOREVER, ()), (REENTRANT_ACQUIRE, (CHANNEL,))) * 3:
-            votes = try_once(engine, program, None, *extra)
+            votes = attempt_with(engine, program, None, *extra)
             assert len(votes.token) == 32
             assert votes.token in node.received()[-1].argv
-        assert len({one.argv[2] for one in node.received("SET")}) == 3
-        assert len({one.argv[4] for one in node.received("EVALSHA")}) == 3
+        assert len({command.argv[2] for command in node.received("SET")}) == 3
+        assert len({command.argv[4] for command in node.received("EVALSHA")}) == 3
 
 
 # ---- how replies are counted ----
 
 WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-WRAPPED = f"{WRONGTYPE} script: fd758d1589d044dd850a6f05d52f2eefd27f033f, on @user_script:1."
-HIDDEN = f"ERR Error running script (call to f_fd758d15): @user_script:1: {WRONGTYPE}"
-BELONGS = "the server's reply does not match the command"
-FLAGS = (
+WRONGTYPE_WITH_SUFFIX = f"{WRONGTYPE} script: fd758d1589d044dd850a6f05d52f2eefd27f033f, on @user_script:1."
+WRONGTYPE_WITH_PREFIX = f"ERR Error running script (call to f_fd758d15): @user_script:1: {WRONGTYPE}"
+MISMATCH_MESSAGE = "the server's reply does not match the command"
+BOOLEAN_COMMANDS = (
     ADD_TIME,
     SET_TTL,
     REENTRANT_ACQUIRE,
@@ -208,8 +216,8 @@ FLAGS = (
     REENTRANT_FORCE_UNLOCK,
     DELETE_RECEIPT,
 )
-GONES = (REENTRANT_RELEASE, REENTRANT_UNDO)
-FAULTS = (  # without those that make the engine try again: see test_failover.py, test_unknown_errors.py
+DELETE_COMMANDS = (REENTRANT_RELEASE, REENTRANT_UNDO)
+FAULTS = (  # excludes errors that the engine retries: see test_failover.py, test_unknown_errors.py
     "MISCONF Errors writing to the AOF file: No space left on device",
     "LOADING server is loading",
     "BUSY Redis is busy running a script",
@@ -237,54 +245,71 @@ VOTES = [
     Case(ACQUIRE_FOREVER, b"_\r\n", NO),
     Case(ACQUIRE_FOREVER, error(WRONGTYPE), FAULT, WRONGTYPE),
     *(Case(ACQUIRE_FOREVER, error(text), FAULT, text) for text in FAULTS),
-    *(Case(program, b":1\r\n", YES) for program in FLAGS),
-    *(Case(program, b":0\r\n", NO) for program in FLAGS),
-    *(Case(program, error(text), NO) for program in FLAGS for text in (WRONGTYPE, WRAPPED, HIDDEN)),
-    *(Case(program, error(text), FAULT, text) for program in FLAGS for text in FAULTS[:2]),
-    *(Case(program, b":1\r\n", YES, deleted=1) for program in GONES),
-    *(Case(program, b":0\r\n", YES) for program in GONES),
-    *(Case(program, error(text), YES) for program in GONES for text in (WRONGTYPE, WRAPPED, HIDDEN)),
-    *(Case(program, error(text), FAULT, text) for program in GONES for text in FAULTS[:3]),
+    *(Case(program, b":1\r\n", YES) for program in BOOLEAN_COMMANDS),
+    *(Case(program, b":0\r\n", NO) for program in BOOLEAN_COMMANDS),
+    *(
+        Case(program, error(text), NO)
+        for program in BOOLEAN_COMMANDS
+        for text in (WRONGTYPE, WRONGTYPE_WITH_SUFFIX, WRONGTYPE_WITH_PREFIX)
+    ),
+    *(Case(program, error(text), FAULT, text) for program in BOOLEAN_COMMANDS for text in FAULTS[:2]),
+    *(Case(program, b":1\r\n", YES, deleted=1) for program in DELETE_COMMANDS),
+    *(Case(program, b":0\r\n", YES) for program in DELETE_COMMANDS),
+    *(
+        Case(program, error(text), YES)
+        for program in DELETE_COMMANDS
+        for text in (WRONGTYPE, WRONGTYPE_WITH_SUFFIX, WRONGTYPE_WITH_PREFIX)
+    ),
+    *(Case(program, error(text), FAULT, text) for program in DELETE_COMMANDS for text in FAULTS[:3]),
     Case(REENTRANT_ACQUIRE, push("invalidate", [KEY]) + b":1\r\n", YES),
     Case(REENTRANT_RELEASE, push("message", "channel", 0) + b":1\r\n", YES, deleted=1),
 ]
-MISFITS = [
-    *(Case(ACQUIRE_FOREVER, reply, FAULT, BELONGS) for reply in (b":1\r\n", b"$2\r\nOK\r\n", b"+QUEUED\r\n")),
+MISMATCHED_REPLIES = [
     *(
-        Case(program, reply, FAULT, BELONGS)
-        for program in FLAGS
+        Case(ACQUIRE_FOREVER, reply, FAULT, MISMATCH_MESSAGE)
+        for reply in (b":1\r\n", b"$2\r\nOK\r\n", b"+QUEUED\r\n")
+    ),
+    *(
+        Case(program, reply, FAULT, MISMATCH_MESSAGE)
+        for program in BOOLEAN_COMMANDS
         for reply in (b":9999\r\n", b":-1\r\n", b"$1\r\n1\r\n", b"#t\r\n", b"*1\r\n:1\r\n")
     ),
     *(
-        Case(program, reply, FAULT, BELONGS)
-        for program in GONES
+        Case(program, reply, FAULT, MISMATCH_MESSAGE)
+        for program in DELETE_COMMANDS
         for reply in (b":2\r\n", b":-2\r\n", OK, NIL, b"*1\r\n:1\r\n")
     ),
 ]
 
 
-def cuts(reply: bytes) -> list[tuple[int, ...]]:
-    """Where to cut a reply: nowhere, at one of several positions, and after each byte if it is short."""
+def split_points(reply: bytes) -> list[tuple[int, ...]]:
+    """Where to split a reply: nowhere, at one of several offsets, and after each byte if it is short."""
     step = max(1, len(reply) // 12)
-    some: list[tuple[int, ...]] = [(), *((at,) for at in range(1, len(reply), step))]
-    return some if len(reply) > 80 else [*some, tuple(range(1, len(reply)))]
+    splits: list[tuple[int, ...]] = [(), *((at,) for at in range(1, len(reply), step))]
+    return splits if len(reply) > 80 else [*splits, tuple(range(1, len(reply)))]
 
 
-def check(case: Case, votes: Votes, cut: tuple[int, ...]) -> None:
+def check_votes(case: Case, votes: Votes, offsets: tuple[int, ...]) -> None:
     got = (said(votes), causes(votes), votes.deleted)
-    assert got == ([case.vote], [case.text], case.deleted), f"cut at {cut}"
+    assert got == ([case.vote], [case.text], case.deleted), f"cut at {offsets}"
 
 
 @pytest.mark.parametrize("case", VOTES, ids=str)
-def test_a_reply_is_read_alike_wherever_it_is_cut(engine_of, case: Case) -> None:
-    pieces: Iterator[Step] = iter([split(case.reply, *cut, pause=0.0003) for cut in cuts(case.reply)])
+def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -> None:
+    pieces: Iterator[Step] = iter(
+        [split(case.reply, *offsets, pause=0.0003) for offsets in split_points(case.reply)]
+    )
     answer = by_name(
-        **{name_of(case.program): lambda argv: b":0\r\n" if is_undo(argv, case.program) else next(pieces)}
+        **{
+            redis_command_name(case.program): lambda argv: (
+                b":0\r\n" if is_undo(argv, case.program) else next(pieces)
+            )
+        }
     )
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), case.program)
-        for cut in cuts(case.reply):
-            check(case, perform(engine, USED[case.program]), cut)
+        for offsets in split_points(case.reply):
+            check_votes(case, send_call(engine, CALL_BY_COMMAND[case.program]), offsets)
         assert len(node.peers) == 1, "the connection was given up although the reply was in order"
 
 
@@ -293,13 +318,17 @@ def is_undo(argv: Argv, program: Command) -> bool:
     return argv[0] == b"EVALSHA" and argv[1] != program.variants[0][1]
 
 
-@pytest.mark.parametrize("case", MISFITS, ids=str)
+@pytest.mark.parametrize("case", MISMATCHED_REPLIES, ids=str)
 def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of, case: Case) -> None:
-    for cut in anew(cuts(case.reply)):
-        script = [expect(name_of(case.program)), split(case.reply, *cut, pause=0.0003), ignore_rest()]
+    for offsets in anew(split_points(case.reply)):
+        script = [
+            expect(redis_command_name(case.program)),
+            split(case.reply, *offsets, pause=0.0003),
+            ignore_rest(),
+        ]
         with ScriptedNode(script, answer=by_name()) as node:
             engine = warmed_up(engine_of(node.url), case.program)
-            check(case, perform(engine, USED[case.program]), cut)
+            check_votes(case, send_call(engine, CALL_BY_COMMAND[case.program]), offsets)
             eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
 
 
@@ -307,30 +336,34 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
 
 
 @pytest.fixture
-def untouched(engine_of) -> Iterator[Engine]:
+def unconnected_engine(engine_of) -> Iterator[Engine]:
     """An engine that must not connect to its node."""
     with ScriptedNode() as node:
         yield engine_of(node.url)
         assert node.peers == []
 
 
-@pytest.mark.parametrize("use", USES, ids=str)
-def test_missing_arguments_raise_value_error_before_anything_is_sent(untouched: Engine, use: Use) -> None:
-    votes = untouched.votes()
-    for given in range(len(use.args)):
+@pytest.mark.parametrize("invocation", CALLS, ids=str)
+def test_missing_arguments_raise_value_error_before_anything_is_sent(
+    unconnected_engine: Engine, invocation: CommandCall
+) -> None:
+    votes = unconnected_engine.votes()
+    for given in range(len(invocation.args)):
         with pytest.raises(ValueError, match="lacks arguments"):
-            untouched.request(votes, use.program, KEY, use.args[:given], 1, 10**9)
-        if not use.program.writes:
+            unconnected_engine.request(votes, invocation.program, KEY, invocation.args[:given], 1, 10**9)
+        if not invocation.program.writes:
             with pytest.raises(ValueError, match="lacks arguments"):
-                untouched.post(use.program, KEY, use.args[:given])
-        if use.program.deletes and given:
+                unconnected_engine.post(invocation.program, KEY, invocation.args[:given])
+        if invocation.program.deletes and given:
             with pytest.raises(ValueError, match="lacks arguments"):
-                untouched.undo(KEY, use.args[0], -1, use.program, use.args[1:given])
+                unconnected_engine.undo(
+                    KEY, invocation.args[0], -1, invocation.program, invocation.args[1:given]
+                )
     assert votes.verdict == UNDECIDED
-    assert not untouched.pending(OWNER)
+    assert not unconnected_engine.pending(OWNER)
 
 
-def test_an_attempt_with_missing_arguments_raises_value_error(untouched: Engine) -> None:
+def test_an_attempt_with_missing_arguments_raises_value_error(unconnected_engine: Engine) -> None:
     for program, lease_ms, extra in (
         (REENTRANT_ACQUIRE, 10_000, ()),
         (REENTRANT_ACQUIRE, 0, (CHANNEL,)),
@@ -338,28 +371,32 @@ def test_an_attempt_with_missing_arguments_raises_value_error(untouched: Engine)
     ):
         for token in (OWNER, None):
             with pytest.raises(ValueError, match="lacks arguments"):
-                try_once(untouched, program, token, *extra, lease_ms=lease_ms)
-    assert not untouched.pending(OWNER)
+                attempt_with(unconnected_engine, program, token, *extra, lease_ms=lease_ms)
+    assert not unconnected_engine.pending(OWNER)
 
 
-@pytest.mark.parametrize("use", USES, ids=str)
-def test_arguments_that_are_too_long_raise_value_error(untouched: Engine, use: Use) -> None:
-    votes = untouched.votes()
-    for position in range(len(use.args) + 1):
-        words = [KEY, *use.args]
-        words[position] = b"x" * 65_537
+@pytest.mark.parametrize("invocation", CALLS, ids=str)
+def test_arguments_that_are_too_long_raise_value_error(
+    unconnected_engine: Engine, invocation: CommandCall
+) -> None:
+    votes = unconnected_engine.votes()
+    for position in range(len(invocation.args) + 1):
+        arguments = [KEY, *invocation.args]
+        arguments[position] = b"x" * 65_537
         with pytest.raises(ValueError, match="at most 65536 bytes"):
-            untouched.request(votes, use.program, words[0], tuple(words[1:]), 1, 10**9)
+            unconnected_engine.request(
+                votes, invocation.program, arguments[0], tuple(arguments[1:]), 1, 10**9
+            )
 
 
 # ---- attempts without a lease ----
 
 
 @pytest.mark.parametrize("lease", [0, 10_000])
-def test_without_a_lease_validity_has_no_end(engine_of, clock, lease: int) -> None:
+def test_validity_is_unlimited_only_if_the_attempt_has_no_ttl(engine_of, clock, lease: int) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
-        votes = try_once(engine, ACQUIRE_FOREVER, lease_ms=lease)
+        votes = attempt_with(engine, ACQUIRE_FOREVER, lease_ms=lease)
         assert votes.verdict == GRANTED
         if lease:
             assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
@@ -371,7 +408,7 @@ def test_without_a_lease_validity_has_no_end(engine_of, clock, lease: int) -> No
 
 def test_a_ttl_passed_as_an_extra_argument_does_not_limit_the_validity(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
-        votes = try_once(engine_of(node.url), ACQUIRE, OWNER, b"1", lease_ms=0)  # a TTL of 1 ms
+        votes = attempt_with(engine_of(node.url), ACQUIRE, OWNER, b"1", lease_ms=0)  # a TTL of 1 ms
         assert votes.verdict == GRANTED
         assert votes.valid_until_ns > now_ns() + 50 * YEAR_NS
         assert node.received("SET")[0].argv == (b"SET", KEY, OWNER, b"NX", b"PX", b"1")
@@ -385,52 +422,57 @@ UNDO: dict[Command, tuple[Command, tuple[bytes, ...]]] = {
     REENTRANT_RELEASE: (REENTRANT_UNDO, (b"1", KEY, OWNER)),
     REENTRANT_UNDO: (REENTRANT_UNDO, (b"1", KEY, OWNER)),
 }
-UNDONE = [USED[program] for program in UNDO]
+CALLS_WITH_UNDO = [CALL_BY_COMMAND[program] for program in UNDO]
 
 
-def is_undo_of(use: Use, argv: Argv) -> bool:
+def is_undo_of(invocation: CommandCall, argv: Argv) -> bool:
     """Whether ``argv`` is the EVAL that undoes this command, with its arguments."""
-    program, call = UNDO[use.program]
+    program, call = UNDO[invocation.program]
     return argv == (b"EVAL", program.variants[-1][1], *call)
 
 
-def undos(node: ScriptedNode, use: Use) -> list[Received]:
-    return [one for one in node.received() if is_undo_of(use, one.argv)]
+def undos(node: ScriptedNode, invocation: CommandCall) -> list[Received]:
+    return [command for command in node.received() if is_undo_of(invocation, command.argv)]
 
 
-@pytest.mark.parametrize("use", TRIES, ids=str)
-def test_a_try_that_is_not_granted_is_undone_by_its_own_delete(engine_of, use: Use) -> None:
-    """The undo goes on the same connection, to nodes that may have executed the attempt: not after a no."""
-    word, no = name_of(use.program), NIL if use.program is ACQUIRE_FOREVER else b":0\r\n"
+@pytest.mark.parametrize("invocation", ACQUIRE_CALLS, ids=str)
+def test_failed_attempt_is_undone_with_its_commands_own_delete(engine_of, invocation: CommandCall) -> None:
+    """The undo uses the same connection. Nodes that refused the attempt get no undo."""
+    name, no = (
+        redis_command_name(invocation.program),
+        NIL if invocation.program is ACQUIRE_FOREVER else b":0\r\n",
+    )
     with (
-        ScriptedNode(answer=by_name(**{word: yes_to(use.program)})) as agrees,
-        ScriptedNode(answer=by_name(**{word: error("BUSY no time")})) as fails,
-        ScriptedNode(answer=by_name(**{word: no})) as refuses,
+        ScriptedNode(answer=by_name(**{name: success_reply(invocation.program)})) as agrees,
+        ScriptedNode(answer=by_name(**{name: error("BUSY no time")})) as fails,
+        ScriptedNode(answer=by_name(**{name: no})) as refuses,
     ):
-        engine = warmed_up(engine_of(agrees.url, fails.url, refuses.url), use.program)
+        engine = warmed_up(engine_of(agrees.url, fails.url, refuses.url), invocation.program)
         for _ in range(3):
-            assert perform(engine, use).verdict == UNDECIDED
-        eventually(lambda: [len(undos(node, use)) for node in (agrees, fails)] == [3, 3])
+            assert send_call(engine, invocation).verdict == UNDECIDED
+        eventually(lambda: [len(undos(node, invocation)) for node in (agrees, fails)] == [3, 3])
         for node in (agrees, fails):
-            assert [one.name for one in node.received()] == [word, "EVAL"] * 3
+            assert [command.name for command in node.received()] == [name, "EVAL"] * 3
             assert len(node.peers) == 1
-        assert {one.name for one in refuses.received()} == {word}
+        assert {command.name for command in refuses.received()} == {name}
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("use", TRIES, ids=str)
+@pytest.mark.parametrize("invocation", ACQUIRE_CALLS, ids=str)
 @pytest.mark.every_case
-def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of, use: Use) -> None:
+def test_undo_follows_an_unanswered_attempt_on_the_same_connection(
+    engine_of, invocation: CommandCall
+) -> None:
     script = [
-        expect(name_of(use.program)),
-        expect(lambda argv: is_undo_of(use, argv)),
-        send(yes_to(use.program) + b":1\r\n"),
+        expect(redis_command_name(invocation.program)),
+        expect(lambda argv: is_undo_of(invocation, argv)),
+        send(success_reply(invocation.program) + b":1\r\n"),
         serve(by_name()),
     ]
     with ScriptedNode(script) as node:
-        engine = warmed_up(engine_of(node.url), use.program)
-        assert perform(engine, use, limit=SOON).verdict == UNDECIDED
-        eventually(lambda: undos(node, use))
+        engine = warmed_up(engine_of(node.url), invocation.program)
+        assert send_call(engine, invocation, limit=SHORT_TIMEOUT).verdict == UNDECIDED
+        eventually(lambda: undos(node, invocation))
         eventually(lambda: not engine.pending(OWNER))
         engine.close()
 
@@ -442,71 +484,85 @@ def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(en
         [expect("EVALSHA"), expect("EVAL"), send(NO_SCRIPT + b":0\r\n"), serve(by_name(EVAL=b":0\r\n"))]
     ) as node:
         engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
-        assert perform(engine, USED[REENTRANT_ACQUIRE], limit=SOON).verdict == UNDECIDED
+        assert send_call(engine, CALL_BY_COMMAND[REENTRANT_ACQUIRE], limit=SHORT_TIMEOUT).verdict == UNDECIDED
         eventually(lambda: node.received("EVALSHA"))
         eventually(lambda: not engine.pending(OWNER))
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
-        sent = [one.argv for one in node.received("EVAL")]
-        last = max(i for i, argv in enumerate(sent) if is_undo_of(USED[REENTRANT_ACQUIRE], argv))
-        assert [argv for argv in sent[last + 1 :] if argv[1] == USED[REENTRANT_ACQUIRE].script] == []
+        sent = [command.argv for command in node.received("EVAL")]
+        last = max(i for i, argv in enumerate(sent) if is_undo_of(CALL_BY_COMMAND[REENTRANT_ACQUIRE], argv))
+        assert [
+            argv for argv in sent[last + 1 :] if argv[1] == CALL_BY_COMMAND[REENTRANT_ACQUIRE].script
+        ] == []
         engine.close()
 
 
 @pytest.mark.parametrize("replied", [b"", b"+", b":", b":1\r"], ids=repr)
-@pytest.mark.parametrize("use", UNDONE, ids=str)
+@pytest.mark.parametrize("invocation", CALLS_WITH_UNDO, ids=str)
 def test_an_unanswered_write_is_undone_first_on_the_next_connection(
-    engine_of, use: Use, replied: bytes
+    engine_of, invocation: CommandCall, replied: bytes
 ) -> None:
-    dying = [expect(name_of(use.program)), send(replied), hang_up()]
-    owed = [expect(lambda argv: is_undo_of(use, argv)), send(b":1\r\n"), serve(by_name())]
-    with ScriptedNode(dying, owed) as node:
-        engine = warmed_up(engine_of(node.url), use.program)
-        assert said(perform(engine, use)) == [FAULT]
+    first_connection = [expect(redis_command_name(invocation.program)), send(replied), hang_up()]
+    next_connection = [expect(lambda argv: is_undo_of(invocation, argv)), send(b":1\r\n"), serve(by_name())]
+    with ScriptedNode(first_connection, next_connection) as node:
+        engine = warmed_up(engine_of(node.url), invocation.program)
+        assert said(send_call(engine, invocation)) == [FAULT]
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
-        assert [one.name for one in node.received()][1:3] == ["EVAL", "EXISTS"]
+        assert [command.name for command in node.received()][1:3] == ["EVAL", "EXISTS"]
         eventually(lambda: not engine.pending(OWNER))
         engine.close()
 
 
-@pytest.mark.parametrize("use", [use for use in USES if use.program.undo < 0], ids=str)
-def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, use: Use) -> None:
-    dying = [expect(name_of(use.program)), hang_up()]
-    with ScriptedNode(dying, answer=by_name()) as node:
-        engine = warmed_up(engine_of(node.url), use.program)
-        assert said(perform(engine, use)) == [FAULT]
+@pytest.mark.parametrize(
+    "invocation", [invocation for invocation in CALLS if invocation.program.undo < 0], ids=str
+)
+def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, invocation: CommandCall) -> None:
+    first_connection = [expect(redis_command_name(invocation.program)), hang_up()]
+    with ScriptedNode(first_connection, answer=by_name()) as node:
+        engine = warmed_up(engine_of(node.url), invocation.program)
+        assert said(send_call(engine, invocation)) == [FAULT]
         assert not engine.pending(OWNER)
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
-        assert [one.name for one in node.received()][1:] == ["EXISTS"] * (len(node.received()) - 1)
+        assert [command.name for command in node.received()][1:] == ["EXISTS"] * (len(node.received()) - 1)
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("use", [use for use in USES if use.program.writes], ids=str)
-def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
-    """It is pending until the node has answered it, and the undo that followed it."""
-    with ScriptedNode(answer=by_name(**{name_of(use.program): None, "EVAL": None, "EXISTS": None})) as node:
-        engine = warmed_up(engine_of(node.url), use.program)
+@pytest.mark.parametrize(
+    "invocation", [invocation for invocation in CALLS if invocation.program.writes], ids=str
+)
+def test_an_unanswered_write_is_pending(engine_of, invocation: CommandCall) -> None:
+    """The token is pending until the node has answered both the write and the undo that followed it."""
+    with ScriptedNode(
+        answer=by_name(**{redis_command_name(invocation.program): None, "EVAL": None, "EXISTS": None})
+    ) as node:
+        engine = warmed_up(engine_of(node.url), invocation.program)
         assert not engine.pending(OWNER)
-        assert said(perform(engine, use, limit=SOON)) == [FAULT]
+        assert said(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
         with check_of_time():
             assert engine.pending(OWNER)
         assert not engine.pending(b"another")
-        eventually(lambda: len(node.received()) >= (2 if use.program.is_attempt else 1))
+        eventually(lambda: len(node.received()) >= (2 if invocation.program.is_attempt else 1))
         with check_of_time():
             assert len(node.peers) == 1
         (peer,) = node.peers
-        peer.send(yes_to(use.program) + (b":1\r\n" if use.program.is_attempt else b""))
+        peer.send(success_reply(invocation.program) + (b":1\r\n" if invocation.program.is_attempt else b""))
         eventually(lambda: not engine.pending(OWNER))
         engine.close()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    "use", [USED[REENTRANT_IS_OWNER], USED[REENTRANT_FORCE_UNLOCK], USED[DELETE_RECEIPT]], ids=str
+    "invocation",
+    [
+        CALL_BY_COMMAND[REENTRANT_IS_OWNER],
+        CALL_BY_COMMAND[REENTRANT_FORCE_UNLOCK],
+        CALL_BY_COMMAND[DELETE_RECEIPT],
+    ],
+    ids=str,
 )
-def test_what_writes_no_token_is_not_pending(engine_of, use: Use) -> None:
-    with ScriptedNode(answer=by_name(**{name_of(use.program): None})) as node:
-        engine = warmed_up(engine_of(node.url), use.program)
-        assert said(perform(engine, use, limit=SOON)) == [FAULT]
+def test_command_that_writes_no_token_is_never_pending(engine_of, invocation: CommandCall) -> None:
+    with ScriptedNode(answer=by_name(**{redis_command_name(invocation.program): None})) as node:
+        engine = warmed_up(engine_of(node.url), invocation.program)
+        assert said(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
         eventually(lambda: node.received())
         assert not engine.pending(OWNER)
         assert not engine.pending(CHANNEL)
@@ -516,7 +572,7 @@ def test_what_writes_no_token_is_not_pending(engine_of, use: Use) -> None:
 # ---- post ----
 
 
-def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
+def test_posted_commands_are_sent_even_if_no_request_follows(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n", EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -525,12 +581,12 @@ def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
             engine.post(DELETE_RECEIPT, LATCH, ())
             engine.post(REENTRANT_FORCE_UNLOCK, KEY, (CHANNEL,))
             eventually(lambda before=before: len(node.received()) == before + 2)  # type: ignore[misc]
-            forget, force = (one.argv for one in node.received()[before:])
-            assert forget == (b"DEL", LATCH)
+            delete_receipt, force = (command.argv for command in node.received()[before:])
+            assert delete_receipt == (b"DEL", LATCH)
             assert force == (
                 b"EVAL",
-                USED[REENTRANT_FORCE_UNLOCK].script,
-                *USED[REENTRANT_FORCE_UNLOCK].call,
+                CALL_BY_COMMAND[REENTRANT_FORCE_UNLOCK].script,
+                *CALL_BY_COMMAND[REENTRANT_FORCE_UNLOCK].call,
             )  # a posted EVALSHA could not fall back to EVAL
 
 
@@ -544,7 +600,7 @@ def engine(engine_of: Callable[..., Engine], node: LocalNode) -> Engine:
 
 
 @pytest.fixture
-def heard(node: LocalNode) -> Iterator[Callable[[], bytes]]:
+def next_message(node: LocalNode) -> Iterator[Callable[[], bytes]]:
     """A function that returns the next message on the channel, or nothing at the end of the stream."""
     with Client(node) as client:
         assert client.ask("SUBSCRIBE", CHANNEL).startswith(b"*3\r\n$9\r\nsubscribe")
@@ -559,95 +615,103 @@ def heard(node: LocalNode) -> Iterator[Callable[[], bytes]]:
 MESSAGE = b"*3\r\n$7\r\nmessage\r\n$%d\r\n%b\r\n$1\r\n0\r\n" % (len(CHANNEL), CHANNEL)
 
 
-def hash_is(node: LocalNode, count: bytes, least_ms: int, most_ms: int) -> None:
+def assert_count_and_ttl(node: LocalNode, count: bytes, min_ms: int, max_ms: int) -> None:
     assert raw(node, "HGETALL", KEY) == {OWNER: count}
-    assert least_ms < raw(node, "PTTL", KEY) <= most_ms
+    assert min_ms < raw(node, "PTTL", KEY) <= max_ms
 
 
 def test_reentrant_set_count_sets_count_and_ttl_only_for_the_owner(engine: Engine, node: LocalNode) -> None:
     assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"1")) == [NO]  # no key is created
     assert raw(node, "EXISTS", KEY) == 0
-    try_once(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
+    attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
     assert said(ask(engine, REENTRANT_SET_COUNT, b"another", b"99000", b"7")) == [NO]
-    hash_is(node, b"1", 9_000, 10_000)
+    assert_count_and_ttl(node, b"1", 9_000, 10_000)
     for count in (b"2", b"2", b"1"):
         assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", count)) == [YES]
-        hash_is(node, count, 19_000, 20_000)
+        assert_count_and_ttl(node, count, 19_000, 20_000)
 
 
-def test_leave_keeps_its_answer_for_a_repetition(engine: Engine, node: LocalNode, heard) -> None:
-    leave = (OWNER, CHANNEL, LATCH, b"20000")
-    votes = ask(engine, REENTRANT_RELEASE, *leave)
+def test_retried_reentrant_release_gets_the_same_result_from_its_receipt(
+    engine: Engine, node: LocalNode, next_message
+) -> None:
+    release_args = (OWNER, CHANNEL, LATCH, b"20000")
+    votes = ask(engine, REENTRANT_RELEASE, *release_args)
     assert (said(votes), votes.deleted) == ([YES], 0)
     assert raw(node, "EXISTS", LATCH) == 0
-    try_once(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
-    votes = ask(engine, REENTRANT_RELEASE, b"another", *leave[1:])
+    attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
+    votes = ask(engine, REENTRANT_RELEASE, b"another", *release_args[1:])
     assert (said(votes), votes.deleted) == ([YES], 0)
-    hash_is(node, b"1", 9_000, 10_000)
+    assert_count_and_ttl(node, b"1", 9_000, 10_000)
     for _ in range(3):
-        votes = ask(engine, REENTRANT_RELEASE, *leave)
+        votes = ask(engine, REENTRANT_RELEASE, *release_args)
         assert (said(votes), votes.deleted) == ([YES], 1)
         assert raw(node, "EXISTS", KEY) == 0
     assert 19_000 < raw(node, "PTTL", LATCH) <= 20_000
-    assert heard() == MESSAGE  # published once
+    assert next_message() == MESSAGE  # published once
     assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [YES]
     assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [NO]
-    assert ask(engine, REENTRANT_RELEASE, *leave).deleted == 0
+    assert ask(engine, REENTRANT_RELEASE, *release_args).deleted == 0
 
 
-def test_abandon_deletes_what_is_the_owners(engine: Engine, node: LocalNode, heard) -> None:
-    try_once(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
+def test_reentrant_undo_deletes_the_key_only_for_its_owner(
+    engine: Engine, node: LocalNode, next_message
+) -> None:
+    attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
     ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"5")
     assert ask(engine, REENTRANT_UNDO, b"another", CHANNEL).deleted == 0
-    hash_is(node, b"5", 19_000, 20_000)
+    assert_count_and_ttl(node, b"5", 19_000, 20_000)
     assert ask(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 1
     assert raw(node, "EXISTS", KEY) == 0
-    assert heard() == MESSAGE
+    assert next_message() == MESSAGE
     assert ask(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 0
 
 
-def test_keep_makes_a_key_without_an_end(engine: Engine, node: LocalNode) -> None:
-    assert said(try_once(engine, ACQUIRE_FOREVER, lease_ms=0)) == [YES]
+def test_acquire_forever_creates_a_key_without_a_ttl(engine: Engine, node: LocalNode) -> None:
+    assert said(attempt_with(engine, ACQUIRE_FOREVER, lease_ms=0)) == [YES]
     assert (raw(node, "GET", KEY), raw(node, "PTTL", KEY)) == (OWNER, -1)
     for token in (OWNER, b"another"):
-        assert said(try_once(engine, ACQUIRE_FOREVER, token, lease_ms=0)) == [NO]
+        assert said(attempt_with(engine, ACQUIRE_FOREVER, token, lease_ms=0)) == [NO]
     assert raw(node, "GET", KEY) == OWNER
     assert ask(engine, RELEASE, OWNER).deleted == 1
 
 
-def test_add_time_and_set_time_lengthen_what_is_the_tokens_and_has_an_end(
+def test_add_time_and_set_time_change_the_ttl_only_for_the_owning_token(
     engine: Engine, node: LocalNode
 ) -> None:
-    def ttl_is(least_ms: int, most_ms: int) -> None:
-        assert least_ms < raw(node, "PTTL", KEY) <= most_ms
+    def assert_ttl(min_ms: int, max_ms: int) -> None:
+        assert min_ms < raw(node, "PTTL", KEY) <= max_ms
 
     add, put = (b"5000", b"0", b"0"), (b"5000", b"1", b"0")
     for program, args in ((ADD_TIME, add), (ADD_TIME, put), (SET_TTL, (b"5000",))):
         assert said(ask(engine, program, OWNER, *args)) == [NO]
         raw(node, "SET", KEY, "another", "PX", 10_000)
         assert said(ask(engine, program, OWNER, *args)) == [NO]
-        ttl_is(9_000, 10_000)
+        assert_ttl(9_000, 10_000)
         raw(node, "SET", KEY, OWNER, "PX", 10_000)
         assert said(ask(engine, program, OWNER, *args)) == [YES]
-        ttl_is(*((14_000, 15_000) if args is add else (4_000, 5_000)))
+        assert_ttl(*((14_000, 15_000) if args is add else (4_000, 5_000)))
         raw(node, "SET", KEY, OWNER)  # without a TTL
         assert said(ask(engine, program, OWNER, *args)) == ([NO] if program is ADD_TIME else [YES])
         raw(node, "DEL", KEY)
     raw(node, "SET", KEY, OWNER, "PX", 10_000)
     assert said(ask(engine, ADD_TIME, OWNER, b"-4000", b"0", b"0")) == [YES]
-    ttl_is(5_000, 6_000)
+    assert_ttl(5_000, 6_000)
     assert said(ask(engine, ADD_TIME, OWNER, b"-6001", b"0", b"0")) == [YES]
-    ttl_is(5_000, 6_000)  # no time would be left
+    assert_ttl(5_000, 6_000)  # no time would be left
     assert said(ask(engine, ADD_TIME, OWNER, b"-6001", b"0", b"1")) == [YES]
     assert raw(node, "EXISTS", KEY) == 0
 
 
-@pytest.mark.parametrize("use", [use for use in USES if use.program is not DELETE_RECEIPT], ids=str)
-def test_a_key_of_another_type_is_left_alone(engine: Engine, node: LocalNode, use: Use) -> None:
+@pytest.mark.parametrize(
+    "invocation", [invocation for invocation in CALLS if invocation.program is not DELETE_RECEIPT], ids=str
+)
+def test_a_key_of_another_type_is_left_alone(
+    engine: Engine, node: LocalNode, invocation: CommandCall
+) -> None:
     raw(node, "RPUSH", KEY, "a", "b")
     for _ in range(2):  # a script is sent as text, then by its digest
-        votes = perform(engine, use)
-        assert said(votes) == ([YES] if use.program.deletes else [NO])
+        votes = send_call(engine, invocation)
+        assert said(votes) == ([YES] if invocation.program.deletes else [NO])
         assert votes.deleted == 0
     assert raw(node, "LRANGE", KEY, 0, -1) == [b"a", b"b"]
     assert raw(node, "PTTL", KEY) == -1

@@ -1,4 +1,4 @@
-"""The engine in use is the one that was asked for, or else the default."""
+"""Engine selection: by argument, by environment variable or by default."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from redbolt.node import Node
 from tests.support.clients import eventually, raw
 
 SRC = str(Path(redbolt.__file__).parents[1])
-BLOCKED = """
+BLOCK_CORE_IMPORT = """
 import sys
 class Blocker:
     def find_spec(self, name, path=None, target=None):
@@ -29,7 +29,7 @@ import redbolt
 """
 
 
-def python(code: str, engine: str | None = None) -> str:
+def run_python(code: str, engine: str | None = None) -> str:
     """Run code in a new interpreter, and return its output."""
     environment = {name: value for name, value in os.environ.items() if name != "REDBOLT_ENGINE"}
     environment |= {"PYTHONPATH": SRC} | ({} if engine is None else {"REDBOLT_ENGINE": engine})
@@ -40,7 +40,7 @@ def python(code: str, engine: str | None = None) -> str:
     return run.stdout.strip()
 
 
-def test_the_engine_is_the_one_that_was_asked_for(engine_of, engine_kind: str) -> None:
+def test_requested_engine_kind_is_used(engine_of, engine_kind: str) -> None:
     engine = engine_of("redis://127.0.0.1:1")
     assert engine.kind == engine_kind
     module = type(engine).__module__
@@ -63,20 +63,20 @@ def test_the_native_engine_is_compiled() -> None:
 @pytest.mark.slow
 def test_the_pure_engine_does_not_need_the_core() -> None:
     code = "redbolt.Lock('redis://127.0.0.1:1', 'name', engine='pure'); print('redbolt._core' in sys.modules)"
-    assert python(BLOCKED + code) == "False"
+    assert run_python(BLOCK_CORE_IMPORT + code) == "False"
 
 
 @pytest.mark.slow
-def test_without_force_the_native_engine_is_the_default() -> None:
-    assert python("import redbolt; print(redbolt.engine())") == "native (the default)"
+def test_native_engine_is_the_default() -> None:
+    assert run_python("import redbolt; print(redbolt.engine())") == "native (the default)"
 
 
 @pytest.mark.slow
 def test_an_unforced_engine_falls_back_to_pure_and_reports_the_reason() -> None:
-    said = python(BLOCKED + "print(redbolt.engine())")
-    assert said == "pure (the native engine cannot be loaded: the core is blocked by a test)"
+    output = run_python(BLOCK_CORE_IMPORT + "print(redbolt.engine())")
+    assert output == "pure (the native engine cannot be loaded: the core is blocked by a test)"
     code = "print(redbolt.Lock('redis://127.0.0.1:1', 'name')._lock_engine.kind)"
-    assert python(BLOCKED + code) == "pure"
+    assert run_python(BLOCK_CORE_IMPORT + code) == "pure"
 
 
 @pytest.mark.slow
@@ -94,27 +94,30 @@ for call in (lambda: redbolt.engine({argument[9:]}), lambda: redbolt.Lock(url, '
         print("it fell back")
 """
     source = "forced by engine=" if how == "argument" else "forced by REDBOLT_ENGINE"
-    told = f"the native engine is {source}, but cannot be loaded: the core is blocked by a test"
-    assert python(BLOCKED + code, None if how == "argument" else "native").splitlines() == [told, told]
+    message = f"the native engine is {source}, but cannot be loaded: the core is blocked by a test"
+    assert run_python(BLOCK_CORE_IMPORT + code, None if how == "argument" else "native").splitlines() == [
+        message,
+        message,
+    ]
 
 
 @pytest.mark.slow
 def test_the_environment_forces_an_engine() -> None:
     lock = "redbolt.Lock('redis://127.0.0.1:1', 'name')"
     code = f"import redbolt; print(redbolt.engine(), {lock}._lock_engine.kind)"
-    assert python(code, "pure") == "pure (forced by REDBOLT_ENGINE) pure"
-    assert python(code, "native") == "native (forced by REDBOLT_ENGINE) native"
-    assert python(code, "") == "native (the default) native"
+    assert run_python(code, "pure") == "pure (forced by REDBOLT_ENGINE) pure"
+    assert run_python(code, "native") == "native (forced by REDBOLT_ENGINE) native"
+    assert run_python(code, "") == "native (the default) native"
 
 
 @pytest.mark.slow
-def test_an_argument_wins_over_the_environment() -> None:
+def test_engine_argument_overrides_the_environment_variable() -> None:
     lock = "redbolt.Lock('redis://127.0.0.1:1', 'name', engine='native')"
     code = f"import redbolt; print({lock}._lock_engine.kind)"
-    assert python(code, "pure") == "native"
+    assert run_python(code, "pure") == "native"
 
 
-def test_an_unknown_engine_is_a_mistake(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_engine_name_raises_value_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="no engine 'fast'"):
         redbolt.Lock("redis://127.0.0.1:1", "name", engine="fast")
     monkeypatch.setenv("REDBOLT_ENGINE", "fast")
@@ -122,7 +125,7 @@ def test_an_unknown_engine_is_a_mistake(monkeypatch: pytest.MonkeyPatch) -> None
         redbolt.engine()
 
 
-def test_one_engine_per_kind_and_nodes(engine_kind: str) -> None:
+def test_engines_are_shared_by_kind_and_node_list(engine_kind: str) -> None:
     nodes = (Node(port=1), Node(port=2))
     engine = engine_for(nodes, engine_kind)
     assert engine_for((Node(port=1), Node(port=2)), engine_kind) is engine
@@ -133,7 +136,9 @@ def test_one_engine_per_kind_and_nodes(engine_kind: str) -> None:
     assert engine_for(nodes, engine_kind) is not engine
 
 
-def test_close_also_ends_what_an_older_lock_has_opened_again(engine_kind: str, valkey: LocalNode) -> None:
+def test_close_also_closes_connections_reopened_after_an_earlier_close(
+    engine_kind: str, valkey: LocalNode
+) -> None:
     def connections() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
@@ -146,7 +151,7 @@ def test_close_also_ends_what_an_older_lock_has_opened_again(engine_kind: str, v
     eventually(lambda: connections() <= others)
 
 
-SLOW = """
+SLOW_IMPORT_PROGRAM = """
 import threading, time
 from redbolt import Lock
 from redbolt._redis import commands
@@ -168,23 +173,28 @@ first.join()
 
 
 @pytest.mark.slow
-def test_threads_that_make_the_first_locks_at_once() -> None:
+def test_lock_can_be_created_while_another_thread_loads_the_core() -> None:
     """While the core is being loaded, its classes exist before the data that they need."""
     environment = {**os.environ, "REDBOLT_ENGINE": "pure"}  # else the import would load the core
     done = subprocess.run(
-        [sys.executable, "-c", SLOW], env=environment, capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", SLOW_IMPORT_PROGRAM],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert "127.0.0.1:6379" in done.stdout
 
 
-LOCKING = """
+LOCK_PROGRAM = """
 import sys
 import redbolt
 with redbolt.Lock({url!r}, "name", engine={engine!r}) as lock:
     print(redbolt.engine(lock).name, lock.held, "redbolt._core" in sys.modules)
 """
-BROKEN = """
+BREAK_CORE_IMPORT = """
 import importlib.util, sys
 class Broken:
     def find_spec(self, name, path=None, target=None):
@@ -200,14 +210,14 @@ sys.meta_path.insert(0, Broken())
 @pytest.mark.every_case
 @pytest.mark.parametrize("body", ["raise ImportError", "raise AttributeError", "raise RuntimeError", "pass"])
 def test_a_broken_or_outdated_core_gives_the_pure_engine(valkey: LocalNode, body: str) -> None:
-    code = BROKEN.format(body=body) + LOCKING.format(url=valkey.url, engine=None)
+    code = BREAK_CORE_IMPORT.format(body=body) + LOCK_PROGRAM.format(url=valkey.url, engine=None)
 
-    assert python(code).startswith("pure True")
+    assert run_python(code).startswith("pure True")
 
 
 def test_the_core_is_not_loaded_if_the_pure_engine_is_forced(valkey: LocalNode) -> None:
-    assert python(LOCKING.format(url=valkey.url, engine=None), "pure") == "pure True False"
+    assert run_python(LOCK_PROGRAM.format(url=valkey.url, engine=None), "pure") == "pure True False"
 
 
-def test_a_lock_may_ask_for_the_core_although_it_has_not_declared_the_fields(valkey: LocalNode) -> None:
-    assert python(LOCKING.format(url=valkey.url, engine="native"), "pure") == "native True True"
+def test_lock_can_use_the_native_engine_after_an_import_with_pure_forced(valkey: LocalNode) -> None:
+    assert run_python(LOCK_PROGRAM.format(url=valkey.url, engine="native"), "pure") == "native True True"

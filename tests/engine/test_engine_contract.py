@@ -23,15 +23,15 @@ from tests.support.scripted import ScriptedNode, full_backlog
 from tests.support.steps import Argv, expect, send, serve, split, tell, wait
 from tests.support.time_checks import check_of_time
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 SILENT = b""  # no reply
 
 
-def scripted(
+def scripted_engine(
     stack: ExitStack, engine_of: Callable[..., Engine], *nodes: object
 ) -> tuple[list[ScriptedNode], Engine]:
     """An engine for scripted nodes. Each of ``nodes`` is the reply to every SET, or a whole script."""
-    made = [
+    servers = [
         stack.enter_context(
             ScriptedNode(one)
             if isinstance(one, list)
@@ -39,7 +39,7 @@ def scripted(
         )
         for one in nodes
     ]
-    return made, engine_of(*(node.url for node in made))
+    return servers, engine_of(*(node.url for node in servers))
 
 
 # ---- when a request ends ----
@@ -54,7 +54,7 @@ def test_all_nodes_are_written_to_before_any_is_read(engine_of) -> None:
             for i in range(3)
         ]
         with ExitStack() as stack:
-            _, engine = scripted(stack, engine_of, *scripts)
+            _, engine = scripted_engine(stack, engine_of, *scripts)
             votes = attempt(engine, quorum=3)
             assert (votes.verdict, votes.yes) == (GRANTED, 3)
             engine.close()
@@ -74,11 +74,13 @@ def test_all_nodes_are_written_to_before_any_is_read(engine_of) -> None:
         ([OK, OK, NIL, NIL, b"-OOM\r\n"], UNDECIDED),
     ],
 )
-def test_a_request_ends_with_its_verdict(engine_of, replies: list[bytes], verdict: int | None) -> None:
+def test_request_ends_as_soon_as_its_verdict_is_certain(
+    engine_of, replies: list[bytes], verdict: int | None
+) -> None:
     """A request waits for silent nodes only while their votes can still decide it."""
     limit = 5.0 if verdict is not None else 0.05
     with ExitStack() as stack:
-        _, engine = scripted(stack, engine_of, *replies)
+        _, engine = scripted_engine(stack, engine_of, *replies)
         started = time.monotonic()
         votes = attempt(engine, limit=limit)
         took = time.monotonic() - started
@@ -94,9 +96,9 @@ def test_a_request_ends_with_its_verdict(engine_of, replies: list[bytes], verdic
         assert silent <= ({OPEN} if verdict is not None else {FAULT})
 
 
-# ---- only its own replies count ----
+# ---- a request counts only its own replies ----
 
-LATE: dict[str, tuple[Command, bytes, Command, bytes, bytes]] = {
+LATE_REPLIES: dict[str, tuple[Command, bytes, Command, bytes, bytes]] = {
     "an older SET's OK": (ACQUIRE, OK, ACQUIRE, OK, NIL),
     "an older extension's OK": (EXTEND, OK, ACQUIRE, OK, NIL),
     "a delete's :1": (RELEASE, b":1\r\n", EXISTS, b":1\r\n", b":0\r\n"),
@@ -105,39 +107,39 @@ LATE: dict[str, tuple[Command, bytes, Command, bytes, bytes]] = {
 }
 
 
-def run(engine: Engine, command: Command, token: bytes, quorum: int = 2) -> Votes:
+def send_command(engine: Engine, command: Command, token: bytes, quorum: int = 2) -> Votes:
     if command is ACQUIRE:
         return attempt(engine, token=token, quorum=quorum)
     args = {RELEASE: (token,), EXTEND: (token, b"10000")}.get(command, ())
     return ask(engine, command, *args, quorum=quorum)
 
 
-@pytest.mark.parametrize(("first", "late", "second", "yes", "no"), LATE.values(), ids=LATE)
-def test_a_late_reply_is_no_vote(
+@pytest.mark.parametrize(("first", "late", "second", "yes", "no"), LATE_REPLIES.values(), ids=LATE_REPLIES)
+def test_late_reply_is_not_counted_for_the_next_request(
     engine_of, first: Command, late: bytes, second: Command, yes: bytes, no: bytes
 ) -> None:
     """Two nodes decide the first request; the third one replies to it during the second request."""
     connect = [expect("EXISTS"), send(b":1\r\n")]
     for position in anew(range(len(late + no))):
-        cut = split(late + no, position, pause=0.001) if position else send(late + no)
+        split_send = split(late + no, position, pause=0.001) if position else send(late + no)
         with ExitStack() as stack:
-            _, engine = scripted(
+            _, engine = scripted_engine(
                 stack,
                 engine_of,
                 [*connect, expect(), send(late), expect(), send(yes), serve(by_name())],
                 [*connect, expect(), send(late), expect(), send(no), serve(by_name())],
-                [*connect, expect(), expect(), cut, serve(by_name())],
+                [*connect, expect(), expect(), split_send, serve(by_name())],
             )
             ask(engine, EXISTS, quorum=3)
-            run(engine, first, b"old")
-            votes = run(engine, second, b"new")
+            send_command(engine, first, b"old")
+            votes = send_command(engine, second, b"new")
             assert votes.verdict == REFUSED, f"cut at {position}"
             assert said(votes)[1:] == [NO, NO]
             engine.close()
 
 
 @pytest.mark.timing
-def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
+def test_reply_to_an_undo_is_not_counted_for_the_next_request(engine_of) -> None:
     """The undo of an attempt is answered during the next request, which also sends a delete to the node."""
     with ScriptedNode(
         [expect("SET"), expect("EVAL"), expect("EVAL"), send(OK + b":1\r\n:0\r\n"), serve(by_name())]
@@ -156,20 +158,22 @@ def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
 
 
 def test_an_attempt_reports_which_nodes_may_have_executed_it(engine_of) -> None:
-    """Those that said yes, sent an error or did not reply; not those that said no or were not reached."""
+    """Nodes that granted, sent an error or did not reply are included; refusing or unreachable ones
+    are not.
+    """
     with ExitStack() as stack:
         replies = [OK, NIL, b"-OOM no room\r\n", SILENT]
-        nodes, _ = scripted(stack, engine_of, *replies)
+        nodes, _ = scripted_engine(stack, engine_of, *replies)
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            nobody = listener.getsockname()[1]
-        engine = engine_of(*(node.url for node in nodes), f"redis://127.0.0.1:{nobody}")
+            closed_port = listener.getsockname()[1]
+        engine = engine_of(*(node.url for node in nodes), f"redis://127.0.0.1:{closed_port}")
         votes = attempt(engine, quorum=3)
         assert said(votes) == [YES, NO, FAULT, OPEN, FAULT]
         assert votes.maybe_written == 0b01101
         engine.close()
 
 
-def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
+def test_release_is_sent_only_to_nodes_that_may_have_the_token(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
         engine = engine_of(*(node.url for node in nodes))
@@ -178,8 +182,8 @@ def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
         assert (votes.verdict, votes.deleted) == (GRANTED, 2)  # the node that is not asked counts as a yes
         engine.undo(b"name", TOKEN, 0b011)
         eventually(lambda: len(nodes[0].received()) == 2 and len(nodes[1].received()) == 1)
-        assert [one.name for one in nodes[1].received()] == ["EVAL"]
-        assert [one.name for one in nodes[2].received()] == ["EVAL"]
+        assert [command.name for command in nodes[1].received()] == ["EVAL"]
+        assert [command.name for command in nodes[2].received()] == ["EVAL"]
 
 
 # ---- threads ----
@@ -203,15 +207,15 @@ def test_a_request_starts_no_threads(engine_of) -> None:
         assert max(during) <= before
 
 
-def test_each_thread_that_is_in_a_request_has_connections_of_its_own(engine_of) -> None:
-    """The next threads use these connections again."""
+def test_concurrent_threads_use_separate_connections(engine_of) -> None:
+    """Later threads reuse these connections."""
     barrier = threading.Barrier(4)
 
-    def together(argv: Argv) -> bytes:
+    def reply_after_barrier(argv: Argv) -> bytes:
         barrier.wait(5)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=together)) as node:
+    with ScriptedNode(answer=by_name(SET=reply_after_barrier)) as node:
         engine = engine_of(node.url)
         connections = []
         for _ in range(4):
@@ -225,7 +229,7 @@ def test_each_thread_that_is_in_a_request_has_connections_of_its_own(engine_of) 
 def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
-        parents = attempt(engine, token=None).token
+        parent_token = attempt(engine, token=None).token
         with warnings.catch_warnings():
             warnings.simplefilter(
                 "ignore", DeprecationWarning
@@ -239,8 +243,8 @@ def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
         assert os.waitpid(child, 0)[1] == 0
         attempt(engine, token=None)
         received = node.received("SET")
-        assert [one.connection for one in received] == [0, 1, 0]
-        assert len({parents, *(one.argv[2] for one in received)}) == 3
+        assert [command.connection for command in received] == [0, 1, 0]
+        assert len({parent_token, *(command.argv[2] for command in received)}) == 3
 
 
 # ---- connecting ----
@@ -249,7 +253,7 @@ def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
 @pytest.mark.timing
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
 @needs_full_backlog
-def test_a_connect_that_hangs_ends_with_the_limit(engine_of, socket_path: str, family: int) -> None:
+def test_hanging_connect_fails_at_the_node_timeout(engine_of, socket_path: str, family: int) -> None:
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(family))
         listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else socket_path)
@@ -260,7 +264,7 @@ def test_a_connect_that_hangs_ends_with_the_limit(engine_of, socket_path: str, f
         started = time.monotonic()
         votes = attempt(engine, limit=0.1)
         with check_of_time():
-            assert time.monotonic() - started < 0.1 * SLACK + E
+            assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
         assert (said(votes), causes(votes)) == ([FAULT], [f"no connection within {round(100 * SLACK)} ms"])
         engine.close()
 
@@ -273,7 +277,7 @@ def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
     votes = attempt(engine_of(f"redis://127.0.0.1:{port}"), limit=5.0)
     assert (said(votes), causes(votes)) == ([FAULT], ["Connection refused"])
     with check_of_time():
-        assert time.monotonic() - started < E
+        assert time.monotonic() - started < TOLERANCE
 
 
 def test_a_missing_unix_socket_is_reported_at_once(engine_of, socket_path: str) -> None:
@@ -282,10 +286,10 @@ def test_a_missing_unix_socket_is_reported_at_once(engine_of, socket_path: str) 
 
 
 @pytest.mark.timing
-def test_a_name_that_does_not_exist_costs_no_more_than_the_limit(engine_of) -> None:
+def test_unresolvable_host_name_fails_within_the_node_timeout(engine_of) -> None:
     started = time.monotonic()
     votes = attempt(engine_of("redis://no-such-host.invalid:6379"), limit=0.1)
     with check_of_time():
-        assert time.monotonic() - started < 0.1 * SLACK + E
+        assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
     assert said(votes) == [FAULT]
     assert causes(votes)[0]

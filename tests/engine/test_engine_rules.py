@@ -18,7 +18,7 @@ def is_quick(source: str, name: str) -> bool:
     return "every_case" in markers or markers.isdisjoint(NOT_QUICK)
 
 
-def test_each_rule_names_tests_that_exist_and_a_quick_one() -> None:
+def test_each_contract_rule_cites_existing_tests_including_a_quick_test() -> None:
     sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
     known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}
     assert len(RULES) == 21

@@ -1,4 +1,4 @@
-"""A release or an undo that is answered with an error is repeated, and harms no later acquisition."""
+"""A release or undo that gets an error reply is retried, and the retry harms no later acquisition."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.steps import Argv
 
 LOADING = "LOADING Valkey is loading the dataset in memory"
 TIMED_OUT = "ERR Connection timed out"
-TRANSIENT = [
+TRANSIENT_ERRORS = [
     LOADING,
     "BUSY Valkey is busy running a script",
     "MISCONF Errors writing to the AOF file",
@@ -50,7 +50,7 @@ LOCKS = {
 }
 
 
-class Gate(ScriptedNode):
+class ErrorProxy(ScriptedNode):
     """Forwards commands to a server, or answers with ``error`` while that is set.
 
     Attributes:
@@ -64,9 +64,9 @@ class Gate(ScriptedNode):
         self.failed: list[Argv] = []
         self._client = Client(server)
         self._lock = threading.Lock()
-        super().__init__(answer=self._pass_on)
+        super().__init__(answer=self._forward)
 
-    def _pass_on(self, argv: Argv) -> bytes:
+    def _forward(self, argv: Argv) -> bytes:
         with self._lock:
             text = "" if argv[0] == b"PING" else self.error
             if not text:
@@ -86,8 +86,8 @@ class Gate(ScriptedNode):
             data += self._client.read()
         return data
 
-    def await_repeats(self, count: int = 2) -> None:
-        """Wait until so many more commands have failed."""
+    def wait_for_retries(self, count: int = 2) -> None:
+        """Wait until ``count`` more commands have failed."""
         before = len(self.failed)
         eventually(lambda: len(self.failed) >= before + count, what="the delete is repeated")
 
@@ -97,21 +97,21 @@ class Gate(ScriptedNode):
 
 
 @pytest.fixture
-def gate(valkey: LocalNode) -> Iterator[Gate]:
-    with Gate(valkey) as gate:
-        yield gate
+def error_proxy(valkey: LocalNode) -> Iterator[ErrorProxy]:
+    with ErrorProxy(valkey) as error_proxy:
+        yield error_proxy
 
 
-@pytest.mark.parametrize("text", TRANSIENT, ids=lambda text: text[:12])
-def test_a_failed_delete_is_repeated_until_it_is_executed(make, valkey, gate, text) -> None:
-    lock = make(gate.url)
+@pytest.mark.parametrize("text", TRANSIENT_ERRORS, ids=lambda text: text[:12])
+def test_failed_delete_is_retried_until_it_succeeds(make, valkey, error_proxy, text) -> None:
+    lock = make(error_proxy.url)
     assert lock.acquire(blocking=False)
-    gate.error = text
+    error_proxy.error = text
     with pytest.raises(redbolt.ReleaseUnconfirmed):
         lock.release()
-    gate.await_repeats()
+    error_proxy.wait_for_retries()
     assert raw(valkey, "EXISTS", KEY)
-    gate.error = ""
+    error_proxy.error = ""
     eventually(lambda: not raw(valkey, "EXISTS", KEY))
     lock.release()  # the token is gone, but the lock was not lost
 
@@ -140,50 +140,52 @@ def test_a_release_reaches_a_server_that_was_busy_with_a_script(make, valkey) ->
     eventually(lambda: not raw(valkey, "EXISTS", KEY))
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("what", ["attempt", "release"])
+@pytest.mark.parametrize("mode", WAYS)
+@pytest.mark.parametrize("operation", ["attempt", "release"])
 @pytest.mark.parametrize("lock_type", LOCKS)
-def test_the_undo_of_each_type_of_lock_is_repeated(engine_kind, valkey, gate, lock_type, what, way) -> None:
-    """The program does nothing afterwards, and its event loop has ended."""
-    api = redbolt if way == "threads" else redbolt.asyncio
+def test_failed_undo_is_retried_for_each_lock_type(
+    engine_kind, valkey, error_proxy, lock_type, operation, mode
+) -> None:
+    """The retry happens although the program makes no further call and its event loop has ended."""
+    api = redbolt if mode == "threads" else redbolt.asyncio
     options = {"engine": engine_kind, "node_timeout": LIMIT}
     other = LOCKS["write" if lock_type == "read" else lock_type](redbolt, valkey.url, **options)
     with other:
         pass  # the scripts are in the cache
 
     async def result(value):
-        return value if way == "threads" else await value
+        return value if mode == "threads" else await value
 
     async def main() -> None:
-        lock = LOCKS[lock_type](api, gate.url, **options)
-        if what == "attempt":
-            gate.error, gate.executes = TIMED_OUT, 1
+        lock = LOCKS[lock_type](api, error_proxy.url, **options)
+        if operation == "attempt":
+            error_proxy.error, error_proxy.executes = TIMED_OUT, 1
             with pytest.raises(redbolt.NodesUnavailable):
                 await result(lock.acquire(blocking=False))
         else:
             assert await result(lock.acquire(blocking=False))
-            gate.error = LOADING
+            error_proxy.error = LOADING
             with pytest.raises(redbolt.ReleaseUnconfirmed):
                 await result(lock.release())
 
     asyncio.run(main())
-    gate.await_repeats()
+    error_proxy.wait_for_retries()
     assert not other.acquire(blocking=False)
-    gate.error = ""
+    error_proxy.error = ""
     eventually(lambda: other.acquire(blocking=False))
     other.release()
 
 
-def test_a_release_is_repeated_for_a_minute_with_pauses(engine_of, gate, clock) -> None:
-    engine = engine_of(gate.url)
-    gate.error = LOADING
+def test_failed_release_is_retried_for_a_minute_with_backoff(engine_of, error_proxy, clock) -> None:
+    engine = engine_of(error_proxy.url)
+    error_proxy.error = LOADING
     assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
-    gate.await_repeats(3)
-    times = [one.at for one in gate.received()]
+    error_proxy.wait_for_retries(3)
+    times = [command.at for command in error_proxy.received()]
     assert min(later - earlier for earlier, later in itertools.pairwise(times)) > 0.09
     clock(45)
     for _ in range(2):
-        gate.await_repeats(1)
+        error_proxy.wait_for_retries(1)
         assert engine.pending(TOKEN)
         assert engine.idle_since_ns() is None
     clock(16)
@@ -191,136 +193,138 @@ def test_a_release_is_repeated_for_a_minute_with_pauses(engine_of, gate, clock) 
 
 
 @pytest.mark.parametrize("text", ["NOPERM this user has no permissions", "MOVED 1 127.0.0.1:1"])
-def test_a_delete_that_cannot_succeed_is_not_repeated(engine_of, gate, text) -> None:
-    engine = engine_of(gate.url)
-    gate.error = LOADING
+def test_delete_is_not_retried_after_a_permanent_error(engine_of, error_proxy, text) -> None:
+    engine = engine_of(error_proxy.url)
+    error_proxy.error = LOADING
     assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
-    gate.await_repeats()
-    gate.error = text
+    error_proxy.wait_for_retries()
+    error_proxy.error = text
     settled(engine)
 
 
-def test_the_undo_of_a_rejected_attempt_is_not_repeated(engine_of, gate) -> None:
-    """A busy program would otherwise collect thousands of them while its server loads."""
-    engine = engine_of(gate.url)
-    gate.error = LOADING
+def test_undo_of_a_rejected_attempt_is_not_retried(engine_of, error_proxy) -> None:
+    """Otherwise a busy program would accumulate thousands of undos while its server is loading."""
+    engine = engine_of(error_proxy.url)
+    error_proxy.error = LOADING
     assert said(attempt(engine, lease=60)) == [FAULT]
     settled(engine)
-    assert [argv[0] for argv in gate.failed] == [b"SET", b"EVAL"]
+    assert [argv[0] for argv in error_proxy.failed] == [b"SET", b"EVAL"]
 
 
 def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, valkey) -> None:
-    """The error is taken for an unknown command, and the next variant finds what the first one wrote."""
+    """The error is treated as an unknown command, and the next variant finds the first variant's write."""
 
-    class Once(Gate):
-        def _pass_on(self, argv: Argv) -> bytes:
+    class SingleErrorProxy(ErrorProxy):
+        def _forward(self, argv: Argv) -> bytes:
             self.error = "ERR the words of some proxy" if self.executes and KEY in argv else ""
-            return super()._pass_on(argv)
+            return super()._forward(argv)
 
-    with Once(valkey) as gate:
-        with redbolt.ReentrantLock(gate.url, "name", engine=engine_kind, node_timeout=LIMIT):
+    with SingleErrorProxy(valkey) as error_proxy:
+        with redbolt.ReentrantLock(error_proxy.url, "name", engine=engine_kind, node_timeout=LIMIT):
             pass  # from now on, the connection sends the script's digest
-        gate.executes = 1
-        assert not redbolt.ReentrantLock(gate.url, "name", engine=engine_kind, node_timeout=LIMIT).acquire(
-            blocking=False
-        )
+        error_proxy.executes = 1
+        assert not redbolt.ReentrantLock(
+            error_proxy.url, "name", engine=engine_kind, node_timeout=LIMIT
+        ).acquire(blocking=False)
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
 
 
-def test_a_timeout_of_a_proxy_is_no_missing_command(engine_of, gate) -> None:
+def test_proxy_timeout_error_is_not_treated_as_an_unknown_command(engine_of, error_proxy) -> None:
     """The next variant would execute the command a second time."""
-    engine = warmed_up(engine_of(gate.url), EXTEND)
-    gate.error = TIMED_OUT
+    engine = warmed_up(engine_of(error_proxy.url), EXTEND)
+    error_proxy.error = TIMED_OUT
     assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
     assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
-    assert [argv[0] for argv in gate.failed] == [b"SET", b"SET"]
+    assert [argv[0] for argv in error_proxy.failed] == [b"SET", b"SET"]
 
 
 # ---- later writes of the same token ----
 
 
-class KeepsDeletes(Gate):
+class DeleteErrorProxy(ErrorProxy):
     """Only deletes get the error."""
 
-    def _pass_on(self, argv: Argv) -> bytes:
+    def _forward(self, argv: Argv) -> bytes:
         if argv[0] in (b"SET", b"PING"):
             with self._lock:
                 return self._execute(argv)
-        return super()._pass_on(argv)
+        return super()._forward(argv)
 
 
 @pytest.mark.every_case
 def test_a_node_has_no_vote_on_a_token_until_its_failed_delete_is_done(engine_of, valkey) -> None:
-    with KeepsDeletes(valkey) as gate:
-        engine = engine_of(gate.url)
-        gate.error = LOADING
+    with DeleteErrorProxy(valkey) as error_proxy:
+        engine = engine_of(error_proxy.url)
+        error_proxy.error = LOADING
         assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
         for _ in range(3):
             assert said(attempt(engine)) == [FAULT]
             raw(valkey, "SET", KEY, TOKEN)
             assert said(ask(engine, EXTEND, TOKEN, b"60000")) == [FAULT]
             raw(valkey, "DEL", KEY)
-            gate.await_repeats(1)
+            error_proxy.wait_for_retries(1)
         assert said(attempt(engine, b"other")) == [YES]
-        gate.error = ""
+        error_proxy.error = ""
         settled(engine)
         assert said(attempt(engine)) == [YES]
 
 
-def test_a_repeated_delete_spares_a_later_acquisition_with_the_same_token(make, engine_of, valkey) -> None:
-    with KeepsDeletes(valkey) as gate:
-        first, second = make(gate.url), make(gate.url)
+def test_retried_delete_spares_a_later_acquisition_with_the_same_token(make, engine_of, valkey) -> None:
+    with DeleteErrorProxy(valkey) as error_proxy:
+        first, second = make(error_proxy.url), make(error_proxy.url)
         assert first.acquire(blocking=False, token="mine")
-        gate.error = LOADING
+        error_proxy.error = LOADING
         with pytest.raises(redbolt.ReleaseUnconfirmed):
             first.release()
         raw(valkey, "DEL", KEY)
         waiting = InBackground(lambda: second.acquire(token="mine", blocking_timeout=10 * SLACK))
-        gate.await_repeats()
-        gate.error = ""
+        error_proxy.wait_for_retries()
+        error_proxy.error = ""
         assert waiting.result()
-        settled(engine_of(gate.url), b"mine")
+        settled(engine_of(error_proxy.url), b"mine")
         assert raw(valkey, "GET", KEY) == b"mine"
         second.release()
 
 
-def test_the_failed_undo_of_a_hand_off_is_pending_for_both_tokens(engine_of, valkey, gate) -> None:
-    engine = engine_of(gate.url)
-    gate.error = TIMED_OUT
+def test_the_failed_undo_of_a_hand_off_is_pending_for_both_tokens(engine_of, valkey, error_proxy) -> None:
+    engine = engine_of(error_proxy.url)
+    error_proxy.error = TIMED_OUT
     settings = Settings(60_000, 1, 0, int(LIMIT * 1e9), HAND_OFF)
     assert not engine.attempt(engine.votes(), KEY, b"next", settings, (TOKEN,))
-    eventually(lambda: engine.pending(b"next") and len(gate.failed) > 2, what="the undo is repeated")
+    eventually(lambda: engine.pending(b"next") and len(error_proxy.failed) > 2, what="the undo is repeated")
     assert engine.pending(TOKEN)
-    gate.error = ""
+    error_proxy.error = ""
     settled(engine)
     assert attempt(engine).verdict == GRANTED
 
 
-def test_a_release_by_the_caller_takes_the_place_of_the_repeated_one(engine_of, gate) -> None:
-    engine = engine_of(gate.url)
-    gate.error = LOADING
+def test_successful_release_cancels_the_background_retry(engine_of, error_proxy) -> None:
+    engine = engine_of(error_proxy.url)
+    error_proxy.error = LOADING
     assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
-    gate.error = ""
+    error_proxy.error = ""
     assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-    assert not engine.pending(TOKEN) or gate.received("EVAL")  # unless the watchdog was quicker
+    assert not engine.pending(TOKEN) or error_proxy.received("EVAL")  # unless the watchdog was quicker
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_compatible_lock_can_repeat_a_rejected_release(engine_kind, valkey, gate, way) -> None:
-    """As in redis-py, where nothing has deleted the token in between."""
+@pytest.mark.parametrize("mode", WAYS)
+def test_redis_py_compatible_lock_can_retry_a_rejected_release(
+    engine_kind, valkey, error_proxy, mode
+) -> None:
+    """The second release succeeds, as it does in redis-py, which has no background retry."""
 
     async def result(value):
-        return value if way == "threads" else await value
+        return value if mode == "threads" else await value
 
     async def main() -> None:
-        client = (redis if way == "threads" else redis.asyncio).Redis.from_url(gate.url)
-        kind = redis_py.Lock if way == "threads" else redis_py.AsyncLock
+        client = (redis if mode == "threads" else redis.asyncio).Redis.from_url(error_proxy.url)
+        kind = redis_py.Lock if mode == "threads" else redis_py.AsyncLock
         lock = kind(client, "name", timeout=30, engine=engine_kind)
         assert await result(lock.acquire())
-        gate.error = LOADING
+        error_proxy.error = LOADING
         with pytest.raises(redis.BusyLoadingError):
             await result(lock.release())
-        gate.error = ""
+        error_proxy.error = ""
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
         await result(lock.release())
 

@@ -21,13 +21,13 @@ from tests.support.time_checks import check_of_time
 UNKNOWN = "ERR unknown command '{}', with args beginning with: {}"
 
 
-def answers(**instead: bytes | Step) -> Answer:
-    """A server that accepts a whole handshake, except for the commands in ``instead``."""
+def responder(**overrides: bytes | Step) -> Answer:
+    """A server that accepts a whole handshake, except for the commands in ``overrides``."""
 
     def answer(argv: Argv) -> bytes | Step | None:
         name = argv[0].decode().upper()
-        if name in instead:
-            return instead[name]
+        if name in overrides:
+            return overrides[name]
         if name == "HELLO":
             return reply({"server": "redis", "proto": 3})
         return b":1\r\n" if name in ("EVAL", "EVALSHA", "DELIFEQ", "DELEX") else OK
@@ -35,15 +35,15 @@ def answers(**instead: bytes | Step) -> Answer:
     return answer
 
 
-def first_words(node: ScriptedNode) -> list[list[bytes]]:
+def handshakes_of(node: ScriptedNode) -> list[list[bytes]]:
     """The handshake commands and PINGs that each connection has sent."""
-    said: list[list[bytes]] = []
-    for one in node.received():
-        while len(said) <= one.connection:
-            said.append([])
-        if one.name in ("HELLO", "AUTH", "SELECT", "CLIENT", "PING"):
-            said[one.connection].append(b" ".join(one.argv))
-    return said
+    handshakes: list[list[bytes]] = []
+    for command in node.received():
+        while len(handshakes) <= command.connection:
+            handshakes.append([])
+        if command.name in ("HELLO", "AUTH", "SELECT", "CLIENT", "PING"):
+            handshakes[command.connection].append(b" ".join(command.argv))
+    return handshakes
 
 
 def node_of(server: ScriptedNode, **settings: object) -> Node:
@@ -51,7 +51,7 @@ def node_of(server: ScriptedNode, **settings: object) -> Node:
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("settings", "commands"),
     [
         ({}, []),
         ({"protocol": 2}, []),
@@ -68,11 +68,11 @@ def node_of(server: ScriptedNode, **settings: object) -> Node:
     ],
 )
 def test_the_handshake_sends_only_the_commands_that_the_settings_need(
-    engine_kind: str, settings: dict[str, object], words: list[bytes]
+    engine_kind: str, settings: dict[str, object], commands: list[bytes]
 ) -> None:
-    with ScriptedNode(answer=answers()) as server:
+    with ScriptedNode(answer=responder()) as server:
         with Lock(node_of(server, **settings), "name", engine=engine_kind):
-            assert first_words(server) == [words]
+            assert handshakes_of(server) == [commands]
 
 
 @pytest.mark.parametrize(
@@ -87,25 +87,27 @@ def test_the_handshake_sends_only_the_commands_that_the_settings_need(
     ],
     ids=lambda missing: getattr(missing, "text", None) or str(missing[:12]),
 )
-def test_a_server_without_hello(engine_kind: str, missing: bytes | Step) -> None:
+def test_handshake_falls_back_to_auth_if_the_server_lacks_hello(
+    engine_kind: str, missing: bytes | Step
+) -> None:
     """One attempt is enough: the same request connects again, and later connections do not send HELLO."""
     settings = {"protocol": 3, "username": "u", "password": "sesame", "db": 1, "client_name": "me"}
     plain = [b"AUTH u sesame", b"SELECT 1", b"CLIENT SETNAME me"]
-    with ScriptedNode(answer=answers(HELLO=missing)) as server:
+    with ScriptedNode(answer=responder(HELLO=missing)) as server:
         lock, other = (
             Lock(node_of(server, **settings), name, thread_local=False, engine=engine_kind)
             for name in ("name", "other")
         )
         assert lock.acquire(blocking=False)
-        together(lock.release, lambda: other.acquire(blocking=False))
-        said = first_words(server)
-        assert said[0][0] == b"HELLO 3 AUTH u sesame"
-        assert said[1:]
-        assert all(words == plain for words in said[1:])
+        run_concurrently(lock.release, lambda: other.acquire(blocking=False))
+        handshakes = handshakes_of(server)
+        assert handshakes[0][0] == b"HELLO 3 AUTH u sesame"
+        assert handshakes[1:]
+        assert all(commands == plain for commands in handshakes[1:])
         other.release()
 
 
-def together(*calls: object) -> None:
+def run_concurrently(*calls: object) -> None:
     threads = [threading.Thread(target=call) for call in calls]  # type: ignore[arg-type]
     for thread in threads:
         thread.start()
@@ -124,56 +126,58 @@ def together(*calls: object) -> None:
     ids=lambda denied: getattr(denied, "text", None) or str(denied[:16]),
 )
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_server_without_names(engine_kind: str, denied: bytes | Step, protocol: int) -> None:
-    with ScriptedNode(answer=answers(CLIENT=denied)) as server:
+def test_rejected_client_setname_is_tolerated_and_not_sent_again(
+    engine_kind: str, denied: bytes | Step, protocol: int
+) -> None:
+    with ScriptedNode(answer=responder(CLIENT=denied)) as server:
         node = node_of(server, protocol=protocol, client_name="me")
         for name in ("a", "b"):
             lock = Lock(node, name, engine=engine_kind)
             assert lock.acquire(blocking=False)
             lock.release()
         redbolt.close()
-        said = first_words(server)
-        assert sum(b"CLIENT SETNAME me" in words for words in said) == 1
+        handshakes = handshakes_of(server)
+        assert sum(b"CLIENT SETNAME me" in commands for commands in handshakes) == 1
 
 
-def test_a_server_that_knows_nothing_but_locks(engine_kind: str) -> None:
+def test_lock_works_without_hello_client_and_ping(engine_kind: str) -> None:
     unknown = {name: error(UNKNOWN.format(name, "")) for name in ("HELLO", "CLIENT", "PING")}
-    with ScriptedNode(answer=answers(**unknown)) as server:
+    with ScriptedNode(answer=responder(**unknown)) as server:
         with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=engine_kind):
             pass
-    with ScriptedNode(answer=answers(HELLO=hang_up(), CLIENT=hang_up(), PING=hang_up())) as server:
+    with ScriptedNode(answer=responder(HELLO=hang_up(), CLIENT=hang_up(), PING=hang_up())) as server:
         with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=engine_kind):
             assert len(server.peers) == 3
 
 
-def test_a_wrong_password_in_hello_is_no_missing_hello(engine_kind: str) -> None:
+def test_wrongpass_reply_to_hello_raises_setup_error_without_a_fallback(engine_kind: str) -> None:
     wrong = error("WRONGPASS invalid username-password pair or user is disabled.")
-    with ScriptedNode(answer=answers(HELLO=wrong)) as server:
+    with ScriptedNode(answer=responder(HELLO=wrong)) as server:
         lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=engine_kind)
         with pytest.raises(redbolt.SetupError, match="WRONGPASS"):
             lock.acquire(blocking=False)
         assert len(server.peers) == 1
 
 
-def test_a_server_that_is_gone_after_hello_is_not_asked_in_a_circle(engine_kind: str) -> None:
-    with ScriptedNode(answer=answers(HELLO=hang_up(), AUTH=hang_up())) as server:
+def test_server_that_drops_every_handshake_gets_only_two_connections(engine_kind: str) -> None:
+    with ScriptedNode(answer=responder(HELLO=hang_up(), AUTH=hang_up())) as server:
         lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=engine_kind)
         with pytest.raises(redbolt.NodesUnavailable, match="closed the connection"):
             lock.acquire(blocking=False)
         assert len(server.peers) == 2
 
 
-def test_a_server_may_learn_hello(engine_kind: str) -> None:
-    """What is known of a server is forgotten when another server may have taken its place."""
+def test_hello_is_tried_again_after_a_server_restart(engine_kind: str) -> None:
+    """A server's capabilities are forgotten when another server may have replaced it."""
     with LocalNodes(config=("--rename-command", "HELLO", "")) as nodes:
         server = nodes[0]
         lock = Lock(Node(server.host, server.port, protocol=3, client_name="me"), "name", engine=engine_kind)
 
-        def spoken() -> list[str]:
-            return [one["resp"] for one in clients(server) if one["name"] == "me"]
+        def protocol_versions() -> list[str]:
+            return [client_info["resp"] for client_info in client_list(server) if client_info["name"] == "me"]
 
         with lock:
-            assert set(spoken()) == {"2"}
+            assert set(protocol_versions()) == {"2"}
         server.kill()
 
         def refused() -> bool:
@@ -188,13 +192,13 @@ def test_a_server_may_learn_hello(engine_kind: str) -> None:
             pass
         lock._lock_engine.close()
         with lock:
-            assert "3" in spoken()
+            assert "3" in protocol_versions()
         redbolt.close()
 
 
 @pytest.mark.parametrize("text", ["UNKNOWN `AUTH`", "unknown command 'AUTH', with args beginning with: "])
-def test_a_server_that_repeats_the_password(engine_kind: str, text: str) -> None:
-    answer = answers(AUTH=error(f"ERR {text} 'sesame'"), HELLO=error(f"ERR {text} 'sesame'"))
+def test_password_echoed_by_the_server_is_redacted_from_errors(engine_kind: str, text: str) -> None:
+    answer = responder(AUTH=error(f"ERR {text} 'sesame'"), HELLO=error(f"ERR {text} 'sesame'"))
     for protocol in (2, 3):
         with ScriptedNode(answer=answer) as server:
             lock = Lock(node_of(server, protocol=protocol, password="sesame"), "name", engine=engine_kind)
@@ -207,23 +211,25 @@ def test_a_server_that_repeats_the_password(engine_kind: str, text: str) -> None
 
 
 @pytest.mark.parametrize("protocol", [None, 2, 3])
-def test_a_real_server_sees_it(engine_kind: str, node: LocalNode, protocol: int | None) -> None:
+def test_handshake_sets_the_db_user_name_and_protocol_on_a_real_server(
+    engine_kind: str, node: LocalNode, protocol: int | None
+) -> None:
     raw(node, "ACL", "SETUSER", "ann", "on", ">hers", "~*", "+@all")
     settings = {"db": 3, "username": "ann", "password": "hers", "client_name": "me", "protocol": protocol}
-    for where in (Node(node.host, node.port, **settings), Node(path=node.unix_path, **settings)):  # type: ignore[arg-type]
-        with Lock(where, "name", engine=engine_kind) as lock:
+    for address in (Node(node.host, node.port, **settings), Node(path=node.unix_path, **settings)):  # type: ignore[arg-type]
+        with Lock(address, "name", engine=engine_kind) as lock:
             lock.extend(1)
             assert lock.owned()
             assert lock.locked()
-            assert not Lock(where, "name", engine=engine_kind).acquire(blocking=False)
-            mine = [line for line in clients(node) if line["name"] == "me"]
-            assert [(one["db"], one["user"]) for one in mine] == [("3", "ann")]
+            assert not Lock(address, "name", engine=engine_kind).acquire(blocking=False)
+            mine = [line for line in client_list(node) if line["name"] == "me"]
+            assert [(client_info["db"], client_info["user"]) for client_info in mine] == [("3", "ann")]
             assert mine[0].get("resp", str(protocol or 2)) == str(protocol or 2)
         redbolt.close()
-        eventually(lambda: not [line for line in clients(node) if line["name"] == "me"])
+        eventually(lambda: not [line for line in client_list(node) if line["name"] == "me"])
 
 
-def clients(node: LocalNode) -> list[dict[str, str]]:
+def client_list(node: LocalNode) -> list[dict[str, str]]:
     """The server's CLIENT LIST."""
     lines = raw(node.url, "CLIENT", "LIST")
     text = lines.decode() if isinstance(lines, bytes) else ""
@@ -235,19 +241,23 @@ def clients(node: LocalNode) -> list[dict[str, str]]:
     return [{str(k): str(v) for k, v in one.items()} for one in found]
 
 
-def test_a_user_who_may_not_name_connections(engine_kind: str, node: LocalNode) -> None:
+def test_lock_works_for_a_user_without_permission_for_client_setname(
+    engine_kind: str, node: LocalNode
+) -> None:
     raw(node, "ACL", "SETUSER", "bob", "on", "nopass", "~*", "+@all", "-client")
-    where = Node(node.host, node.port, username="bob", protocol=3, client_name="me")
-    with Lock(where, "name", engine=engine_kind):
-        assert [one["name"] for one in clients(node) if one["user"] == "bob"] == [""]
+    address = Node(node.host, node.port, username="bob", protocol=3, client_name="me")
+    with Lock(address, "name", engine=engine_kind):
+        assert [client_info["name"] for client_info in client_list(node) if client_info["user"] == "bob"] == [
+            ""
+        ]
 
 
-# ---- how long connecting may take ----
+# ---- connect timeouts ----
 
 
 @pytest.mark.timing
 @needs_full_backlog
-def test_a_connect_timeout_that_is_shorter_than_the_request(engine_kind: str) -> None:
+def test_connect_timeout_applies_if_shorter_than_the_node_timeout(engine_kind: str) -> None:
     """The backlog of the port is full, so the kernel does not answer the connect."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         port = full.getsockname()[1]
@@ -270,11 +280,11 @@ def test_a_connect_timeout_that_is_shorter_than_the_request(engine_kind: str) ->
 
 
 @pytest.mark.timing
-def test_a_connect_timeout_does_not_count_for_answers(engine_kind: str) -> None:
-    def late(argv: Argv) -> bytes | Step | None:
+def test_connect_timeout_does_not_apply_to_replies(engine_kind: str) -> None:
+    def slow_reply(argv: Argv) -> bytes | Step | None:
         time.sleep(0.1)
-        return answers()(argv)
+        return responder()(argv)
 
-    with ScriptedNode(answer=late) as server:
+    with ScriptedNode(answer=slow_reply) as server:
         with Lock(node_of(server, connect_timeout=0.05), "name", engine=engine_kind, node_timeout=5):
             pass

@@ -34,28 +34,28 @@ from tests.support.steps import (
 )
 from tests.support.time_checks import check_of_time
 
-FULL = "ERR max number of clients reached"
-E = 0.15 * SLACK
-MOST_SENT = 1 << 28  # bytes after which a flood ends, if the client reads that much
+MAX_CLIENTS_ERROR = "ERR max number of clients reached"
+TOLERANCE = 0.15 * SLACK
+MAX_FLOOD_BYTES = 1 << 28  # bytes after which a flood ends, if the client reads that much
 
 
-# ---- replies without a command ----
+# ---- unsolicited replies ----
 
 
-@pytest.mark.parametrize("unasked", [OK, b":1\r\n", NIL, error("ERR unasked"), b"$2\r\nOK\r\n"], ids=repr)
-def test_an_unasked_reply_never_answers_the_next_command(engine_of, clock, unasked: bytes) -> None:
-    go, sent = threading.Event(), threading.Event()
-    script = [expect("SET"), send(OK), wait(go), send(unasked), tell(sent), ignore_rest()]
+@pytest.mark.parametrize("unsolicited", [OK, b":1\r\n", NIL, error("ERR unasked"), b"$2\r\nOK\r\n"], ids=repr)
+def test_unsolicited_reply_is_never_matched_to_the_next_command(engine_of, clock, unsolicited: bytes) -> None:
+    proceed, sent = threading.Event(), threading.Event()
+    script = [expect("SET"), send(OK), wait(proceed), send(unsolicited), tell(sent), ignore_rest()]
     with ScriptedNode(script, answer=by_name(SET=NIL)) as node:
         engine = engine_of(node.url)
         assert said(attempt(engine)) == [YES]
-        go.set()
+        proceed.set()
         assert sent.wait(5)
-        clock(0.01)  # an engine need not check before each command, but must after a pause
-        refused_on_a_new_connection(engine, node)
+        clock(0.01)  # an engine must check a connection for stray data only after idle time
+        assert_refused_on_new_connection(engine, node)
 
 
-def refused_on_a_new_connection(engine: Engine, node: ScriptedNode) -> None:
+def assert_refused_on_new_connection(engine: Engine, node: ScriptedNode) -> None:
     """Attempts fail until one is refused on a new connection. None is granted."""
     seen: list[int] = []
 
@@ -68,29 +68,31 @@ def refused_on_a_new_connection(engine: Engine, node: ScriptedNode) -> None:
     assert node.received("SET")[-1].connection == 1
 
 
-def test_a_second_reply_in_the_same_piece_ends_the_connection(engine_of) -> None:
+def test_extra_reply_in_the_same_packet_closes_the_connection(engine_of) -> None:
     for second in anew([OK, b":1\r\n", NIL]):
         with ScriptedNode([expect("SET"), send(OK + second), expect_end()], answer=by_name(SET=NIL)) as node:
             engine = engine_of(node.url)
             assert said(attempt(engine)) == [YES]
             assert said(attempt(engine)) == [NO]
-            assert [one.connection for one in node.received("SET")] == [0, 1]
+            assert [command.connection for command in node.received("SET")] == [0, 1]
 
 
 def test_the_max_clients_error_of_a_server_is_reported_as_the_cause(engine_of) -> None:
-    with ScriptedNode([expect("SET"), send(error(FULL)), hang_up()], answer=by_name(SET=OK)) as node:
+    with ScriptedNode(
+        [expect("SET"), send(error(MAX_CLIENTS_ERROR)), hang_up()], answer=by_name(SET=OK)
+    ) as node:
         engine = engine_of(node.url)
         votes = attempt(engine)
-        assert (said(votes), causes(votes)) == ([FAULT], [FULL])
+        assert (said(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
         eventually(lambda: said(attempt(engine)) == [YES])
 
 
-def test_a_full_server_may_speak_before_it_is_asked(engine_of) -> None:
-    script = [send(error(FULL), may_fail=True), ignore_rest()]
+def test_max_clients_error_sent_before_any_command_is_reported(engine_of) -> None:
+    script = [send(error(MAX_CLIENTS_ERROR), may_fail=True), ignore_rest()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
         votes = attempt(engine)
-        assert (said(votes), causes(votes)) == ([FAULT], [FULL])
+        assert (said(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
         assert not node.received("SET")
 
 
@@ -126,17 +128,17 @@ def test_garbage_is_a_fault_and_ends_the_connection(engine_of, garbage: bytes) -
             assert said(votes) == [FAULT]
             assert causes(votes) != [""]
             assert time.monotonic() - started < 4.0 * SLACK, "it waited for more"
-            refused_on_a_new_connection(engine, node)
+            assert_refused_on_new_connection(engine, node)
 
 
-def test_garbage_after_an_answer_does_not_change_it(engine_of) -> None:
+def test_garbage_after_a_valid_reply_does_not_change_the_vote(engine_of) -> None:
     for garbage in anew(GARBAGE):
         with ScriptedNode(
             [expect("SET"), send(OK + garbage), ignore_rest()], answer=by_name(SET=NIL)
         ) as node:
             engine = engine_of(node.url)
             assert said(attempt(engine)) == [YES]
-            refused_on_a_new_connection(engine, node)
+            assert_refused_on_new_connection(engine, node)
 
 
 # ---- endless replies ----
@@ -149,7 +151,9 @@ def flood(start: bytes, block: bytes, sent: list[int], seconds: float = 10.0) ->
         deadline = time.monotonic() + seconds
         try:
             peer.send(start)
-            while sum(sent) < MOST_SENT and time.monotonic() < deadline and not peer.node.closing.is_set():
+            while (
+                sum(sent) < MAX_FLOOD_BYTES and time.monotonic() < deadline and not peer.node.closing.is_set()
+            ):
                 peer.send(block)
                 sent.append(len(block))
         except OSError:
@@ -176,7 +180,7 @@ def _peak_kib(reset: bool = False) -> int:
     return int(status.read_text().partition("VmHWM:")[2].split()[0])
 
 
-ENDLESS = {
+ENDLESS_REPLIES = {
     "bulk": (b"$2147483647\r\n", b"x" * 65_536),
     "status": (b"+", b"x" * 65_536),
     "number": (b":", b"1" * 65_536),
@@ -189,8 +193,8 @@ ENDLESS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("start", "block"), ENDLESS.values(), ids=ENDLESS)
-def test_a_reply_without_end_is_cut_off(engine_of, start: bytes, block: bytes) -> None:
+@pytest.mark.parametrize(("start", "block"), ENDLESS_REPLIES.values(), ids=ENDLESS_REPLIES)
+def test_endless_reply_fails_the_request_with_bounded_memory(engine_of, start: bytes, block: bytes) -> None:
     sent: list[int] = []
     with ScriptedNode([expect("SET"), flood(start, block, sent)], answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -204,7 +208,7 @@ def test_a_reply_without_end_is_cut_off(engine_of, start: bytes, block: bytes) -
 
 
 @pytest.mark.slow
-def test_a_value_without_end_is_skipped_until_the_time_is_over(engine_of) -> None:
+def test_endless_value_is_discarded_until_the_timeout(engine_of) -> None:
     script = [expect("SET"), expect("GET"), flood(b"+OK\r\n$9000000000000000000\r\n", b"x" * 65_536, [])]
     with ScriptedNode([*script, ignore_rest()], answer=by_name(SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
@@ -234,7 +238,7 @@ def test_a_giant_length_allocates_nothing(engine_of, head: bytes) -> None:
 
 
 @pytest.mark.parametrize("depth", [8, 100, 10_000, 200_000])
-def test_deep_nesting_is_a_fault_and_nothing_more(engine_of, depth: int) -> None:
+def test_deeply_nested_reply_is_a_fault_and_the_engine_recovers(engine_of, depth: int) -> None:
     nested = b"*1\r\n" * depth + b"+OK\r\n"
     with ScriptedNode([expect("SET"), send(nested), ignore_rest()], answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -254,7 +258,7 @@ FLOODS = {
 @pytest.mark.timing
 @pytest.mark.parametrize("block", FLOODS.values(), ids=FLOODS)
 def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of, block: bytes) -> None:
-    """It delays neither the request that reads it, nor the watchdog that reads the connection to its end."""
+    """The request reads the start of the flood, and the watchdog then drains the connection."""
     with ScriptedNode(
         [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name(), timeout=20
     ) as node:
@@ -262,11 +266,11 @@ def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of,
         started = time.monotonic()
         attempt(engine, limit=0.1)
         with check_of_time():
-            assert time.monotonic() - started < 0.1 * SLACK + E
+            assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
         started = time.monotonic()
         engine.pending(b"some token")
         with check_of_time():
-            assert time.monotonic() - started < E, "the watchdog is held up"
+            assert time.monotonic() - started < TOLERANCE, "the watchdog is held up"
         eventually(lambda: node.received("SET"))
         engine.close()
         with check_of_time():
@@ -289,7 +293,7 @@ def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    "how", [hang_up(), reset(), send(error(FULL))], ids=["hangs up", "resets", "is full"]
+    "how", [hang_up(), reset(), send(error(MAX_CLIENTS_ERROR))], ids=["hangs up", "resets", "is full"]
 )
 def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
     engine_kind: str, how: Step

@@ -1,4 +1,4 @@
-"""A device between client and server forgets idle connections. The next lock works without a long delay."""
+"""A NAT or firewall drops idle connections. The next lock operation succeeds without a long delay."""
 
 from __future__ import annotations
 
@@ -33,49 +33,51 @@ NAME = "name"
 
 
 @pytest.fixture
-def middle(valkey: LocalNode) -> Iterator[Middlebox]:
-    with Middlebox(valkey) as middle:
-        yield middle
+def middlebox(valkey: LocalNode) -> Iterator[Middlebox]:
+    with Middlebox(valkey) as middlebox:
+        yield middlebox
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
-def test_a_job_that_runs_every_ten_minutes(
-    make, middle: Middlebox, clock: Callable[[float], None], reset: bool
+def test_acquire_is_fast_after_a_middlebox_drops_the_idle_connection(
+    make, middlebox: Middlebox, clock: Callable[[float], None], reset: bool
 ) -> None:
-    lock = make(middle.url)
+    lock = make(middlebox.url)
     for _ in range(4):
         started = time.monotonic()
         assert lock.acquire(blocking=False)
         lock.release()
-        with check_of_time():  # a PING may take a quarter of the limit, at most 250 ms
+        with check_of_time():  # a PING may take a quarter of the timeout, at most 250 ms
             assert time.monotonic() - started < 0.25 + 0.3 * SLACK
         clock(600)
-        middle.forget(reset)
+        middlebox.forget(reset)
     with check_of_time():
-        assert len(middle.accepted) <= 8
+        assert len(middlebox.accepted) <= 8
 
 
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
-def test_the_release_of_a_long_job(
-    make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None], reset: bool
+def test_extend_and_release_succeed_after_a_middlebox_drops_the_idle_connection(
+    make, middlebox: Middlebox, valkey: LocalNode, clock: Callable[[float], None], reset: bool
 ) -> None:
-    lock = make(middle.url, timeout=3600)
+    lock = make(middlebox.url, timeout=3600)
     assert lock.acquire(blocking=False)
     clock(600)
-    middle.forget(reset)
+    middlebox.forget(reset)
     assert lock.extend(3600)
     clock(600)
-    middle.forget(reset)
+    middlebox.forget(reset)
     lock.release()
     assert raw(valkey, "EXISTS", NAME) == 0
 
 
 @pytest.mark.timing
-def test_all_nodes_forget(make, valkeys: LocalNodes, clock: Callable[[float], None]) -> None:
-    middles = [Middlebox(server) for server in list(valkeys)[:3]]
+def test_redlock_is_fast_after_the_idle_connections_to_all_nodes_are_dropped(
+    make, valkeys: LocalNodes, clock: Callable[[float], None]
+) -> None:
+    middleboxes = [Middlebox(server) for server in list(valkeys)[:3]]
     try:
-        lock = make([middle.url for middle in middles])
+        lock = make([middlebox.url for middlebox in middleboxes])
         for _ in range(3):
             started = time.monotonic()
             with check_of_time():
@@ -87,28 +89,30 @@ def test_all_nodes_forget(make, valkeys: LocalNodes, clock: Callable[[float], No
             if lease is not None:  # a reply that is due while the clock jumps would be late
                 eventually(lambda lease=lease: not lock._lock_engine.pending(lease.value))
             clock(600)
-            for middle in middles:
-                middle.forget()
+            for middlebox in middleboxes:
+                middlebox.forget()
     finally:
-        for middle in middles:
-            middle.close()
+        for middlebox in middleboxes:
+            middlebox.close()
 
 
-def test_renewals_go_on(make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]) -> None:
+def test_renewals_continue_after_a_middlebox_drops_the_idle_connection(
+    make, middlebox: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
+) -> None:
     """A lease of an hour is renewed every twenty minutes: its connection is idle in between."""
-    lock = make(middle.url, timeout=3600, renew=True)
+    lock = make(middlebox.url, timeout=3600, renew=True)
     assert lock.acquire(blocking=False)
     lease = lock.lease
     for times in range(1, 4):
         clock(1300)
         eventually(lambda times=times: lease.renewal.renewed >= times, what=f"it was renewed {times} times")  # type: ignore[misc]
         assert lock.held
-        middle.forget()
+        middlebox.forget()
     lock.release()
     assert raw(valkey, "EXISTS", NAME) == 0
 
 
-def test_a_connection_that_is_used_is_not_asked(engine_of: Callable[..., Any]) -> None:
+def test_recently_used_connection_is_not_pinged(engine_of: Callable[..., Any]) -> None:
     with ScriptedNode(answer=by_name(SET=OK, PING=PONG, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
         for _ in range(20):
@@ -118,7 +122,7 @@ def test_a_connection_that_is_used_is_not_asked(engine_of: Callable[..., Any]) -
 
 
 @pytest.mark.parametrize("answer", [PONG, error("ERR unknown command 'PING'"), error("NOPERM no"), hang_up()])
-def test_an_idle_connection_is_asked_first(
+def test_idle_connection_is_pinged_before_use(
     engine_of: Callable[..., Any], clock: Callable[[float], None], answer: bytes | Step
 ) -> None:
     """Any reply to the PING is enough. If the node hangs up, the same request connects again."""
@@ -127,16 +131,16 @@ def test_an_idle_connection_is_asked_first(
         for _ in range(3):
             assert said(attempt(engine)) == [1]
             clock(56)
-        names = [one.name for one in node.received()]
+        names = [command.name for command in node.received()]
         assert names[:3] == ["SET", "PING", "SET"]
         assert len(node.peers) == 1 or isinstance(answer, Step)
 
 
 @pytest.mark.timing
 def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
-    make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
+    make, middlebox: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
 ) -> None:
-    lock = make(middle.url, node_timeout=0.2 * SLACK)
+    lock = make(middlebox.url, node_timeout=0.2 * SLACK)
     assert lock.acquire(blocking=False)
     lock.release()
     clock(600)
@@ -147,27 +151,27 @@ def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
     with check_of_time():
         assert time.monotonic() - started < 0.2 * SLACK + 0.3 * SLACK
     valkey.resume()
-    eventually(lambda: granted(lock))
+    eventually(lambda: try_acquire(lock))
     lock.release()
 
 
-def granted(lock: Any) -> bool:
+def try_acquire(lock: Any) -> bool:
     try:
         return bool(lock.acquire(blocking=False))
     except NodesUnavailable:
         return False
 
 
-# ---- within the time of trust ----
+# ---- connections that have not been idle long enough for a PING ----
 
 
-def test_a_connection_is_trusted_for_55_seconds(engine_of, clock) -> None:
+def test_connection_idle_for_under_55_seconds_is_not_pinged(engine_of, clock) -> None:
     with ScriptedNode(answer=by_name(SET=OK, PING=PONG)) as node:
         engine = engine_of(node.url)
-        for pause in (0, 3, 50, 50):
-            clock(pause)
+        for idle_seconds in (0, 3, 50, 50):
+            clock(idle_seconds)
             assert said(attempt(engine)) == [YES]
-        assert [one.name for one in node.received()] == ["SET"] * 4
+        assert [command.name for command in node.received()] == ["SET"] * 4
 
 
 def close_connections(server: LocalNode) -> None:
@@ -175,7 +179,7 @@ def close_connections(server: LocalNode) -> None:
 
 
 @pytest.mark.every_case
-def test_a_connection_that_the_server_has_closed_fails_no_call(make, valkey: LocalNode, clock) -> None:
+def test_calls_succeed_after_the_server_closes_the_idle_connection(make, valkey: LocalNode, clock) -> None:
     lock = make(valkey.url, timeout=3600)
     assert lock.acquire(blocking=False)
     lock.release()
@@ -191,7 +195,9 @@ def test_a_connection_that_the_server_has_closed_fails_no_call(make, valkey: Loc
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("confirm", [True, False], ids=["nothing unread", "a reply unread"])
-def test_a_close_that_the_loop_has_not_seen_fails_no_call(engine_kind, valkey, clock, confirm) -> None:
+def test_calls_succeed_after_a_disconnect_that_the_loop_has_not_noticed(
+    engine_kind, valkey, clock, confirm
+) -> None:
     async def main() -> None:
         for _ in range(3):
             lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind, confirm_release=confirm)
@@ -205,7 +211,7 @@ def test_a_close_that_the_loop_has_not_seen_fails_no_call(engine_kind, valkey, c
 
 
 @pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs POLLRDHUP, which only Linux has")
-def test_a_close_behind_an_unread_reply_fails_no_call(engine_of, clock) -> None:
+def test_calls_succeed_after_a_disconnect_hidden_behind_an_unread_reply(engine_of, clock) -> None:
     late = threading.Event()
     script = [expect("SET"), send(OK), expect("SET"), wait(late), send(OK), hang_up()]
     yes = by_name(SET=OK)
@@ -219,13 +225,13 @@ def test_a_close_behind_an_unread_reply_fails_no_call(engine_of, clock) -> None:
         assert said(attempt(engine, quorum=2, limit=30)) == [YES, YES]
 
 
-def is_closed_by_peer(one: socket.socket) -> bool:
+def is_closed_by_peer(sock: socket.socket) -> bool:
     poll = select.poll()
-    poll.register(one, select.POLLRDHUP)
+    poll.register(sock, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
-def test_a_connection_that_the_server_has_closed_fails_no_renewal(make, valkey, clock) -> None:
+def test_renewals_succeed_after_the_server_closes_the_idle_connection(make, valkey, clock) -> None:
     lock = make(valkey.url, timeout=60, renew=True)
     assert lock.acquire(blocking=False)
     renewal = lock.lease.renewal
@@ -238,8 +244,8 @@ def test_a_connection_that_the_server_has_closed_fails_no_renewal(make, valkey, 
     lock.release()
 
 
-class Meeting:
-    """A node that answers no attempt until three are under way, so that each needs its own connection."""
+class ConcurrentAttempts:
+    """Withholds replies until three attempts are in flight, so that each needs its own connection."""
 
     def __init__(self) -> None:
         self.barrier = threading.Barrier(3)
@@ -248,13 +254,13 @@ class Meeting:
         self.barrier.wait(10 * SLACK)
         return OK
 
-    def hold(self, engine) -> None:
+    def run(self, engine) -> None:
         calls = [InBackground(lambda: attempt(engine, token=None, limit=30)) for _ in range(3)]
         assert [said(call.result()) for call in calls] == [[YES]] * 3
 
 
 def watchdog_sleeps(engine_kind: str) -> int | None:
-    """How often the watchdog has gone to sleep. None if it has ended, or if the system does not tell."""
+    """How often the watchdog has gone to sleep. None if it has exited, or if the OS does not report this."""
     for thread in watchdogs(engine_kind):
         with suppress(OSError):
             status = Path(f"/proc/self/task/{thread}/status").read_text()
@@ -263,25 +269,25 @@ def watchdog_sleeps(engine_kind: str) -> int | None:
     return None
 
 
-def wait_for_turn_of_watchdog(engine_kind: str) -> None:
+def wait_for_watchdog_cycle(engine_kind: str) -> None:
     if sleeps := watchdog_sleeps(engine_kind):
         eventually(lambda: watchdog_sleeps(engine_kind) != sleeps, 20, "the watchdog has had a turn")
 
 
 @pytest.mark.slow
 @pytest.mark.gate
-def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engine_of, clock) -> None:
-    WATCHDOG.before_fork()  # its request to exit must not apply to a watchdog that starts later
-    meeting = Meeting()
-    with ScriptedNode(answer=by_name(SET=meeting.answer)) as node:
+def test_spare_connections_are_closed_after_a_minute_of_idleness(engine_kind, engine_of, clock) -> None:
+    WATCHDOG.before_fork()  # this exit request must not apply to a watchdog that starts later
+    attempts = ConcurrentAttempts()
+    with ScriptedNode(answer=by_name(SET=attempts.answer)) as node:
         engine = engine_of(node.url)
-        meeting.hold(engine)
+        attempts.run(engine)
         engine.undo(KEY, TOKEN)  # starts the watchdog
         eventually(lambda: not engine.pending(TOKEN))
         for _ in range(4):
             clock(11)
-            wait_for_turn_of_watchdog(engine_kind)
-        meeting.hold(engine)
+            wait_for_watchdog_cycle(engine_kind)
+        attempts.run(engine)
         assert len(node.peers) == 3
 
         clock(61)
@@ -290,16 +296,18 @@ def test_the_connections_of_several_threads_stay_for_a_minute(engine_kind, engin
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
-def test_one_dropped_connection_has_the_others_checked(engine_of, clock, reset: bool) -> None:
-    meeting = Meeting()
-    with ScriptedNode(answer=by_name(SET=meeting.answer, PING=PONG)) as node, Middlebox(node) as middle:
-        engine = engine_of(middle.url)
-        meeting.hold(engine)
+def test_one_dropped_connection_triggers_a_check_of_the_other_connections(
+    engine_of, clock, reset: bool
+) -> None:
+    attempts = ConcurrentAttempts()
+    with ScriptedNode(answer=by_name(SET=attempts.answer, PING=PONG)) as node, Middlebox(node) as middlebox:
+        engine = engine_of(middlebox.url)
+        attempts.run(engine)
         clock(5)
-        assert middle.forget(reset) == 3
+        assert middlebox.forget(reset) == 3
         assert said(attempt(engine, limit=0.05)) == [FAULT]
         eventually(lambda: not engine.unavailable())
-        meeting.hold(engine)
+        attempts.run(engine)
 
 
 # ---- TCP keepalive ----
@@ -313,11 +321,11 @@ def test_every_connection_uses_tcp_keepalive_including_the_trackers(make, valkey
     waiting = InBackground(lambda: lock.acquire())
     eventually(lambda: watchers(valkey), what="it listens")
     sockets = 0
-    for one in our_sockets(valkey.port):
+    for sock in our_sockets(valkey.port):
         sockets += 1
-        assert one.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         options = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
-        assert [one.getsockopt(socket.IPPROTO_TCP, option) for option in options] == [30, 10, 3]
+        assert [sock.getsockopt(socket.IPPROTO_TCP, option) for option in options] == [30, 10, 3]
     assert sockets > before
     raw(valkey, "DEL", NAME)
     assert waiting.result()

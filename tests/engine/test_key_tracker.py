@@ -47,14 +47,14 @@ from tests.support.time_checks import check_of_time
 # ---- key ids and TTLs ----
 
 
-def test_a_mark_is_stable_and_never_0(engine_of) -> None:
+def test_key_ids_are_stable_distinct_and_nonzero(engine_of) -> None:
     engine = engine_of("redis://127.0.0.1:1")
     keys = [b"", b"a", b"b", b"\0", b"name" * 100, bytes(range(256)), b"k" * MAX_KEY]
-    marks = [engine.key_id(key) for key in keys]
-    assert marks == [engine.key_id(bytes(bytearray(key))) for key in keys]
-    assert 0 not in marks
-    assert len(set(marks)) == len(keys)
-    assert all(isinstance(mark, int) for mark in marks)
+    key_ids = [engine.key_id(key) for key in keys]
+    assert key_ids == [engine.key_id(bytes(bytearray(key))) for key in keys]
+    assert 0 not in key_ids
+    assert len(set(key_ids)) == len(keys)
+    assert all(isinstance(key_id, int) for key_id in key_ids)
 
 
 def test_a_ttl_query_votes_yes_only_if_the_key_is_missing(engine_of, node: LocalNode) -> None:
@@ -66,45 +66,45 @@ def test_a_ttl_query_votes_yes_only_if_the_key_is_missing(engine_of, node: Local
     assert said(ask(engine, TTL)) == [NO]
 
 
-@pytest.mark.parametrize("told", [b":-3\r\n", OK, NIL, b"$2\r\n-2\r\n", b"*0\r\n"], ids=repr)
-def test_an_invalid_ttl_reply_ends_the_connection(engine_of, watching, told: bytes) -> None:
-    with listening(PTTL=told) as node:
-        engine, watch = watching(node.url)
+@pytest.mark.parametrize("reply", [b":-3\r\n", OK, NIL, b"$2\r\n-2\r\n", b"*0\r\n"], ids=repr)
+def test_an_invalid_ttl_reply_ends_the_connection(engine_of, make_tracker, reply: bytes) -> None:
+    with listening(PTTL=reply) as node:
+        engine, tracker = make_tracker(node.url)
         votes = ask(engine, TTL)
         assert (said(votes), causes(votes)) == ([FAULT], ["the server's reply does not match the command"])
-        watch.track(KEY, 1, LIMIT)
-        if heard(watch)[0][0] == TRACKING_LOST:  # the node is backing off
+        tracker.track(KEY, 1, LIMIT)
+        if heard(tracker)[0][0] == TRACKING_LOST:  # the node is backing off
             time.sleep(0.6)
-            watch.track(KEY, 1, LIMIT)
-            assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+            tracker.track(KEY, 1, LIMIT)
+            assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
 
 
 @pytest.mark.timing
-def test_the_ttl_of_a_key_is_reported(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    assert armed(watch) == life(engine, -2)
+def test_the_ttl_of_a_key_is_reported(make_tracker, node: LocalNode) -> None:
+    engine, tracker = make_tracker(node.url)
+    assert armed(tracker) == life(engine, -2)
     raw(node, "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
-    assert armed(watch) == life(engine, -1)
+    assert heard(tracker) == [changed(engine)]
+    assert armed(tracker) == life(engine, -1)
     raw(node, "PEXPIRE", KEY, 5000)
-    assert heard(watch) == [changed(engine)]
-    what, index, mark, value = armed(watch)
-    assert (what, index, mark) == (TTL_REPORTED, 0, engine.key_id(KEY))
+    assert heard(tracker) == [changed(engine)]
+    event_type, index, key_id, value = armed(tracker)
+    assert (event_type, index, key_id) == (TTL_REPORTED, 0, engine.key_id(KEY))
     assert value <= 5000
     with check_of_time():
         assert value >= 5000 - 1000 * E
 
 
-def test_nothing_is_opened_before_it_is_used(watching) -> None:
+def test_tracker_opens_no_connection_until_a_key_is_tracked(make_tracker) -> None:
     with listening() as node:
-        engine, watch = watching(node.url)
+        engine, tracker = make_tracker(node.url)
         before = fd_count()
-        assert quiet(watch, 0.01)
-        watch.wake()
-        assert watch.wait(now_ns() + S) == []
-        watch.close()
+        assert quiet(tracker, 0.01)
+        tracker.wake()
+        assert tracker.wait(now_ns() + S) == []
+        tracker.close()
         assert fd_count() <= before + 2  # descriptors that wake the tracker
         assert node.peers == []
         assert engine.unavailable() == 0
@@ -113,7 +113,7 @@ def test_nothing_is_opened_before_it_is_used(watching) -> None:
 # ---- changes that the servers report ----
 
 Change = Callable[[LocalNode], object]
-HOLDERS = {
+KEY_CHANGES = {
     "deleted": lambda node: raw(node, "DEL", KEY),
     "released": lambda node: raw(node, "EVAL", "return redis.call('DEL', KEYS[1])", 1, KEY),
     "expires": lambda node: raw(node, "PEXPIRE", KEY, 5),
@@ -124,111 +124,113 @@ HOLDERS = {
 }
 
 
-@pytest.mark.parametrize("change", HOLDERS.values(), ids=HOLDERS)
-def test_a_key_change_is_reported(watching, node: LocalNode, change: Change) -> None:
+@pytest.mark.parametrize("change", KEY_CHANGES.values(), ids=KEY_CHANGES)
+def test_a_key_change_is_reported(make_tracker, node: LocalNode, change: Change) -> None:
     raw(node, "SET", KEY, TOKEN, "PX", 10_000)
-    engine, watch = watching(node.url)
-    assert armed(watch)[3] > 0
-    assert quiet(watch)
+    engine, tracker = make_tracker(node.url)
+    assert armed(tracker)[3] > 0
+    assert quiet(tracker)
     change(node)
-    what, index, mark, value = heard(watch)[0]
-    assert (what, index, value) == (KEY_CHANGED, 0, 0)
-    assert mark == (0 if change is HOLDERS["flushed"] else engine.key_id(KEY))
-    watch.wait(now_ns() + S // 50)  # its expiry may be reported separately
+    event_type, index, key_id, value = heard(tracker)[0]
+    assert (event_type, index, value) == (KEY_CHANGED, 0, 0)
+    assert key_id == (0 if change is KEY_CHANGES["flushed"] else engine.key_id(KEY))
+    tracker.wait(now_ns() + S // 50)  # the key's expiry may be reported separately
 
 
-def test_a_change_is_reported_once_until_the_key_is_tracked_again(watching, node: LocalNode) -> None:
+def test_a_change_is_reported_once_until_the_key_is_tracked_again(make_tracker, node: LocalNode) -> None:
     raw(node, "SET", KEY, "x")
-    engine, watch = watching(node.url)
-    armed(watch)
+    engine, tracker = make_tracker(node.url)
+    armed(tracker)
     for value in "abc":
         raw(node, "SET", KEY, value)
-    assert heard(watch) == [changed(engine)]
-    assert quiet(watch)
+    assert heard(tracker) == [changed(engine)]
+    assert quiet(tracker)
     raw(node, "DEL", KEY)
-    assert quiet(watch)
-    armed(watch)
+    assert quiet(tracker)
+    armed(tracker)
     raw(node, "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
+    assert heard(tracker) == [changed(engine)]
 
 
-def test_keys_of_all_kinds(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
+def test_binary_and_maximum_length_keys_can_be_tracked(make_tracker, valkey: LocalNode) -> None:
+    engine, tracker = make_tracker(valkey.url)
     for key in (b"a\0b\0", b"\r\n*1\r\n$4\r\nPING\r\n", bytes(range(256)), b"%s%d", b"k" * MAX_KEY, b"1"):
-        assert armed(watch, key) == life(engine, -2, key)
+        assert armed(tracker, key) == life(engine, -2, key)
         raw(valkey, "SET", key, "x")
-        assert heard(watch) == [changed(engine, key)]
+        assert heard(tracker) == [changed(engine, key)]
 
 
-def test_a_key_that_is_too_long_is_refused(watching, valkey: LocalNode) -> None:
-    _, watch = watching(valkey.url)
-    armed(watch)
+def test_a_key_that_is_too_long_is_refused(make_tracker, valkey: LocalNode) -> None:
+    _, tracker = make_tracker(valkey.url)
+    armed(tracker)
     for key, channel in ((b"k" * (MAX_KEY + 1), b""), (KEY, b"t" * (MAX_KEY + 1))):
         with pytest.raises(ValueError, match="at most"):
-            watch.track(key, 1, LIMIT, channel)
-    assert set(heard(watch)) == {(TRACKING_LOST, 0, 0, 0)}
-    assert armed(watch)[0] == TTL_REPORTED
+            tracker.track(key, 1, LIMIT, channel)
+    assert set(heard(tracker)) == {(TRACKING_LOST, 0, 0, 0)}
+    assert armed(tracker)[0] == TTL_REPORTED
 
 
 # ---- channels ----
 
 
-def test_a_message_is_a_change_of_its_channel(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url, tracking=False)
-    assert armed(watch, channel=TOPIC) == life(engine, -2)
+def test_published_message_is_reported_as_a_change_of_its_channel(make_tracker, node: LocalNode) -> None:
+    engine, tracker = make_tracker(node.url, tracking=False)
+    assert armed(tracker, channel=TOPIC) == life(engine, -2)
     assert watchers(node) == []
     for payload in ("0", "1", "x" * 100_000):
         assert raw(node, "PUBLISH", TOPIC, payload) == 1
-        assert heard(watch) == [changed(engine, TOPIC)]
+        assert heard(tracker) == [changed(engine, TOPIC)]
     raw(node, "SET", KEY, "x")
-    assert quiet(watch)
-    assert armed(watch, channel=TOPIC)[3] == -1
-    assert armed(watch, channel=b"second")[3] == -1
+    assert quiet(tracker)
+    assert armed(tracker, channel=TOPIC)[3] == -1
+    assert armed(tracker, channel=b"second")[3] == -1
     assert raw(node, "PUBLISH", TOPIC, "0") == 1
     assert raw(node, "PUBLISH", "second", "0") == 1
-    assert heard(watch, 2) == [changed(engine, TOPIC), changed(engine, b"second")]
+    assert heard(tracker, 2) == [changed(engine, TOPIC), changed(engine, b"second")]
 
 
-def test_a_channel_is_subscribed_to_once_on_each_connection(watching) -> None:
+def test_a_channel_is_subscribed_to_once_on_each_connection(make_tracker) -> None:
     answer = by_name(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
     with ScriptedNode(answer=answer, background=handshake) as node:
-        _, watch = watching(node.url, tracking=False)
+        _, tracker = make_tracker(node.url, tracking=False)
         for _ in range(3):
-            armed(watch, channel=TOPIC)
+            armed(tracker, channel=TOPIC)
         assert names(node) == ["HELLO", "SUBSCRIBE", "PTTL", "PTTL", "PTTL"]
         node.peers[0].hang_up()
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-        armed(watch, channel=TOPIC)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        armed(tracker, channel=TOPIC)
         assert names(node)[5:] == ["HELLO", "SUBSCRIBE", "PTTL"]
 
 
 @on_linux
-def test_a_subscription_and_its_ttl_query_are_sent_in_one_packet(watching) -> None:
+def test_a_subscription_and_its_ttl_query_are_sent_in_one_packet(make_tracker) -> None:
     answer = by_name(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
     with ScriptedNode(answer=answer, background=handshake) as node:
-        _, watch = watching(node.url, tracking=False)
-        armed(watch)
+        _, tracker = make_tracker(node.url, tracking=False)
+        armed(tracker)
         before = packets(node.peers[0])
-        armed(watch, channel=TOPIC)
+        armed(tracker, channel=TOPIC)
         assert packets(node.peers[0]) == before + 1
 
 
-def test_a_channel_that_is_not_permitted(watching, node: LocalNode) -> None:
+def test_forbidden_channel_is_reported_and_permitted_channels_still_work(
+    make_tracker, node: LocalNode
+) -> None:
     raw(node, "ACL", "SETUSER", "amy", "on", ">hers", "~*", "resetchannels", "&mine*", "+@all")
-    engine, watch = watching(node.url.replace("//", "//amy:hers@"), tracking=False)
-    armed(watch)
+    engine, tracker = make_tracker(node.url.replace("//", "//amy:hers@"), tracking=False)
+    armed(tracker)
     for _ in range(2):
-        watch.track(KEY, 1, LIMIT, b"theirs")
-        assert (TRACKING_LOST, 0, 0, 1) in heard(watch)
+        tracker.track(KEY, 1, LIMIT, b"theirs")
+        assert (TRACKING_LOST, 0, 0, 1) in heard(tracker)
         until = now_ns() + S // 20
         while now_ns() < until:
-            watch.wait(until)
-    assert armed(watch, channel=b"mine too")[0] == TTL_REPORTED
+            tracker.wait(until)
+    assert armed(tracker, channel=b"mine too")[0] == TTL_REPORTED
     assert raw(node, "PUBLISH", "mine too", "0") == 1
-    assert heard(watch) == [changed(engine, b"mine too")]
+    assert heard(tracker) == [changed(engine, b"mine too")]
 
 
-# ---- pushes in pieces, and between replies ----
+# ---- fragmented pushes, and pushes between replies ----
 
 PUSHES = {
     "a key": (push("invalidate", [KEY]), [KEY]),
@@ -259,48 +261,48 @@ PUSHES = {
 
 
 @pytest.mark.parametrize(("data", "keys"), PUSHES.values(), ids=PUSHES)
-def test_a_push_is_read_alike_wherever_it_is_cut(
-    watching, data: bytes, keys: list[bytes | None] | None
+def test_push_gives_the_same_events_wherever_it_is_split(
+    make_tracker, data: bytes, keys: list[bytes | None] | None
 ) -> None:
     end = push("invalidate", [b"end"])
-    cuts = [(), *((at,) for at in range(1, len(data))), tuple(range(1, len(data)))]
+    splits = [(), *((at,) for at in range(1, len(data))), tuple(range(1, len(data)))]
     with listening() as node:
-        engine, watch = watching(node.url)
-        armed(watch)
+        engine, tracker = make_tracker(node.url)
+        armed(tracker)
         (peer,) = node.peers
-        for cut in cuts:
-            split(data + end, *cut, pause=0.0003).run(peer)
+        for offsets in splits:
+            split(data + end, *offsets, pause=0.0003).run(peer)
             events: list[Event] = []
             while changed(engine, b"end") not in events:
-                events += heard(watch)
+                events += heard(tracker)
             if keys is None:
                 assert [event[0] for event in events[:-1]] == [KEY_CHANGED]
                 continue
-            marks = [0 if key is None else engine.key_id(key) for key in keys]
-            assert events[:-1] == [(KEY_CHANGED, 0, mark, 0) for mark in marks], f"cut at {cut}"
+            key_ids = [0 if key is None else engine.key_id(key) for key in keys]
+            assert events[:-1] == [(KEY_CHANGED, 0, key_id, 0) for key_id in key_ids], f"cut at {offsets}"
         assert len(node.peers) == 1
 
 
-def test_pushes_between_the_replies(watching) -> None:
-    """Pushes come before and after the reply to a TTL query, cut at any byte."""
+def test_pushes_around_a_reply_are_all_reported_in_order(make_tracker) -> None:
+    """Pushes come before and after the reply to a TTL query, split at any byte."""
     one, two = push("invalidate", [b"one"]), push("invalidate", [b"two"])
     replies = one + b":9\r\n" + two + one
-    cuts = [(), *((at,) for at in range(1, len(replies))), tuple(range(1, len(replies)))]
-    pieces = iter([split(replies, *cut, pause=0.0003) for cut in cuts])
+    splits = [(), *((at,) for at in range(1, len(replies))), tuple(range(1, len(replies)))]
+    pieces = iter([split(replies, *offsets, pause=0.0003) for offsets in splits])
 
     def answer(argv: Argv) -> bytes | Step | None:
         return next(pieces) if argv[0] == b"PTTL" else None
 
     with ScriptedNode(answer=answer, background=handshake) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-        for cut in cuts:
-            watch.track(KEY, 1, LIMIT)
-            events = heard(watch, 4)
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        for offsets in splits:
+            tracker.track(KEY, 1, LIMIT)
+            events = heard(tracker, 4)
             assert sorted(events) == sorted(
                 [changed(engine, b"one"), changed(engine, b"two"), changed(engine, b"one"), life(engine, 9)]
-            ), f"cut at {cut}"
+            ), f"cut at {offsets}"
             assert [event[2] for event in events if event[0] == KEY_CHANGED] == [
                 engine.key_id(key) for key in (b"one", b"two", b"one")
             ]
@@ -309,7 +311,7 @@ def test_pushes_between_the_replies(watching) -> None:
 
 # ---- hostile servers ----
 
-HOSTILE = {
+HOSTILE_PUSHES = {
     "a giant key": b">2\r\n$10\r\ninvalidate\r\n*1\r\n$%d\r\n" % (2 * MAX_REPLY) + b"x" * (2 * MAX_REPLY),
     "giant announcements": b">2\r\n$10\r\ninvalidate\r\n*60000\r\n" + b"*60000\r\n" * 200_000,
     "deeply nested": b">2\r\n$10\r\ninvalidate\r\n" + b"*1\r\n" * 500_000,
@@ -320,19 +322,19 @@ HOSTILE = {
 }
 
 
-@pytest.mark.parametrize("data", HOSTILE.values(), ids=HOSTILE)
-def test_a_hostile_push_ends_the_connection(watching, data: bytes) -> None:
+@pytest.mark.parametrize("data", HOSTILE_PUSHES.values(), ids=HOSTILE_PUSHES)
+def test_a_hostile_push_ends_the_connection(make_tracker, data: bytes) -> None:
     script = [expect("PTTL"), send(b":-2\r\n"), send(data, may_fail=True), ignore_rest()]
     with ScriptedNode(script, answer=by_name(PTTL=b":3\r\n"), background=handshake) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch, 2, limit=10) == [life(engine, -2), (TRACKING_LOST, 0, 0, 0)]
-        assert eventually(lambda: arms(engine, watch, 1))
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker, 2, limit=10) == [life(engine, -2), (TRACKING_LOST, 0, 0, 0)]
+        assert eventually(lambda: arms(engine, tracker, 1))
 
 
-HARMLESS = {
+UNUSUAL_PUSHES = {
     "a long key": (push("invalidate", [b"k" * (MAX_KEY + 1)]), None),
     "the longest key": (push("invalidate", [b"k" * MAX_KEY]), b"k" * MAX_KEY),
     "a number": (push("invalidate", [7]), 0),
@@ -344,32 +346,36 @@ HARMLESS = {
 }
 
 
-@pytest.mark.parametrize(("data", "key"), HARMLESS.values(), ids=HARMLESS)
-def test_an_odd_push_is_a_change_of_any_key(watching, data: bytes, key: bytes | int | None) -> None:
-    """Or of the key that it names. None: the event may have the id of a key that is too long for a lock."""
+@pytest.mark.parametrize(("data", "key"), UNUSUAL_PUSHES.values(), ids=UNUSUAL_PUSHES)
+def test_unusual_push_is_reported_as_a_key_change_and_keeps_the_connection(
+    make_tracker, data: bytes, key: bytes | int | None
+) -> None:
+    """``key`` is the key that the event must name, or 0 for "any key". With None, the event may have the ID
+    of a key that is too long for a lock.
+    """
     with listening() as node:
-        engine, watch = watching(node.url)
-        armed(watch)
+        engine, tracker = make_tracker(node.url)
+        armed(tracker)
         node.peers[0].send(data)
-        (event,) = heard(watch)
+        (event,) = heard(tracker)
         assert (event[:2], event[3]) == ((KEY_CHANGED, 0), 0)
         if key is not None:
             assert event[2] == (engine.key_id(key) if isinstance(key, bytes) else key)
         assert event[2] not in (engine.key_id(KEY), engine.key_id(b"k" * 100))
-        assert armed(watch) == life(engine, -2)
+        assert armed(tracker) == life(engine, -2)
         assert len(node.peers) == 1
 
 
-def test_a_very_deep_push_is_a_change_of_any_key_or_the_end(watching) -> None:
+def test_deeply_nested_push_invalidates_all_keys_or_closes_the_connection(make_tracker) -> None:
     deep = b">2\r\n$10\r\ninvalidate\r\n" + b"*1\r\n" * 5_000 + b"$4\r\nname\r\n"
     script = [expect("PTTL"), send(b":-2\r\n"), send(deep), ignore_rest()]
     with ScriptedNode(script, answer=by_name(PTTL=b":3\r\n"), background=handshake) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        heard(watch)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch, 2)[1] in ((KEY_CHANGED, 0, 0, 0), (TRACKING_LOST, 0, 0, 0))
-        watch.close()
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        heard(tracker)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker, 2)[1] in ((KEY_CHANGED, 0, 0, 0), (TRACKING_LOST, 0, 0, 0))
+        tracker.close()
         engine.close()
 
 
@@ -379,28 +385,28 @@ def test_a_very_deep_push_is_a_change_of_any_key_or_the_end(watching) -> None:
      b"|1\r\n$10\r\ninvalidate\r\n*1\r\n$4\r\nname\r\n"],
     ids=repr,
 )  # fmt: skip
-def test_a_push_of_no_shape_does_no_harm(watching, data: bytes) -> None:
+def test_malformed_push_leaves_the_connection_usable(make_tracker, data: bytes) -> None:
     with listening() as node:
-        engine, watch = watching(node.url)
-        armed(watch)
+        engine, tracker = make_tracker(node.url)
+        armed(tracker)
         node.peers[0].send(data)
-        events = watch.wait(now_ns() + S // 50)
+        events = tracker.wait(now_ns() + S // 50)
         assert {event[0] for event in events} <= {KEY_CHANGED}
-        assert armed(watch) == life(engine, -2)
+        assert armed(tracker) == life(engine, -2)
         assert len(node.peers) == 1
 
 
-def test_pushes_on_connections_without_tracking_are_not_reported(watching) -> None:
+def test_pushes_on_connections_without_tracking_are_not_reported(make_tracker) -> None:
     with listening(SET=push("invalidate", [KEY]) + OK) as node:
-        engine, watch = watching(node.url)
-        armed(watch)
+        engine, tracker = make_tracker(node.url)
+        armed(tracker)
         assert said(attempt(engine)) == [YES]
-        assert quiet(watch)
+        assert quiet(tracker)
 
 
-def test_an_error_before_the_handshake_is_over(watching) -> None:
+def test_error_during_the_handshake_is_reported_as_tracking_lost(make_tracker) -> None:
     full = error("ERR max number of clients reached")
     with ScriptedNode(answer=lambda argv: bytewise(full)) as node:
-        _, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        _, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]

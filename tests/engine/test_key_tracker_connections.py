@@ -1,4 +1,4 @@
-"""How a key tracker connects to nodes, reports their loss and return, lies unread, and is closed."""
+"""A key tracker's connections: connecting, node failure and recovery, idle trackers, and closing."""
 
 from __future__ import annotations
 
@@ -44,44 +44,48 @@ from tests.support.time_checks import check_of_time
 from tests.support.tls import Certificate, TlsFront
 from tests.support.waiting import calls
 
-# ---- nodes that are lost, and come back ----
+# ---- node failure and recovery ----
 
 
-def test_a_key_can_be_tracked_again_after_the_server_closes_the_connection(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
+def test_a_key_can_be_tracked_again_after_the_server_closes_the_connection(
+    make_tracker, node: LocalNode
+) -> None:
+    engine, tracker = make_tracker(node.url)
     for _ in range(3):
-        armed(watch)
+        armed(tracker)
         (client,) = watchers(node)
         raw(node, "CLIENT", "KILL", "ID", client["id"])
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-        assert quiet(watch)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-        armed(watch)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        assert quiet(tracker)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        armed(tracker)
         raw(node, "SET", KEY, "x")
-        assert heard(watch) == [changed(engine)]
+        assert heard(tracker) == [changed(engine)]
         assert engine.unavailable() == 0
 
 
-def test_a_connection_that_ends_while_nobody_reads(watching, valkey: LocalNode, clock) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch, b"other")
+def test_disconnect_of_an_idle_tracker_is_reported_on_its_next_use(
+    make_tracker, valkey: LocalNode, clock
+) -> None:
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker, b"other")
     raw(valkey, "CLIENT", "KILL", "ID", watchers(valkey)[0]["id"])
     clock(600)
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
-    assert armed(watch) == life(engine, -2)
+    tracker.track(KEY, 1, LIMIT)
+    assert heard(tracker, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
+    assert armed(tracker) == life(engine, -2)
 
 
 @pytest.mark.timing
-def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: LocalNodes) -> None:
-    engine, watch = watching(valkeys[0].url, valkeys[1].url)
-    armed(watch, nodes=0b01)
-    armed(watch, nodes=0b10)
+def test_an_unresponsive_node_is_reported_as_tracking_lost(make_tracker, valkeys: LocalNodes) -> None:
+    engine, tracker = make_tracker(valkeys[0].url, valkeys[1].url)
+    armed(tracker, nodes=0b01)
+    armed(tracker, nodes=0b10)
     valkeys[1].pause()
     started = time.monotonic()
-    watch.track(KEY, 0b11, SHORT)
-    events = heard(watch, 2)
+    tracker.track(KEY, 0b11, SHORT)
+    events = heard(tracker, 2)
     took = time.monotonic() - started
     assert took > 0.04 * SLACK
     with check_of_time():
@@ -89,167 +93,169 @@ def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: Lo
         assert (TRACKING_LOST, 1, 0, 0) in events
         assert took < 0.05 * SLACK + E
         assert engine.unavailable() == 0b10
-        watch.track(KEY, 0b10, SHORT)
-        assert watch.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
+        tracker.track(KEY, 0b10, SHORT)
+        assert tracker.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
         votes = attempt(engine, quorum=2)
         assert said(votes) == [YES, FAULT]
         assert causes(votes)[1].startswith("left out until it answers again: no answer within")
     valkeys[1].resume()
-    eventually(lambda: watch.wait(now_ns() + S // 100) is not None and engine.unavailable() == 0)
-    eventually(lambda: arms(engine, watch, 0b10))
+    eventually(lambda: tracker.wait(now_ns() + S // 100) is not None and engine.unavailable() == 0)
+    eventually(lambda: arms(engine, tracker, 0b10))
 
 
 @pytest.mark.timing
-def test_who_does_not_listen_for_long_blames_no_node(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch)
+def test_reading_a_reply_late_does_not_mark_the_node_as_unresponsive(make_tracker, valkey: LocalNode) -> None:
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker)
     for _ in range(3):
         before = calls(valkey, "PTTL")
-        watch.track(KEY, 1, SHORT)
+        tracker.track(KEY, 1, SHORT)
         eventually(lambda before=before: calls(valkey, "PTTL") > before)
         time.sleep(0.1 * SLACK)
         with check_of_time():
-            assert heard(watch) == [life(engine, -2)]
+            assert heard(tracker) == [life(engine, -2)]
             assert engine.unavailable() == 0
 
 
 @pytest.mark.timing
-def test_a_long_backlog_of_notifications_is_not_a_timeout(watching) -> None:
+def test_a_long_backlog_of_notifications_is_not_a_timeout(make_tracker) -> None:
     many = b"".join(push("invalidate", [b"%d" % i]) for i in range(3000))
     with listening(PTTL=send(many, b":-2\r\n")) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-        watch.track(KEY, 1, SHORT)
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, SHORT)
         time.sleep(0.1 * SLACK)
         events: list[Event] = []
         with check_of_time():
             while life(engine, -2) not in events:
-                events += heard(watch)
+                events += heard(tracker)
             assert {event[0] for event in events} == {KEY_CHANGED, TTL_REPORTED}
             assert engine.unavailable() == 0
 
 
 @pytest.mark.timing
-def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch)
+def test_a_key_is_tracked_even_if_the_node_replies_late(make_tracker, valkey: LocalNode) -> None:
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker)
     valkey.pause()
-    watch.track(KEY, 1, SHORT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    tracker.track(KEY, 1, SHORT)
+    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
     valkey.resume()
     with check_of_time():
-        assert heard(watch) == [life(engine, -2)]
+        assert heard(tracker) == [life(engine, -2)]
         assert engine.unavailable() == 0
         raw(valkey, "SET", KEY, "x")
-        assert heard(watch) == [changed(engine)]
+        assert heard(tracker) == [changed(engine)]
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) -> None:
-    """The node answers on other connections, so it does not count as unresponsive. A waiter that asks for a
-    key on the silent one would wait for ever.
+def test_tracking_on_a_silent_connection_reports_tracking_lost_each_time(make_tracker) -> None:
+    """The node answers on other connections, so it does not count as unresponsive. Without the report, a
+    waiter that tracks a key on the silent connection would wait forever.
     """
     script = [expect("PTTL"), send(b":-2\r\n"), ignore_rest()]
     with ScriptedNode(script, answer=by_name(PTTL=b":5\r\n"), background=handshake) as node:
-        engine, watch = watching(node.url)
-        armed(watch)
-        watch.track(KEY, 1, SHORT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        engine, tracker = make_tracker(node.url)
+        armed(tracker)
+        tracker.track(KEY, 1, SHORT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
         ask(engine, TTL)
         eventually(lambda: engine.unavailable() == 0)
-        watch.track(KEY, 1, SHORT)
+        tracker.track(KEY, 1, SHORT)
         with check_of_time():
-            assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-        eventually(lambda: arms(engine, watch, 1), 10)
+            assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        eventually(lambda: arms(engine, tracker, 1), 10)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey: LocalNode) -> None:
-    """By then the tracker has given up its connection, and no reply is pending on that of the engine."""
-    engine, watch = watching(valkey.url)
-    armed(watch)
+def test_a_node_that_only_a_tracker_found_unresponsive_recovers(make_tracker, valkey: LocalNode) -> None:
+    """When the node resumes, the tracker has dropped its connection, and the engine awaits no reply."""
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker)
     ask(engine, TTL)
     valkey.pause()
-    watch.track(KEY, 1, SHORT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    tracker.track(KEY, 1, SHORT)
+    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
     with check_of_time():
         # Not scaled by SLACK: an engine that is unused for 5 s stops probing its nodes.
-        assert watch.wait(now_ns() + int(1.2 * S)) == []
+        assert tracker.wait(now_ns() + int(1.2 * S)) == []
         assert engine.unavailable() == 1
     valkey.resume()
     eventually(lambda: engine.unavailable() == 0)
-    assert eventually(lambda: arms(engine, watch, 1))
+    assert eventually(lambda: arms(engine, tracker, 1))
 
 
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_server_that_accepts_but_never_replies_is_reported_as_tracking_lost(
-    watching, valkey: LocalNode
+    make_tracker, valkey: LocalNode
 ) -> None:
-    engine, watch = watching(valkey.url)
+    engine, tracker = make_tracker(valkey.url)
     valkey.pause()
     started = time.monotonic()
-    watch.track(KEY, 1, SHORT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    tracker.track(KEY, 1, SHORT)
+    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
     with check_of_time():
         assert time.monotonic() - started < 0.05 * SLACK + E
     assert engine.unavailable() == 1
     valkey.resume()
     until = now_ns() + 3 * S
     while engine.unavailable() and now_ns() < until:
-        watch.wait(now_ns() + S // 100)
-    assert eventually(lambda: arms(engine, watch, 1))
+        tracker.wait(now_ns() + S // 100)
+    assert eventually(lambda: arms(engine, tracker, 1))
 
 
-def test_a_killed_server_and_its_return(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    armed(watch)
+def test_tracking_resumes_after_a_killed_server_restarts(make_tracker, node: LocalNode) -> None:
+    engine, tracker = make_tracker(node.url)
+    armed(tracker)
     node.kill()
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
     for _ in range(3):
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]  # connection refused, or backing off
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]  # connection refused, or backing off
     assert engine.unavailable() == 1
     node.start(empty=True)
-    assert eventually(lambda: arms(engine, watch, 1))
+    assert eventually(lambda: arms(engine, tracker, 1))
     assert engine.unavailable() == 0
     raw(node, "SET", "another", "x")
-    while changed(engine, b"another") not in watch.wait(now_ns() + 3 * S):
+    while changed(engine, b"another") not in tracker.wait(now_ns() + 3 * S):
         pass
 
 
-def test_an_error_as_an_answer_is_a_loss(watching) -> None:
-    told = iter([b":1\r\n", error("LOADING server is loading"), error("NOPERM no PTTL for you"), b":2\r\n"])
-    with listening(PTTL=lambda argv: next(told)) as node:
-        engine, watch = watching(node.url)
-        assert armed(watch) == life(engine, 1)
+def test_error_reply_to_a_ttl_query_is_reported_as_tracking_lost(make_tracker) -> None:
+    replies = iter(
+        [b":1\r\n", error("LOADING server is loading"), error("NOPERM no PTTL for you"), b":2\r\n"]
+    )
+    with listening(PTTL=lambda argv: next(replies)) as node:
+        engine, tracker = make_tracker(node.url)
+        assert armed(tracker) == life(engine, 1)
         for value in (0, 1):
-            watch.track(KEY, 1, LIMIT)
-            assert heard(watch) == [(TRACKING_LOST, 0, 0, value)]
-        assert armed(watch) == life(engine, 2)
+            tracker.track(KEY, 1, LIMIT)
+            assert heard(tracker) == [(TRACKING_LOST, 0, 0, value)]
+        assert armed(tracker) == life(engine, 2)
         assert len(node.peers) == 1
 
 
-def test_an_unknown_host_name_is_reported(watching) -> None:
-    _, watch = watching("redis://no-such-host.invalid:6379")
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch, limit=10) == [(TRACKING_LOST, 0, 0, 0)]
+def test_an_unknown_host_name_is_reported(make_tracker) -> None:
+    _, tracker = make_tracker("redis://no-such-host.invalid:6379")
+    tracker.track(KEY, 1, LIMIT)
+    assert heard(tracker, limit=10) == [(TRACKING_LOST, 0, 0, 0)]
 
 
-def test_a_unix_socket(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(f"unix://{valkey.unix_path}")
-    assert armed(watch) == life(engine, -2)
+def test_tracking_works_over_a_unix_socket(make_tracker, valkey: LocalNode) -> None:
+    engine, tracker = make_tracker(f"unix://{valkey.unix_path}")
+    assert armed(tracker) == life(engine, -2)
     raw(valkey, "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
+    assert heard(tracker) == [changed(engine)]
 
 
 # ---- servers that do not know or permit tracking ----
 
 TRACKING = (b"CLIENT", b"TRACKING")
-WITHOUT = {
+HANDSHAKES_WITHOUT_TRACKING = {
     "no HELLO": lambda argv: unknown_command(argv) if argv[0] == b"HELLO" else handshake(argv),
     "no RESP3": lambda argv: error("NOPROTO no such protocol") if argv[0] == b"HELLO" else handshake(argv),
     "no CLIENT": lambda argv: unknown_command(argv) if argv[0] == b"CLIENT" else handshake(argv),
@@ -263,27 +269,30 @@ WITHOUT = {
 
 
 @pytest.mark.parametrize(
-    "without",
-    [pytest.param(name, marks=pytest.mark.timing) if "hangs up" in name else name for name in WITHOUT],
+    "limitation",
+    [
+        pytest.param(name, marks=pytest.mark.timing) if "hangs up" in name else name
+        for name in HANDSHAKES_WITHOUT_TRACKING
+    ],
 )
-def test_a_server_without_tracking_support_is_asked_only_once(watching, without: str) -> None:
+def test_a_server_without_tracking_support_is_asked_only_once(make_tracker, limitation: str) -> None:
     answer = by_name(PTTL=b":7\r\n", SET=OK, SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
-    lost = TRACKING_LOST, 0, 0, CLOSED_IN_HANDSHAKE if "hangs up" in without else 1
-    with ScriptedNode(answer=answer, background=WITHOUT[without]) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [lost]
+    lost = TRACKING_LOST, 0, 0, CLOSED_IN_HANDSHAKE if "hangs up" in limitation else 1
+    with ScriptedNode(answer=answer, background=HANDSHAKES_WITHOUT_TRACKING[limitation]) as node:
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [lost]
         peers = len(node.peers)
         with check_of_time():
             for _ in range(3):
-                watch.track(KEY, 1, LIMIT)
-                assert watch.wait(now_ns()) == [lost]  # at once
+                tracker.track(KEY, 1, LIMIT)
+                assert tracker.wait(now_ns()) == [lost]  # at once
             assert len(node.peers) == peers == 1
             assert engine.unavailable() == 0
         assert said(attempt(engine)) == [YES]
         other = ThreadTracker(engine, tracking=False)
         try:
-            if "HELLO" in without or "RESP3" in without:
+            if "HELLO" in limitation or "RESP3" in limitation:
                 other.track(KEY, 1, LIMIT, TOPIC)
                 with check_of_time():
                     assert heard(other) == [lost]
@@ -294,135 +303,143 @@ def test_a_server_without_tracking_support_is_asked_only_once(watching, without:
 
 
 def test_tracking_support_is_checked_again_after_the_server_was_unreachable(
-    watching, node: LocalNode
+    make_tracker, node: LocalNode
 ) -> None:
     raw(node, "ACL", "SETUSER", "default", "-client|tracking")  # a restart of the server undoes this
     try:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 1)]
         assert said(attempt(engine)) == [YES]
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
+        tracker.track(KEY, 1, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 1)]
     finally:
         node.kill()
     eventually(lambda: said(attempt(engine, b"second", None)) == [FAULT] and engine.unavailable() == 1)
     node.start(empty=True)
     eventually(lambda: said(attempt(engine, b"third", None)) == [YES])
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch) == [(NODE_READY, 0, 0, 0)]
+    tracker.track(KEY, 1, LIMIT)
+    assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
 
 
-def test_a_wrong_password_is_no_lack(watching, node: LocalNode) -> None:
+def test_wrong_password_does_not_mark_tracking_as_unsupported(make_tracker, node: LocalNode) -> None:
     raw(node, "ACL", "SETUSER", "amy", "on", ">hers", "~*", "+@all")
-    _, watch = watching(node.url.replace("//", "//amy:wrong@"))
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    _, tracker = make_tracker(node.url.replace("//", "//amy:wrong@"))
+    tracker.track(KEY, 1, LIMIT)
+    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
 
 
-def test_credentials_database_and_name(watching, node: LocalNode) -> None:
+def test_tracker_uses_the_credentials_database_and_client_name_of_the_url(
+    make_tracker, node: LocalNode
+) -> None:
     raw(node, "ACL", "SETUSER", "amy", "on", ">hers", "~*", "+@all")
-    engine, watch = watching(node.url.replace("//", "//amy:hers@") + "/3?client_name=mine")
-    armed(watch)
+    engine, tracker = make_tracker(node.url.replace("//", "//amy:hers@") + "/3?client_name=mine")
+    armed(tracker)
     (client,) = watchers(node)
     assert (client["user"], client["db"], client["name"], client["resp"]) == ("amy", "3", "mine", "3")
     raw(node.url + "/3", "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
+    assert heard(tracker) == [changed(engine)]
 
 
-# ---- a tracker that nobody reads ----
+# ---- idle trackers ----
 
 
 @pytest.mark.timing
 @needs_proc
-def test_an_unread_tracker_lets_the_watchdog_end(
-    watching, valkey: LocalNode, clock, engine_kind: str
+def test_idle_tracker_does_not_keep_the_watchdog_running(
+    make_tracker, valkey: LocalNode, clock, engine_kind: str
 ) -> None:
-    """Its node stays silent, and a reply is pending. The next use has the node checked again."""
-    engine, watch = watching(valkey.url)
-    armed(watch)
+    """The node stays silent with a reply pending. The tracker's next use restarts the probing of the node."""
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker)
     with paused(valkey):
-        watch.track(KEY, 1, SHORT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        tracker.track(KEY, 1, SHORT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: watchdogs(engine_kind))
         for _ in range(2):  # the second time, the tracker has no connection
             eventually(lambda: clock(10) or not watchdogs(engine_kind))
             assert engine.idle_since_ns() is not None
-            watch.track(KEY, 1, LIMIT)
+            tracker.track(KEY, 1, LIMIT)
             eventually(lambda: watchdogs(engine_kind))
     eventually(lambda: engine.unavailable() == 0)
-    eventually(lambda: arms(engine, watch, 1))
+    eventually(lambda: arms(engine, tracker, 1))
 
 
 @pytest.mark.parametrize("first_call", ["track", "wait"])
-def test_a_connect_that_nobody_went_on_with_blames_no_node(watching, clock, first_call: str) -> None:
+def test_connect_left_unfinished_by_an_idle_tracker_is_not_a_node_failure(
+    make_tracker, clock, first_call: str
+) -> None:
     with ScriptedNode(answer=lambda argv: None, background=lambda argv: None) as node:
-        engine, watch = watching(node.url)
-        watch.track(KEY, 1, LIMIT)
+        engine, tracker = make_tracker(node.url)
+        tracker.track(KEY, 1, LIMIT)
         clock(600)
         if first_call == "track":
-            watch.track(KEY, 0, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+            tracker.track(KEY, 0, LIMIT)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
         assert engine.unavailable() == 0
 
 
-@pytest.mark.parametrize("verb", ["close", "disconnect"])
-def test_a_tracker_outlives_the_connections_of_its_engine(watching, valkey: LocalNode, verb: str) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch)
-    getattr(engine, verb)()
+@pytest.mark.parametrize("method", ["close", "disconnect"])
+def test_a_tracker_outlives_the_connections_of_its_engine(
+    make_tracker, valkey: LocalNode, method: str
+) -> None:
+    engine, tracker = make_tracker(valkey.url)
+    armed(tracker)
+    getattr(engine, method)()
     raw(valkey, "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
-    assert armed(watch) == life(engine, -1)
+    assert heard(tracker) == [changed(engine)]
+    assert armed(tracker) == life(engine, -1)
 
 
-def test_a_tracker_takes_over_no_undo(watching) -> None:
-    """Nobody might read the reply. The watchdog's connection gets no reply to its handshake."""
+def test_undo_is_never_sent_on_a_trackers_connection(make_tracker) -> None:
+    """An idle tracker would not read the reply. Here the watchdog's own connection hangs in its handshake."""
     attempted = [expect("SELECT"), send(OK), expect("SET"), hang_up()]
     answer = by_name(PTTL=b":-2\r\n")
-    with ScriptedNode(attempted, [ignore_rest()], answer=lambda one: handshake(one) or answer(one)) as node:
-        engine, watch = watching(node.url + "/1")
+    with ScriptedNode(
+        attempted, [ignore_rest()], answer=lambda command: handshake(command) or answer(command)
+    ) as node:
+        engine, tracker = make_tracker(node.url + "/1")
         assert said(attempt(engine)) == [FAULT]
         eventually(lambda: len(node.peers) > 1)
-        eventually(lambda: arms(engine, watch, 1))
-        tracking = {one.connection for one in node.received("PTTL")}
-        assert [one for one in node.received("EVAL") if one.connection in tracking] == []
+        eventually(lambda: arms(engine, tracker, 1))
+        tracking = {command.connection for command in node.received("PTTL")}
+        assert [command for command in node.received("EVAL") if command.connection in tracking] == []
         redbolt.close()
 
 
-def test_an_undo_is_sent_even_if_the_tracker_is_not_reading(watching, node: LocalNode) -> None:
+def test_an_undo_is_sent_even_if_the_tracker_is_not_reading(make_tracker, node: LocalNode) -> None:
     """The tracker has the only connection, and does not read the reply that is pending there."""
-    engine, watch = watching(node.url)
-    armed(watch, b"other")
+    engine, tracker = make_tracker(node.url)
+    armed(tracker, b"other")
     raw(node, "SET", KEY, TOKEN)
-    watch.track(b"other", 1, LIMIT)
+    tracker.track(b"other", 1, LIMIT)
     engine.undo(KEY, TOKEN)
     eventually(lambda: raw(node, "EXISTS", KEY) == 0)
     eventually(lambda: not engine.pending(TOKEN))
-    assert heard(watch)[0][0] == TTL_REPORTED
+    assert heard(tracker)[0][0] == TTL_REPORTED
 
 
 # ---- closing ----
 
 
 @pytest.mark.parametrize("tracking", [True, False])
-def test_closing_a_tracker_ends_its_connections(watching, valkey: LocalNode, tracking: bool) -> None:
-    _, watch = watching(valkey.url, tracking=tracking)
-    armed(watch, channel=TOPIC)
-    watch.close()
+def test_closing_a_tracker_ends_its_connections(make_tracker, valkey: LocalNode, tracking: bool) -> None:
+    _, tracker = make_tracker(valkey.url, tracking=tracking)
+    armed(tracker, channel=TOPIC)
+    tracker.close()
     eventually(lambda: raw(valkey, "PUBSUB", "NUMSUB", TOPIC)[1] == 0)
     assert watchers(valkey) == []
 
 
-def test_a_closed_tracker_raises_runtime_error(watching, valkey: LocalNode) -> None:
-    _, watch = watching(valkey.url)
-    armed(watch)
-    watch.close()
-    watch.close()
-    watch.wake()
+def test_a_closed_tracker_raises_runtime_error(make_tracker, valkey: LocalNode) -> None:
+    _, tracker = make_tracker(valkey.url)
+    armed(tracker)
+    tracker.close()
+    tracker.close()
+    tracker.wake()
     for call in (
-        lambda: watch.wait(now_ns() + S),
-        lambda: watch.track(KEY, 1, LIMIT),
+        lambda: tracker.wait(now_ns() + S),
+        lambda: tracker.track(KEY, 1, LIMIT),
     ):
         with pytest.raises(RuntimeError):
             call()
@@ -431,32 +448,32 @@ def test_a_closed_tracker_raises_runtime_error(watching, valkey: LocalNode) -> N
 def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: LocalNodes) -> None:
     before = fd_count()
     engine = engine_of(*[node.url for node in valkeys])
-    watches = [ThreadTracker(engine, tracking) for tracking in (True, False, True)]
-    for watch in watches:
-        watch.track(KEY, 0b11111, LIMIT)
-        heard(watch, 5)
-        watch.track(KEY, 0b11111, LIMIT, TOPIC)
-        heard(watch, 5)
+    trackers = [ThreadTracker(engine, tracking) for tracking in (True, False, True)]
+    for tracker in trackers:
+        tracker.track(KEY, 0b11111, LIMIT)
+        heard(tracker, 5)
+        tracker.track(KEY, 0b11111, LIMIT, TOPIC)
+        heard(tracker, 5)
     attempt(engine, quorum=5)  # waits for all nodes, so that nothing is pending
-    for watch in watches[:2]:
-        watch.close()
+    for tracker in trackers[:2]:
+        tracker.close()
     engine.close()
     assert eventually(lambda: fd_count() <= before + 7)  # the last tracker is in use
-    watch = watches[2]
-    watch.track(b"another", 0b11111, LIMIT)
-    heard(watch, 5)
-    watch.close()
+    tracker = trackers[2]
+    tracker.track(b"another", 0b11111, LIMIT)
+    heard(tracker, 5)
+    tracker.close()
     engine.close()
     eventually(lambda: fd_count() <= before)
 
 
-def test_no_connection_is_opened_by_closing_one_that_is_being_checked(engine_of, valkey, clock) -> None:
+def test_closing_a_tracker_during_a_liveness_check_leaves_no_connection(engine_of, valkey, clock) -> None:
     before = fd_count()
-    watch = ThreadTracker(engine_of(valkey.url))
-    armed(watch)
+    tracker = ThreadTracker(engine_of(valkey.url))
+    armed(tracker)
     clock(3)
-    watch.track(KEY, 1, LIMIT)
-    watch.close()
+    tracker.track(KEY, 1, LIMIT)
+    tracker.close()
     eventually(lambda: fd_count() <= before)
 
 
@@ -469,11 +486,11 @@ def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: Loc
     eventually(lambda: fd_count() <= before)
 
 
-# ---- connections of a client's own class ----
+# ---- custom connection classes ----
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
+def test_tracking_works_with_a_custom_connection_class(valkey: LocalNode, protocol: int) -> None:
     pool = redis.ConnectionPool(
         connection_class=OwnConnection,
         host=valkey.host,
@@ -483,49 +500,49 @@ def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
         db=2,
     )
     engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-    watch = ThreadTracker(engine)
+    tracker = ThreadTracker(engine)
     try:
-        assert armed(watch) == life(engine, -2)
+        assert armed(tracker) == life(engine, -2)
         (client,) = watchers(valkey)
         assert (client["resp"], client["name"], client["db"]) == ("3", "mine", "2")
         raw(valkey.url + "/2", "SET", KEY, "x")
-        assert heard(watch) == [changed(engine)]
+        assert heard(tracker) == [changed(engine)]
         assert said(attempt(engine, b"free")) == [YES]
         raw(valkey, "CLIENT", "KILL", "ID", client["id"])
-        while (TRACKING_LOST, 0, 0, 0) not in heard(watch):
+        while (TRACKING_LOST, 0, 0, 0) not in heard(tracker):
             pass
-        assert armed(watch, b"free")[3] > 0
+        assert armed(tracker, b"free")[3] > 0
     finally:
-        watch.close()
+        tracker.close()
         engine.close()
 
 
-def test_a_dialled_connection_to_a_server_without_tracking() -> None:
-    with ScriptedNode(answer=by_name(SET=OK), background=WITHOUT["no TRACKING"]) as node:
+def test_custom_connection_reports_a_server_without_tracking_support() -> None:
+    with ScriptedNode(answer=by_name(SET=OK), background=HANDSHAKES_WITHOUT_TRACKING["no TRACKING"]) as node:
         pool = redis.ConnectionPool(connection_class=OwnConnection, host=node.host, port=node.port)
         engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-        watch = ThreadTracker(engine)
+        tracker = ThreadTracker(engine)
         try:
-            watch.track(KEY, 1, LIMIT)
-            assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
+            tracker.track(KEY, 1, LIMIT)
+            assert heard(tracker) == [(TRACKING_LOST, 0, 0, 1)]
             assert said(attempt(engine)) == [YES]
         finally:
-            watch.close()
+            tracker.close()
             engine.close()
 
 
 @pytest.mark.optional  # openssl
-def test_a_tls_connection(tmp_path: Path, valkey: LocalNode) -> None:
+def test_tracking_works_over_tls(tmp_path: Path, valkey: LocalNode) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
         node = redbolt.Node.from_url(f"rediss://localhost:{front.port}?ssl_ca_certs={front.ca}")
         engine = engine_for((node,), "pure")
-        watch = ThreadTracker(engine)
+        tracker = ThreadTracker(engine)
         try:
-            assert armed(watch) == life(engine, -2)
+            assert armed(tracker) == life(engine, -2)
             for _ in range(3):
                 raw(valkey, "SET", KEY, "x")
-                assert heard(watch) == [changed(engine)]
-                assert armed(watch) == life(engine, -1)
+                assert heard(tracker) == [changed(engine)]
+                assert armed(tracker) == life(engine, -1)
         finally:
-            watch.close()
+            tracker.close()
             engine.close()

@@ -1,4 +1,4 @@
-"""The native engine alone: its wake events, and the watchdog's work for nodes that only key trackers use."""
+"""Native engine only: wake events, and how the watchdog probes nodes that only key trackers use."""
 
 from __future__ import annotations
 
@@ -27,70 +27,70 @@ from tests.support.steps import expect, hang_up, ignore_rest, send, serve
 from tests.support.time_checks import check_of_time
 
 _core: Any = importlib.import_module("redbolt._core")
-E = 0.15 * SLACK
-S = 1_000_000_000
-FAR = 1 << 62
-LIMIT = int(2 * SLACK * S)
-SHORT = int(0.05 * SLACK * S)
+TOLERANCE = 0.15 * SLACK
+SECOND_NS = 1_000_000_000
+FAR_FUTURE_NS = 1 << 62
+TIMEOUT_NS = int(2 * SLACK * SECOND_NS)
+SHORT_TIMEOUT_NS = int(0.05 * SLACK * SECOND_NS)
 
 
 # ---- wake events ----
 
 
-def test_wakes_before_a_wait_are_remembered_as_one() -> None:
-    gate = native_engine("redis://127.0.0.1:1").wake_event()
-    assert gate.wait(0) is False
-    gate.wake()
-    gate.wake()
-    assert gate.wait(0) is True
-    assert gate.wait(0) is False
+def test_multiple_wakes_before_a_wait_end_only_one_wait() -> None:
+    event = native_engine("redis://127.0.0.1:1").wake_event()
+    assert event.wait(0) is False
+    event.wake()
+    event.wake()
+    assert event.wait(0) is True
+    assert event.wait(0) is False
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("seconds", [0.0005, 0.02, 0.12])
 def test_a_wait_on_a_wake_event_ends_at_its_deadline(seconds: float) -> None:
     started = time.monotonic()
-    assert _core.WakeEvent().wait(now_ns() + int(seconds * S)) is False
+    assert _core.WakeEvent().wait(now_ns() + int(seconds * SECOND_NS)) is False
     took = time.monotonic() - started
     assert took >= seconds
     with check_of_time():
-        assert took < seconds + E
+        assert took < seconds + TOLERANCE
 
 
 @pytest.mark.slow
-def test_no_wake_is_missed() -> None:
+def test_no_wake_up_is_lost_in_a_ring_of_threads() -> None:
     """Many threads wake each other in turn. A thread may be woken just before it sleeps."""
-    gates = [_core.WakeEvent() for _ in range(50)]
+    events = [_core.WakeEvent() for _ in range(50)]
     seen: list[int] = []
 
-    def pass_on(number: int) -> None:
+    def wake_next(number: int) -> None:
         for _ in range(100):
-            assert gates[number].wait(now_ns() + int(20 * SLACK * S))
+            assert events[number].wait(now_ns() + int(20 * SLACK * SECOND_NS))
             seen.append(number)
-            gates[(number + 1) % len(gates)].wake()
+            events[(number + 1) % len(events)].wake()
 
-    threads = [InBackground(lambda number=number: pass_on(number)) for number in range(len(gates))]  # type: ignore[misc]
-    gates[0].wake()
+    threads = [InBackground(lambda number=number: wake_next(number)) for number in range(len(events))]  # type: ignore[misc]
+    events[0].wake()
     for thread in threads:
         thread.result(30)
-    assert seen == 100 * list(range(len(gates)))
+    assert seen == 100 * list(range(len(events)))
 
 
 def test_each_wake_ends_the_wait_of_one_thread() -> None:
-    gate = _core.WakeEvent()
-    waiters = [InBackground(lambda: gate.wait(FAR)) for _ in range(3)]
+    event = _core.WakeEvent()
+    waiters = [InBackground(lambda: event.wait(FAR_FUTURE_NS)) for _ in range(3)]
     for left in (3, 2, 1):
         time.sleep(0.01)
-        gate.wake()
-        eventually(lambda left=left: sum(one.is_alive() for one in waiters) == left - 1)  # type: ignore[misc]
+        event.wake()
+        eventually(lambda left=left: sum(call.is_alive() for call in waiters) == left - 1)  # type: ignore[misc]
 
 
 @pytest.mark.timing
 def test_waiting_on_a_wake_event_uses_no_cpu_time() -> None:
-    gate = _core.WakeEvent()
-    waiter = InBackground(lambda: (gate.wait(FAR), time.thread_time())[1])
+    event = _core.WakeEvent()
+    waiter = InBackground(lambda: (event.wait(FAR_FUTURE_NS), time.thread_time())[1])
     time.sleep(0.5)
-    gate.wake()
+    event.wake()
     with check_of_time():
         assert waiter.result() < 0.005 * SLACK
 
@@ -108,38 +108,38 @@ def alarm(handler: Callable[..., object], seconds: float) -> Iterator[None]:
 
 @pytest.mark.timing
 def test_a_signal_handler_runs_while_the_main_thread_waits() -> None:
-    class Ring(Exception):
+    class Alarm(Exception):
         pass
 
-    def ring(*_: object) -> None:
-        raise Ring
+    def raise_alarm(*_: object) -> None:
+        raise Alarm
 
-    gate = _core.WakeEvent()
+    event = _core.WakeEvent()
     started = time.monotonic()
-    with pytest.raises(Ring), alarm(ring, 0.05):
-        gate.wait(FAR)
+    with pytest.raises(Alarm), alarm(raise_alarm, 0.05):
+        event.wait(FAR_FUTURE_NS)
     with check_of_time():
-        assert time.monotonic() - started < 0.1 + E
-    with alarm(lambda *_: gate.wake(), 0.05):
-        assert gate.wait(FAR) is True
+        assert time.monotonic() - started < 0.1 + TOLERANCE
+    with alarm(lambda *_: event.wake(), 0.05):
+        assert event.wait(FAR_FUTURE_NS) is True
 
 
 def test_a_wake_event_works_in_a_forked_child() -> None:
-    gate = _core.WakeEvent()
-    waiter = InBackground(lambda: gate.wait(FAR))
+    event = _core.WakeEvent()
+    waiter = InBackground(lambda: event.wait(FAR_FUTURE_NS))
     time.sleep(0.05)
     child = os.fork()
     if child == 0:
         try:
-            gate.wake()
-            kept = gate.wait(0)
-            threading.Timer(0.02, gate.wake).start()
-            os._exit(0 if kept and gate.wait(now_ns() + 5 * S) else 1)
+            event.wake()
+            was_woken = event.wait(0)
+            threading.Timer(0.02, event.wake).start()
+            os._exit(0 if was_woken and event.wait(now_ns() + 5 * SECOND_NS) else 1)
         finally:
             os._exit(2)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert waiter.is_alive()
-    gate.wake()
+    event.wake()
     assert waiter.result() is True
 
 
@@ -147,25 +147,27 @@ def test_a_wake_event_works_in_a_forked_child() -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("others", [False, True], ids=["no other channel", "an idle channel"])
+@pytest.mark.parametrize("has_idle_connection", [False, True], ids=["no other channel", "an idle channel"])
 @pytest.mark.parametrize(
     "ping",
     [b"+PONG\r\n", error("ERR unknown command 'PING'"), hang_up()],
     ids=["answered", "unknown", "the end"],
 )
-def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(others: bool, ping: object) -> None:
+def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(
+    has_idle_connection: bool, ping: object
+) -> None:
     """No reply is pending on other connections, so without a PING the node would stay unresponsive."""
     silent = [expect("HELLO"), send(b"%0\r\n"), expect("CLIENT"), send(OK), expect("PTTL"), ignore_rest()]
     busy = [expect("SET"), send(OK), serve(by_name(PING=ping))]  # type: ignore[arg-type]
-    with ScriptedNode(*([busy] if others else []), silent, answer=by_name(PING=ping)) as node:  # type: ignore[arg-type]
+    with ScriptedNode(*([busy] if has_idle_connection else []), silent, answer=by_name(PING=ping)) as node:  # type: ignore[arg-type]
         engine = native_engine(node.url)
-        if others:
+        if has_idle_connection:
             assert said(attempt(engine)) == [YES]
-        watch = ThreadTracker(engine)
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch)[0][0] == NODE_READY
-        watch.track(KEY, 1, SHORT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        tracker = ThreadTracker(engine)
+        tracker.track(KEY, 1, TIMEOUT_NS)
+        assert heard(tracker)[0][0] == NODE_READY
+        tracker.track(KEY, 1, SHORT_TIMEOUT_NS)
+        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: not engine.unavailable())
-        watch.close()
+        tracker.close()
         redbolt.close()

@@ -35,7 +35,7 @@ def link(valkey):
 
 @pytest.fixture
 def time_out(link, clock):
-    """Makes a call whose request is dropped, and moves the clock to its deadline."""
+    """Return a function that makes a call, drops its request, and advances the clock to its deadline."""
 
     def time_out(call):
         link.drops_next = True

@@ -22,10 +22,10 @@ from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, send, serve, unknown_command, wait
 
-LONG = 20.0  # seconds: a timeout that never expires
+LONG_TIMEOUT = 20.0  # seconds: a timeout that never expires
 
 
-def memory() -> int:
+def resident_kib() -> int:
     """Memory of this process, in KiB."""
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") // 1024
@@ -34,116 +34,116 @@ def memory() -> int:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a process's current memory use")
 @on_loop
-async def test_it_needs_no_more_memory_after_many_requests(valkey: LocalNode) -> None:
-    """Also if attempts are refused, cancelled before or after their result, or not referred to."""
+async def test_memory_does_not_grow_over_many_requests(valkey: LocalNode) -> None:
+    """The requests include attempts that are refused, cancelled before or after their result, or dropped."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    asker = Asker(native_engine(valkey.url))
-    watch = Asker(native_engine(valkey.url), True)
+    client = Asker(native_engine(valkey.url))
+    tracker = Asker(native_engine(valkey.url), True)
 
     async def use(times: int) -> None:
         for number in range(times):
-            held = await asker.attempt(token=None, limit=LONG)
+            held = await client.attempt(token=None, limit=LONG_TIMEOUT)
             assert held.verdict == GRANTED
-            assert (await asker.attempt(token=None, limit=LONG)).verdict == REFUSED
-            assert (await asker.ask(RELEASE, held.token, limit=LONG)).deleted == 1
+            assert (await client.attempt(token=None, limit=LONG_TIMEOUT)).verdict == REFUSED
+            assert (await client.ask(RELEASE, held.token, limit=LONG_TIMEOUT)).deleted == 1
             for key in (b"a", b"b"):
-                asked = asker.attempt(key + b"%d" % (number % 7), token=None, limit=LONG)
+                request = client.attempt(key + b"%d" % (number % 7), token=None, limit=LONG_TIMEOUT)
                 if key == b"b":
-                    await asked
-                asker.cancel(asked)
-            asker.attempt(b"c", token=b"c", limit=LONG)
-            asker.line.undo(b"c", b"c")
-            watch.track(limit=LONG)
-            watch.host.events.clear()
-            for list_ in (asker.host.looks, watch.host.looks, asker.host.listens):
+                    await request
+                client.cancel(request)
+            client.attempt(b"c", token=b"c", limit=LONG_TIMEOUT)
+            client.line.undo(b"c", b"c")
+            tracker.track(limit=LONG_TIMEOUT)
+            tracker.host.events.clear()
+            for list_ in (client.host.looks, tracker.host.looks, client.host.listens):
                 list_.clear()
 
     await use(500)
     gc.collect()
-    before = memory()
+    before = resident_kib()
     await use(2000)
     gc.collect()
-    assert memory() - before < 1024
+    assert resident_kib() - before < 1024
     await gone([valkey])
 
 
 @on_loop
 async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: LocalNode) -> None:
-    """The connections refer to them until they have their result, and no longer."""
-    asker = Asker(native_engine(valkey.url))
-    await asker.ask(EXISTS)
-    asked = asker.attempt(limit=LONG)
-    ends = threading.Event()
-    asked.future.add_done_callback(lambda _: ends.set())
-    future = weakref.ref(asked.future)
-    del asked
+    """The connections keep a reference to the future only while its request is running."""
+    client = Asker(native_engine(valkey.url))
+    await client.ask(EXISTS)
+    request = client.attempt(limit=LONG_TIMEOUT)
+    finished = threading.Event()
+    request.future.add_done_callback(lambda _: finished.set())
+    future = weakref.ref(request.future)
+    del request
     gc.collect()
-    await soon(ends.is_set)
+    await soon(finished.is_set)
     await turns()
     gc.collect()
     assert future() is None
     assert raw(valkey, "GET", KEY) == TOKEN
-    assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
+    assert (await client.ask(RELEASE, TOKEN)).deleted == 1
 
 
 @on_loop
 async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt() -> None:
     """The delete is sent once in each variant, and its result counts the deleted token."""
-    go = threading.Event()
+    proceed = threading.Event()
     script = [
-        expect("SET"), send(OK), expect("DELIFEQ"), expect("SET"), wait(go),
+        expect("SET"), send(OK), expect("DELIFEQ"), expect("SET"), wait(proceed),
         send(unknown_command((b"DELIFEQ",)), NIL), expect("DELEX"), send(unknown_command((b"DELEX",))),
         expect("EVALSHA"), send(error("NOSCRIPT none")), expect("EVAL"), send(b":1\r\n"),
     ]  # fmt: skip
     with ScriptedNode([serve(by_name())], script) as node:
-        asker = Asker(warmed_up(native_engine(node.url), RELEASE))
-        assert (await asker.attempt(limit=LONG)).verdict == GRANTED
-        release = asker.ask(RELEASE, TOKEN, limit=LONG)
-        other = asker.attempt(token=b"other", limit=LONG)
+        client = Asker(warmed_up(native_engine(node.url), RELEASE))
+        assert (await client.attempt(limit=LONG_TIMEOUT)).verdict == GRANTED
+        release = client.ask(RELEASE, TOKEN, limit=LONG_TIMEOUT)
+        other = client.attempt(token=b"other", limit=LONG_TIMEOUT)
         await soon(lambda: len(node.received()) == 3)
-        go.set()
+        proceed.set()
         assert (await other).verdict == REFUSED
         assert (await release).deleted == 1
         assert names(node) == ["SET", "DELIFEQ", "SET", "DELEX", "EVALSHA", "EVAL"]
-        asker.close()
-        asker.engine.close()
+        client.close()
+        client.engine.close()
 
 
 @on_loop
-async def test_the_undo_of_a_granted_try_is_found_by_others() -> None:
+async def test_undo_of_a_cancelled_granted_attempt_counts_as_pending() -> None:
     """The undo is pending even after many other requests on the same connection."""
-    go = threading.Event()
+    proceed = threading.Event()
     script = [
         expect("SET"), send(OK), *[step for _ in range(70) for step in (expect("SET"), send(NIL))],
-        expect("EVAL"), wait(go), send(b":1\r\n"), serve(by_name(SET=OK)),
+        expect("EVAL"), wait(proceed), send(b":1\r\n"), serve(by_name(SET=OK)),
     ]  # fmt: skip
     with ScriptedNode(script) as node:
-        asker = Asker(native_engine(node.url))
-        asked = asker.attempt(limit=LONG)
-        assert (await asked).verdict == GRANTED
+        client = Asker(native_engine(node.url))
+        request = client.attempt(limit=LONG_TIMEOUT)
+        assert (await request).verdict == GRANTED
         for number in range(70):
-            assert (await asker.attempt(token=b"%d" % number, limit=LONG)).verdict == REFUSED
-        assert not asker.engine.pending(TOKEN)
-        asker.cancel(asked)
-        assert asked.votes.verdict == UNDECIDED
-        assert asker.engine.pending(TOKEN)
-        go.set()
-        await soon(lambda: not asker.engine.pending(TOKEN))
-        asker.close()
-        asker.engine.close()
+            assert (await client.attempt(token=b"%d" % number, limit=LONG_TIMEOUT)).verdict == REFUSED
+        assert not client.engine.pending(TOKEN)
+        client.cancel(request)
+        assert request.votes.verdict == UNDECIDED
+        assert client.engine.pending(TOKEN)
+        proceed.set()
+        await soon(lambda: not client.engine.pending(TOKEN))
+        client.close()
+        client.engine.close()
 
 
-async def _leave(engine: Engine, left: list[object]) -> None:
-    asker = Asker(engine)
-    asker.leave()
-    await asker.ask(EXISTS)
-    asker.attempt(limit=LONG)
-    left.append(weakref.ref(asker.line))
+async def _abandon_connections(engine: Engine, references: list[object]) -> None:
+    client = Asker(engine)
+    client.leave()
+    await client.ask(EXISTS)
+    client.attempt(limit=LONG_TIMEOUT)
+    references.append(weakref.ref(client.line))
     loop = asyncio.get_running_loop()
-    for fd, _ in asker.host.heard.values():
+    for fd, _ in client.host.heard.values():
         loop.remove_reader(fd)
         loop.remove_writer(fd)
-    asker.host.end()
+    client.host.end()
 
 
 @on_loop
@@ -152,11 +152,11 @@ async def test_unreferenced_loop_connections_are_closed_and_their_attempt_is_und
 ) -> None:
     """The attempt is undone and the connection retired without a call of `close`."""
     engine = native_engine(valkey.url)
-    left: list[object] = []
-    await _leave(engine, left)
+    references: list[object] = []
+    await _abandon_connections(engine, references)
     gc.collect()
     await turns()
     gc.collect()
-    assert left[0]() is None  # type: ignore[operator]
+    assert references[0]() is None  # type: ignore[operator]
     await gone([valkey])
     await soon(lambda: not engine.pending(TOKEN))

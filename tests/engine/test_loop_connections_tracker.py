@@ -30,67 +30,67 @@ from tests.support.steps import (
 )
 
 
-def listening(**replies: Any) -> ScriptedNode:
+def scripted_tracking_node(**replies: Any) -> ScriptedNode:
     """A scripted server that completes handshakes, and answers commands by name."""
     subscribed = {"SUBSCRIBE": lambda argv: push("subscribe", argv[1], 1)}
     answer = by_name(**{"PTTL": b":-2\r\n", "SET": OK, "PING": PONG, **subscribed, **replies})
     return ScriptedNode(answer=answer, background=handshake)
 
 
-async def armed(asker: Asker, key: bytes = KEY, node: int = 0, channel: bytes = b"") -> Event:
+async def track_key(client: Asker, key: bytes = KEY, node: int = 0, channel: bytes = b"") -> Event:
     """Track a key on one node, after connecting if needed, and return the event with the key's TTL."""
     for _ in range(2):
-        asker.track(key, 1 << node, channel=channel)
-        (event,) = await asker.host.told()
+        client.track(key, 1 << node, channel=channel)
+        (event,) = await client.host.told()
         if event[0] == TTL_REPORTED:
             return event
         assert event == (NODE_READY, node, 0, 0)
     raise AssertionError("it was READY twice")
 
 
-# ---- turns of the loop ----
+# ---- loop iterations ----
 
 
 @on_linux
 @on_loop
-async def test_the_ttl_queries_of_one_turn_are_sent_in_one_packet(engine_of, loop_kind: str) -> None:
-    with listening() as node:
+async def test_ttl_queries_of_one_loop_iteration_are_sent_in_one_packet(engine_of, loop_kind: str) -> None:
+    with scripted_tracking_node() as node:
         engine = engine_of(node.url)
-        asker = Asker(engine, True)
-        await armed(asker)
+        client = Asker(engine, True)
+        await track_key(client)
         before, keys = packets(node.peers[0]), (b"a", b"b", b"c")
         for key in keys:
-            asker.track(key)
-        assert await asker.host.told(3) == [life(engine, -2, key) for key in keys]
+            client.track(key)
+        assert await client.host.told(3) == [life(engine, -2, key) for key in keys]
         assert packets(node.peers[0]) == before + 1
 
 
 @on_loop
-async def test_an_event_may_be_answered_by_tracking_or_closing(engine_of, valkey) -> None:
+async def test_event_callback_can_track_a_key_or_close_the_tracker(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    await armed(asker)
-    asker.host.on_event = lambda event: asker.track(b"second") if event == changed(engine) else None
+    client = Asker(engine, True)
+    await track_key(client)
+    client.host.on_event = lambda event: client.track(b"second") if event == changed(engine) else None
     raw(valkey, "SET", KEY, "x")
-    assert await asker.host.told(2) == [changed(engine), life(engine, -2, b"second")]
-    asker.host.on_event = lambda event: asker.line.close()
+    assert await client.host.told(2) == [changed(engine), life(engine, -2, b"second")]
+    client.host.on_event = lambda event: client.line.close()
     raw(valkey, "SET", "second", "x")
-    await soon(lambda: not asker.host.heard)
+    await soon(lambda: not client.host.heard)
 
 
 @on_loop
-async def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
+async def test_only_nodes_in_the_mask_are_contacted(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(listening()) for _ in range(5)]
+        nodes = [stack.enter_context(scripted_tracking_node()) for _ in range(5)]
         engine = engine_of(*urls_of(nodes))
         votes = await Asker(engine).attempt(nodes=0b01010, quorum=2)
         assert said(votes) == [OPEN, YES, OPEN, YES, OPEN]
         assert (votes.verdict, votes.maybe_written) == (GRANTED, 0b01010)
-        asker = Asker(engine, True)
-        asker.track(nodes=0b10100)
-        assert sorted(await asker.host.told(2)) == [(NODE_READY, index, 0, 0) for index in (2, 4)]
-        asker.track(nodes=0b10100)
-        assert sorted(await asker.host.told(2)) == [life(engine, -2, node=index) for index in (2, 4)]
+        client = Asker(engine, True)
+        client.track(nodes=0b10100)
+        assert sorted(await client.host.told(2)) == [(NODE_READY, index, 0, 0) for index in (2, 4)]
+        client.track(nodes=0b10100)
+        assert sorted(await client.host.told(2)) == [life(engine, -2, node=index) for index in (2, 4)]
         assert [len(node.peers) for node in nodes] == [0, 1, 1, 1, 1]
         assert engine.unavailable() == 0
 
@@ -102,19 +102,19 @@ async def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
 async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, loop_kind: str) -> None:
     """All tasks of a loop share the connections. Each change is reported once."""
     engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    await armed(asker)
+    client = Asker(engine, True)
+    await track_key(client)
     keys = [b"key %d" % number for number in range(300)]
     for key in keys:
-        asker.track(key)
-    events = await asker.host.told(len(keys))
+        client.track(key)
+    events = await client.host.told(len(keys))
     assert events == [life(engine, -2, key) for key in keys]
     for key in keys[:20:2]:
         raw(valkey, "SET", key, "x")
-    changes = await asker.host.told(10)
+    changes = await client.host.told(10)
     assert changes == [changed(engine, key) for key in keys[:20:2]]
     raw(valkey, "FLUSHALL")
-    assert (KEY_CHANGED, 0, 0, 0) in await asker.host.told()
+    assert (KEY_CHANGED, 0, 0, 0) in await client.host.told()
 
 
 # ---- limits ----
@@ -122,42 +122,42 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
 
 @on_loop
 async def test_track_raises_an_error_on_connections_without_a_key_tracker(engine_of, valkey) -> None:
-    asker = Asker(engine_of(valkey.url))
+    client = Asker(engine_of(valkey.url))
     with pytest.raises((RuntimeError, ValueError), match="not opened as a key tracker"):
-        asker.track()
-    assert (await asker.attempt()).verdict == GRANTED
-    assert asker.host.events == []
+        client.track()
+    assert (await client.attempt()).verdict == GRANTED
+    assert client.host.events == []
 
 
 @on_loop
-async def test_a_tracker_sends_no_commands(engine_of) -> None:
-    with listening() as node:
-        asker = Asker(engine_of(node.url), True)
-        await armed(asker)
+async def test_tracker_connections_reject_lock_commands(engine_of) -> None:
+    with scripted_tracking_node() as node:
+        client = Asker(engine_of(node.url), True)
+        await track_key(client)
         for call in (
-            asker.attempt,
-            lambda: asker.ask(EXISTS),
-            lambda: asker.line.undo(KEY, TOKEN),
-            lambda: asker.line.post(DELETE_RECEIPT, KEY, ()),
+            client.attempt,
+            lambda: client.ask(EXISTS),
+            lambda: client.line.undo(KEY, TOKEN),
+            lambda: client.line.post(DELETE_RECEIPT, KEY, ()),
         ):
             with pytest.raises(ValueError, match="sends no commands"):
                 call()
-        await armed(asker)
+        await track_key(client)
         assert set(names(node)) <= {"HELLO", "CLIENT", "PTTL"}
 
 
 @on_loop
 async def test_a_closed_loop_tracker_reports_nothing(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    await armed(asker)
-    asker.track(b"other")
-    asker.line.close()
+    client = Asker(engine, True)
+    await track_key(client)
+    client.track(b"other")
+    client.line.close()
     await turns()
-    asker.host.events.clear()
+    client.host.events.clear()
     raw(valkey, "SET", KEY, "x")
     await turns()
     with pytest.raises(RuntimeError, match="closed"):
-        asker.track()
-    asker.line.read(0)
-    assert asker.host.events == []
+        client.track()
+    client.line.read(0)
+    assert client.host.events == []

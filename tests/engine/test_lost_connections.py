@@ -1,4 +1,4 @@
-"""Connections that are lost in silence, while new ones work: a process pays for that once."""
+"""Connections that are silently dropped while new ones work. Each costs a process only one timeout."""
 
 import asyncio
 import subprocess
@@ -26,7 +26,7 @@ from tests.support.waiting import settled
 
 
 class Firewall(Middlebox):
-    """Not even the end of a forgotten connection gets through."""
+    """A middlebox that does not even forward the close of a dropped connection."""
 
     def _pass_on(self, end):
         if end not in self._forgotten:
@@ -107,16 +107,14 @@ def test_a_release_on_a_lost_connection_outlives_its_event_loop(engine_kind, mid
 
 
 @pytest.mark.slow
-def test_the_outer_block_of_a_reentrant_lock_does_not_pay_for_the_same_connection(
-    engine_kind, middlebox, valkey
-):
+def test_nested_reentrant_lock_is_released_despite_a_dropped_connection(engine_kind, middlebox, valkey):
     lock = redbolt.ReentrantLock(middlebox.url, "name", engine=engine_kind)
     with lock, lock:
         middlebox.forget()
     assert not raw(valkey, "EXISTS", "name")
 
 
-EXITING = """
+RELEASES_AND_EXITS = """
 import contextlib, sys, redbolt
 with contextlib.suppress(redbolt.ReleaseUnconfirmed), redbolt.Lock(sys.argv[1], "name", engine=sys.argv[2]):
     print(flush=True)
@@ -127,7 +125,7 @@ with contextlib.suppress(redbolt.ReleaseUnconfirmed), redbolt.Lock(sys.argv[1], 
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_process_that_exits_after_an_unanswered_release_frees_its_lock(engine_kind, middlebox, valkey):
-    command = [sys.executable, "-c", EXITING, middlebox.url, engine_kind]
+    command = [sys.executable, "-c", RELEASES_AND_EXITS, middlebox.url, engine_kind]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         middlebox.forget()
@@ -154,14 +152,16 @@ async def test_release_is_not_retried_on_a_second_dropped_connection(engine_of):
     """A connection that worked after the timeout may have been dropped since, so it gets a PING first."""
     with ScriptedNode([serve(by_name(EVAL=None))], answer=by_name(PING=b"+PONG\r\n")) as node:
         engine = engine_of(node.url)
-        asker = Asker(engine)
-        await asker.ask(EXISTS)
-        assert said(await asker.ask(RELEASE, TOKEN, limit=0.5 / SLACK)) == [FAULT]
+        client = Asker(engine)
+        await client.ask(EXISTS)
+        assert said(await client.ask(RELEASE, TOKEN, limit=0.5 / SLACK)) == [FAULT]
         await turns()
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
 
         def retries():
-            return [one for one in node.received() if TOKEN in one.argv and one.connection > 0]
+            return [
+                command for command in node.received() if TOKEN in command.argv and command.connection > 0
+            ]
 
         retry, *_ = await soon(retries)
         commands = names(node, retry.connection)
@@ -177,7 +177,7 @@ def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys
         joins.append(now_ns())
         return join(*arguments)
 
-    servers = sorted(valkeys, key=lambda server: server.port)[:3]  # the first has the queue
+    servers = sorted(valkeys, key=lambda server: server.port)[:3]  # the first server holds the queue
     lock = actors.lock_on(urls_of(servers), node_timeout=30, blocking_timeout=30)
     assert lock.acquire(token="job-17")
     eventually(lambda: raw(servers[2], "EXISTS", "name"))
@@ -199,7 +199,7 @@ def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys
 @each_way
 @pytest.mark.slow
 def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middlebox):
-    """The timeout is so long that no call could succeed in time if that connection still counted."""
+    """The node timeout is so long that no call could succeed in time if it used the lost connection."""
     lock = actors.lock_on(middlebox.url, node_timeout=3)
     assert not lock.locked()
     middlebox.forget()
@@ -215,7 +215,7 @@ def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middleb
 
 @each_way
 @pytest.mark.slow
-def test_the_waiter_of_a_fair_lock_goes_on_after_a_lost_attempt(actors, middlebox, valkey):
+def test_fair_lock_waiter_still_acquires_after_a_lost_attempt(actors, middlebox, valkey):
     holder = redbolt.FairLock(valkey.url, "name")
     lock = actors.lock_on(
         middlebox.url, lock_type="FairLock", node_timeout=1, blocking_timeout=15, waiting="polling"

@@ -1,4 +1,4 @@
-"""A server that takes no new connection, in whatever way: the process goes on with those that work."""
+"""If a server accepts no new connections, for whatever reason, the process keeps using its open ones."""
 
 import socket
 from contextlib import closing, suppress
@@ -16,35 +16,35 @@ from tests.support.clients import eventually
 from tests.support.middlebox import Middlebox
 from tests.support.requests import InBackground, ask, attempt, causes, said
 
-WORDS = "ERR max concurrent connections exceeded"
-WAYS_TO_FAIL = ["other words", "hang-up", "silence", "closed port", "new password"]
+REFUSAL_MESSAGE = "ERR max concurrent connections exceeded"
+FAILURE_MODES = ["other words", "hang-up", "silence", "closed port", "new password"]
 
 
-class Door(Middlebox):
-    """Forwards its open connections, and treats new ones as `fail` says."""
+class RefusingProxy(Middlebox):
+    """Forwards its open connections, and makes new ones fail in the mode that `fail` sets."""
 
     def __init__(self, node):
-        self.way = None
-        self.kept_waiting = []
+        self.mode = None
+        self.failed_clients = []
         super().__init__(node)
 
-    def fail(self, way):
-        if way == "closed port":
+    def fail(self, mode):
+        if mode == "closed port":
             with self._lock:
                 self._selector.unregister(self._door)
                 self._door.close()
         else:
-            self.way = way
+            self.mode = mode
 
     def _accept(self):
-        if self.way is None:
+        if self.mode is None:
             super()._accept()
             return
         client, _ = self._door.accept()
-        self.kept_waiting.append(client)
-        if self.way == "other words":
-            client.sendall(f"-{WORDS}\r\n".encode())
-        if self.way != "silence":
+        self.failed_clients.append(client)
+        if self.mode == "other words":
+            client.sendall(f"-{REFUSAL_MESSAGE}\r\n".encode())
+        if self.mode != "silence":
             with suppress(OSError):
                 client.shutdown(socket.SHUT_WR)
 
@@ -59,30 +59,30 @@ def admin(valkey):
 
 
 @pytest.fixture
-def door(valkey, admin):
-    with Door(valkey) as made:
+def refusing_proxy(valkey, admin):
+    with RefusingProxy(valkey) as made:
         yield made
-    for client in made.kept_waiting:
+    for client in made.failed_clients:
         client.close()
 
 
 @each_way
-@pytest.mark.parametrize("has_login", [False, True])
-@pytest.mark.parametrize("way", WAYS_TO_FAIL)
+@pytest.mark.parametrize("has_password", [False, True])
+@pytest.mark.parametrize("mode", FAILURE_MODES)
 def test_a_lease_is_renewed_and_released_however_new_connections_fail(
-    actors, door, admin, clock, way, has_login
+    actors, refusing_proxy, admin, clock, mode, has_password
 ):
-    """Without a login, a command is on its way when the connection fails."""
-    if has_login:
+    """Without a password, a command is already in flight when the connection fails."""
+    if has_password:
         admin.config_set("requirepass", "old")
-    url = door.url.replace("//", "//:old@") if has_login else door.url
+    url = refusing_proxy.url.replace("//", "//:old@") if has_password else refusing_proxy.url
     lock = actors.lock_on(url, timeout=None, node_timeout=0.8)
 
     with lock:
-        if way == "new password":
+        if mode == "new password":
             admin.config_set("requirepass", "new")
         else:
-            door.fail(way)
+            refusing_proxy.fail(mode)
         for _ in range(2):
             admin.pexpire("name", 100_000)
             clock(11)
@@ -92,9 +92,9 @@ def test_a_lease_is_renewed_and_released_however_new_connections_fail(
 
 
 @pytest.fixture
-def occupied(engine_of, door, admin):
+def busy_engine(engine_of, refusing_proxy, admin):
     """An engine whose only connection waits for a reply."""
-    engine = engine_of(door.url)
+    engine = engine_of(refusing_proxy.url)
     ask(engine, EXISTS)
     admin.client_pause(30_000, all=False)
     held = InBackground(lambda: attempt(engine, key=b"other", limit=30))
@@ -104,59 +104,63 @@ def occupied(engine_of, door, admin):
     held.result()
 
 
-def test_a_caller_that_waits_in_vain_is_told_the_words_of_the_refusal(occupied, door):
-    door.fail("other words")
-    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2)) == [NO_FREE_CONNECTION_ERROR + WORDS])
+def test_timeout_while_waiting_for_a_connection_quotes_the_servers_refusal(busy_engine, refusing_proxy):
+    refusing_proxy.fail("other words")
+    eventually(
+        lambda: causes(ask(busy_engine, EXISTS, limit=0.2)) == [NO_FREE_CONNECTION_ERROR + REFUSAL_MESSAGE]
+    )
 
 
-@pytest.mark.parametrize("way", ["other words", "hang-up"])
-def test_connections_are_opened_again_when_they_work(occupied, door, clock, way):
-    door.fail(way)
-    eventually(lambda: causes(ask(occupied, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
+@pytest.mark.parametrize("mode", ["other words", "hang-up"])
+def test_new_connections_are_opened_once_the_server_accepts_them_again(
+    busy_engine, refusing_proxy, clock, mode
+):
+    refusing_proxy.fail(mode)
+    eventually(lambda: causes(ask(busy_engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
 
-    door.way = None
-    eventually(lambda: said(ask(occupied, EXISTS, limit=0.5)) == [NO])
+    refusing_proxy.mode = None
+    eventually(lambda: said(ask(busy_engine, EXISTS, limit=0.5)) == [NO])
 
 
-@pytest.mark.parametrize("way", ["other words", "hang-up"])
-def test_one_failed_connect_is_retried_after_a_short_backoff(occupied, door, clock, way):
-    door.fail(way)
-    ask(occupied, EXISTS, limit=2)
-    assert len(door.kept_waiting) == 1
+@pytest.mark.parametrize("mode", ["other words", "hang-up"])
+def test_one_failed_connect_is_retried_after_a_short_backoff(busy_engine, refusing_proxy, clock, mode):
+    refusing_proxy.fail(mode)
+    ask(busy_engine, EXISTS, limit=2)
+    assert len(refusing_proxy.failed_clients) == 1
 
-    door.way = None
+    refusing_proxy.mode = None
     clock(0.1)
-    assert said(ask(occupied, EXISTS, limit=2)) == [NO]
+    assert said(ask(busy_engine, EXISTS, limit=2)) == [NO]
 
 
 @pytest.mark.slow
-def test_a_call_that_tries_a_silent_server_again_has_time_left_to_share(engine_kind, door, clock):
+def test_call_whose_connect_hangs_still_has_time_to_borrow_a_connection(engine_kind, refusing_proxy, clock):
     with closing(Actors("tasks", engine_kind)) as tasks:
-        of_task = tasks.lock_on(door.url)
-        of_thread = redbolt.Lock(door.url, "name", engine=engine_kind, node_timeout=2)
+        task_lock = tasks.lock_on(refusing_proxy.url)
+        thread_lock = redbolt.Lock(refusing_proxy.url, "name", engine=engine_kind, node_timeout=2)
 
         def is_answered():
             with suppress(redbolt.NodesUnavailable):
-                return not of_thread.locked()
+                return not thread_lock.locked()
 
-        assert not of_task.locked()
-        door.fail("silence")
+        assert not task_lock.locked()
+        refusing_proxy.fail("silence")
         eventually(is_answered, timeout=10)
-        assert not of_task.locked()  # the event loop has the connection again
+        assert not task_lock.locked()  # the event loop has the connection again
 
         clock(2)
-        tries = len(door.kept_waiting)
+        tries = len(refusing_proxy.failed_clients)
         assert is_answered()
-        assert len(door.kept_waiting) == tries + 1
+        assert len(refusing_proxy.failed_clients) == tries + 1
 
 
-def test_without_a_connection_the_error_has_the_words_of_the_refusal(engine_kind, door):
-    door.fail("other words")
-    with pytest.raises(redbolt.NodesUnavailable, match=WORDS):
-        redbolt.Lock(door.url, "name", engine=engine_kind).acquire(blocking=False)
+def test_error_quotes_the_servers_refusal_if_there_is_no_connection(engine_kind, refusing_proxy):
+    refusing_proxy.fail("other words")
+    with pytest.raises(redbolt.NodesUnavailable, match=REFUSAL_MESSAGE):
+        redbolt.Lock(refusing_proxy.url, "name", engine=engine_kind).acquire(blocking=False)
 
 
-def test_a_refused_process_gives_its_spare_connections_back(engine_of, valkey, admin):
+def test_process_closes_its_spare_connections_after_hitting_maxclients(engine_of, valkey, admin):
     engine = engine_of(valkey.url)
     ask(engine, EXISTS)
     before = admin.info("clients")["connected_clients"]

@@ -1,4 +1,4 @@
-"""An attempt asks only the nodes of its mask."""
+"""An attempt contacts only the nodes in its bit mask."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.resp import NIL, OK, error
 from tests.support.time_checks import check_of_time
 
 
-def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
+def test_only_nodes_in_the_mask_are_contacted(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(listening()) for _ in range(5)]
         engine = engine_of(*[node.url for node in nodes])
@@ -29,26 +29,26 @@ def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
         assert engine.unavailable() == 0
 
 
-def test_the_verdict_is_over_those_asked(engine_of) -> None:
+def test_verdict_counts_only_the_nodes_in_the_mask(engine_of) -> None:
     with ExitStack() as stack:
         replies = [OK, NIL, error("OOM no room"), OK]
-        nodes = [stack.enter_context(listening(SET=told)) for told in replies]
+        nodes = [stack.enter_context(listening(SET=reply)) for reply in replies]
         engine = engine_of(*[node.url for node in nodes])
-        for mask, quorum, verdict, votes_of in (
+        for mask, quorum, verdict, expected_votes in (
             (0b0001, 1, GRANTED, [YES, OPEN, OPEN, OPEN]),
             (0b0010, 1, REFUSED, [OPEN, NO, OPEN, OPEN]),
             (0b0100, 1, UNDECIDED, [OPEN, OPEN, FAULT, OPEN]),
             (0b1011, 2, GRANTED, None),
-            (0b0110, 2, REFUSED, None),  # one no, and both would have to say yes
+            (0b0110, 2, REFUSED, None),  # one node refuses, but the quorum needs both
         ):
             votes = take(engine, nodes=mask, quorum=quorum)
             assert votes.verdict == verdict, bin(mask)
-            assert votes_of is None or said(votes) == votes_of
+            assert expected_votes is None or said(votes) == expected_votes
             assert [vote == OPEN for vote in said(votes)][1] or mask & 2
 
 
 @pytest.mark.timing
-def test_only_those_asked_are_undone_and_suspected(engine_of) -> None:
+def test_only_nodes_in_the_mask_get_an_undo_or_time_out(engine_of) -> None:
     with ExitStack() as stack:
         good = stack.enter_context(listening(EVAL=b":1\r\n"))
         silent = [stack.enter_context(listening(SET=None, EVAL=None)) for _ in range(2)]
@@ -60,12 +60,12 @@ def test_only_those_asked_are_undone_and_suspected(engine_of) -> None:
         assert votes.verdict == UNDECIDED
         with check_of_time():
             assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
-        eventually(lambda: [one for one in good.received("EVAL") if TOKEN in one.argv])
-        eventually(lambda: [one for one in silent[0].received("EVAL") if TOKEN in one.argv])
-        assert [one for one in silent[1].received() if TOKEN in one.argv] == []
+        eventually(lambda: [command for command in good.received("EVAL") if TOKEN in command.argv])
+        eventually(lambda: [command for command in silent[0].received("EVAL") if TOKEN in command.argv])
+        assert [command for command in silent[1].received() if TOKEN in command.argv] == []
 
 
-def test_a_node_that_is_not_asked_does_not_get_it_behind_an_earlier_write(engine_of) -> None:
+def test_masked_out_node_gets_no_attempt_even_with_an_earlier_write_pending(engine_of) -> None:
     with ExitStack() as stack:
         good = stack.enter_context(listening(EVAL=b":1\r\n"))
         silent = stack.enter_context(listening(SET=None))

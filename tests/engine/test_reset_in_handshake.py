@@ -1,4 +1,4 @@
-"""A connection that ends in a key tracker's handshake: once by a fault, or every time by a proxy."""
+"""Disconnects during a key tracker's handshake: occasional faults, and a proxy that always hangs up."""
 
 from urllib.parse import urlsplit
 
@@ -10,30 +10,32 @@ from tests.support.proxy import FaultProxy
 from tests.support.twemproxy import HOST, sharding_proxy
 
 
-def tracked(watch):
-    watch.track(b"name", 1, LIMIT)
-    return heard(watch)[0][::3]
+def track_once(tracker):
+    tracker.track(b"name", 1, LIMIT)
+    return heard(tracker)[0][::3]
 
 
 @pytest.mark.parametrize("command", ["HELLO", "CLIENT"])
-def test_each_reset_costs_a_second(watching, valkey, clock, command):
+def test_tracking_is_retried_a_second_after_each_reset_in_the_handshake(make_tracker, valkey, clock, command):
     with FaultProxy(valkey) as proxy:
-        _, watch = watching(proxy.url)
+        _, tracker = make_tracker(proxy.url)
         for _ in range(3):
             proxy.drop_reply(command, then="reset")
-            assert tracked(watch) == (TRACKING_LOST, CLOSED_IN_HANDSHAKE)
+            assert track_once(tracker) == (TRACKING_LOST, CLOSED_IN_HANDSHAKE)
             clock(1)
-            assert tracked(watch) == (NODE_READY, 0)
+            assert track_once(tracker) == (NODE_READY, 0)
             proxy.reset_connections()
-            assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+            assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
 
 
 @pytest.mark.optional
 @pytest.mark.gate
-def test_twemproxy_is_asked_six_times_in_five_minutes(watching, valkey, clock, tmp_path):
+def test_tracker_backs_off_to_six_connects_if_twemproxy_always_hangs_up(
+    make_tracker, valkey, clock, tmp_path
+):
     with sharding_proxy([valkey], tmp_path) as url, FaultProxy((HOST, urlsplit(url).port)) as proxy:
-        _, watch = watching(proxy.url)
+        _, tracker = make_tracker(proxy.url)
         for _ in range(200):
-            last = tracked(watch)
+            last = track_once(tracker)
             clock(1)
         assert (last, proxy.connections) == ((TRACKING_LOST, 1), 6)

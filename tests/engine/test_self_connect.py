@@ -1,4 +1,4 @@
-"""A connect to a port without a listener succeeds from that very port: TCP's simultaneous open."""
+"""A socket can connect to itself on a port without a listener, by TCP's simultaneous open."""
 
 from __future__ import annotations
 

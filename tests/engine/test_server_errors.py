@@ -25,37 +25,37 @@ from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls
 
 NAME = "name"
-LIMIT = 1.0 * SLACK
+NODE_TIMEOUT = 1.0 * SLACK
 State: TypeAlias = AbstractContextManager[None]
 
 
-def set_(server: LocalNode, **options: object) -> None:
+def config_set(server: LocalNode, **options: object) -> None:
     for name, value in options.items():
         raw(server, "CONFIG", "SET", name.replace("_", "-"), str(value))
 
 
-# ---- each error, for as long as the block runs ----
+# ---- context managers that put a server into each error state ----
 
 
 @contextmanager
-def setting(server: LocalNode, name: str, value: object, usual: object) -> Iterator[None]:
-    set_(server, **{name: value})
+def temporary_config(server: LocalNode, name: str, value: object, default: object) -> Iterator[None]:
+    config_set(server, **{name: value})
     try:
         yield
     finally:
-        set_(server, **{name: usual})
+        config_set(server, **{name: default})
 
 
 def out_of_memory(server: LocalNode) -> State:
-    return setting(server, "maxmemory", 1, 0)
+    return temporary_config(server, "maxmemory", 1, 0)
 
 
 def without_replicas(server: LocalNode) -> State:
-    return setting(server, "min_replicas_to_write", 1, 0)
+    return temporary_config(server, "min_replicas_to_write", 1, 0)
 
 
 @contextmanager
-def a_replica(server: LocalNode) -> Iterator[None]:
+def as_replica(server: LocalNode) -> Iterator[None]:
     raw(server, "REPLICAOF", "127.0.0.1", "1")
     try:
         yield
@@ -64,19 +64,19 @@ def a_replica(server: LocalNode) -> Iterator[None]:
 
 
 @contextmanager
-def a_lonely_replica(server: LocalNode) -> Iterator[None]:
+def as_disconnected_replica(server: LocalNode) -> Iterator[None]:
     with (
-        setting(server, "replica_serve_stale_data", "no", "yes"),
-        setting(server, "replica_read_only", "no", "yes"),
-        a_replica(server),
+        temporary_config(server, "replica_serve_stale_data", "no", "yes"),
+        temporary_config(server, "replica_read_only", "no", "yes"),
+        as_replica(server),
     ):
         yield
 
 
 @contextmanager
-def busy(server: LocalNode) -> Iterator[None]:
+def busy_with_script(server: LocalNode) -> Iterator[None]:
     """Run an endless script."""
-    set_(server, lua_time_limit=5)
+    config_set(server, lua_time_limit=5)
     with Client(server) as client, Client(server) as other:
         script = InBackground(lambda: client.ask("EVAL", "while true do end", 0))
         eventually(lambda: other.ask("GET", "x").startswith(b"-BUSY"))
@@ -90,17 +90,17 @@ def busy(server: LocalNode) -> Iterator[None]:
 @contextmanager
 def unable_to_save(server: LocalNode) -> Iterator[None]:
     folder = raw(server, "CONFIG", "GET", "dir")[1].decode()
-    set_(server, save="3600 1")
+    config_set(server, save="3600 1")
     try:
         gone = tempfile.mkdtemp()
-        with setting(server, "dir", gone, folder):
+        with temporary_config(server, "dir", gone, folder):
             os.rmdir(gone)
             eventually(lambda: not raw(server, "INFO", "persistence")["rdb_bgsave_in_progress"])
             raw(server, "BGSAVE")
             eventually(lambda: raw(server, "INFO", "persistence")["rdb_last_bgsave_status"] == "err")
             yield
     finally:
-        set_(server, save="")
+        config_set(server, save="")
 
 
 @contextmanager
@@ -114,16 +114,16 @@ def without_its_slot(server: LocalNode) -> Iterator[None]:
         raw(server, "CLUSTER", "ADDSLOTS", slot)
 
 
-STATES: dict[str, Callable[[LocalNode], State]] = {
+ERROR_STATES: dict[str, Callable[[LocalNode], State]] = {
     "OOM": out_of_memory,
     "NOREPLICAS": without_replicas,
-    "READONLY": a_replica,
-    "MASTERDOWN": a_lonely_replica,
-    "BUSY": busy,
+    "READONLY": as_replica,
+    "MASTERDOWN": as_disconnected_replica,
+    "BUSY": busy_with_script,
     "MISCONF": unable_to_save,
     "CLUSTERDOWN": without_its_slot,
 }
-DELETES = ("OOM",)
+ERRORS_ALLOWING_DELETES = ("OOM",)
 """With these errors a server still deletes keys, and changes their TTL."""
 
 
@@ -136,61 +136,69 @@ def _servers() -> Iterator[dict[str, LocalNode]]:
         )[0]
         raw(member, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         eventually(lambda: b"cluster_state:ok" in raw(member, "CLUSTER", "INFO"))
-        yield {word: member if word == "CLUSTERDOWN" else plain for word in STATES}
+        yield {error_code: member if error_code == "CLUSTERDOWN" else plain for error_code in ERROR_STATES}
 
 
-@pytest.fixture(params=STATES)
-def word(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=ERROR_STATES)
+def error_code(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     return name
 
 
 @pytest.fixture
-def bad(_servers: dict[str, LocalNode], word: str) -> LocalNode:
-    raw(_servers[word], "FLUSHALL")
-    return _servers[word]
+def failing_server(_servers: dict[str, LocalNode], error_code: str) -> LocalNode:
+    raw(_servers[error_code], "FLUSHALL")
+    return _servers[error_code]
 
 
 @pytest.fixture(params=WAYS)
 def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
-    """Give a function that makes a lock, for threads or for tasks."""
+    """Yield a lock factory, for threads or for tasks."""
     with closing(Actors(request.param, engine_kind)) as actors:
-        yield lambda *urls: actors.lock_on(urls, NAME, 10, node_timeout=LIMIT, sleep=0.05)
+        yield lambda *urls: actors.lock_on(urls, NAME, 10, node_timeout=NODE_TIMEOUT, sleep=0.05)
 
 
-# ---- their effect on a lock ----
+# ---- how the errors affect a lock ----
 
 
 @pytest.mark.timing
-def test_who_waits_tries_until_it_is_over(make, bad: LocalNode, word: str) -> None:
-    lock = make(bad.url)
-    with STATES[word](bad):
+def test_blocking_acquire_retries_until_the_server_error_clears(
+    make, failing_server: LocalNode, error_code: str
+) -> None:
+    lock = make(failing_server.url)
+    with ERROR_STATES[error_code](failing_server):
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
         with check_of_time():
-            assert word in str(caught.value.causes)
+            assert error_code in str(caught.value.causes)
         started = time.monotonic()
-        with check_of_time(), within(0.2 + LIMIT + E), pytest.raises(NodesUnavailable, match=word):
+        with (
+            check_of_time(),
+            within(0.2 + NODE_TIMEOUT + E),
+            pytest.raises(NodesUnavailable, match=error_code),
+        ):
             lock.acquire(blocking_timeout=0.2)
         assert time.monotonic() - started > 0.19
         waiting = InBackground(lambda: lock.acquire(blocking_timeout=20 * SLACK) and lock.release() is None)
         time.sleep(0.05)  # so that the attempt gets the error
         assert waiting.is_alive()
     assert waiting.result()
-    eventually(lambda: not raw(bad, "EXISTS", NAME))
+    eventually(lambda: not raw(failing_server, "EXISTS", NAME))
 
 
-def test_one_of_five_does_no_harm(make, bad: LocalNode, word: str, valkeys: LocalNodes) -> None:
-    urls = [bad.url, *[one.url for one in valkeys][:4]]
+def test_lock_works_while_one_of_five_servers_returns_errors(
+    make, failing_server: LocalNode, error_code: str, valkeys: LocalNodes
+) -> None:
+    urls = [failing_server.url, *[one.url for one in valkeys][:4]]
     lock = make(*urls)
-    with lock_held(lock), STATES[word](bad):
+    with lock_held(lock), ERROR_STATES[error_code](failing_server):
         assert lock.extend(5)
-    with STATES[word](bad):
+    with ERROR_STATES[error_code](failing_server):
         for _ in range(3):
             assert lock.acquire(blocking=False)
             assert lock.extend(5)
             lock.release()
-    for one in (bad, *list(valkeys)[:4]):
+    for one in (failing_server, *list(valkeys)[:4]):
         eventually(lambda one=one: not raw(one, "EXISTS", NAME))  # type: ignore[misc]
 
 
@@ -201,36 +209,38 @@ def lock_held(lock: Any) -> Iterator[None]:
     lock.release()
 
 
-def test_a_holder(make, bad: LocalNode, word: str) -> None:
-    """The holder extends and releases if the server allows it; if not, it gets the cause and can retry."""
-    lock = make(bad.url)
+def test_holder_extends_and_releases_if_allowed_and_otherwise_gets_the_server_error(
+    make, failing_server: LocalNode, error_code: str
+) -> None:
+    """After an error, the holder can retry its release."""
+    lock = make(failing_server.url)
     assert lock.acquire()
-    with STATES[word](bad):
-        if word in DELETES:
+    with ERROR_STATES[error_code](failing_server):
+        if error_code in ERRORS_ALLOWING_DELETES:
             assert lock.extend(20, replace_ttl=True)
-            assert 15_000 < raw(bad, "PTTL", NAME) <= 20_000
+            assert 15_000 < raw(failing_server, "PTTL", NAME) <= 20_000
             assert lock.extend(20, replace_ttl=True)
             lock.release()
-            assert not raw(bad, "EXISTS", NAME)
+            assert not raw(failing_server, "EXISTS", NAME)
         else:
-            cannot_go_on(lock, word)
-    if word in DELETES:  # the native command is tried again, and works
+            assert_extend_and_release_fail(lock, error_code)
+    if error_code in ERRORS_ALLOWING_DELETES:  # the native command is tried again, and works
         assert lock.acquire()
         assert lock.extend(20)
-        scripts = calls(bad, "EVAL", "EVALSHA")
+        scripts = calls(failing_server, "EVAL", "EVALSHA")
         assert lock.extend(20)
-        assert calls(bad, "EVAL", "EVALSHA") == scripts
+        assert calls(failing_server, "EVAL", "EVALSHA") == scripts
     lock.release()
-    assert not raw(bad, "EXISTS", NAME)
+    assert not raw(failing_server, "EXISTS", NAME)
 
 
-def cannot_go_on(lock: Any, word: str) -> None:
-    with pytest.raises(NodesUnavailable, match=word):
+def assert_extend_and_release_fail(lock: Any, error_code: str) -> None:
+    with pytest.raises(NodesUnavailable, match=error_code):
         lock.extend(20)
     assert lock.held
-    with pytest.raises(ReleaseUnconfirmed, match=word) as caught:
+    with pytest.raises(ReleaseUnconfirmed, match=error_code) as caught:
         lock.release()
-    assert word in str(caught.value.causes)
+    assert error_code in str(caught.value.causes)
     assert not lock.held
 
 
@@ -248,17 +258,19 @@ def cannot_go_on(lock: Any, word: str) -> None:
     ],
 )
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-def test_they_pass(engine_kind: str, text: str, lock_type: str) -> None:
-    """A waiter tries again, also if a script engine wraps the error."""
-    left = 3
+def test_blocking_acquire_retries_after_rare_transient_errors(
+    engine_kind: str, text: str, lock_type: str
+) -> None:
+    """The waiter also retries if the script engine wraps the error."""
+    errors_left = 3
     acquire_scripts = [variant[1] for variant in REENTRANT_ACQUIRE.variants]
 
     def answer(argv: Any) -> bytes:
-        nonlocal left
+        nonlocal errors_left
         if argv[0] != b"SET" and argv[1] not in acquire_scripts:
             return b":1\r\n"
-        left -= 1
-        return error(text) if left >= 0 else b":1\r\n" if lock_type == "ReentrantLock" else b"+OK\r\n"
+        errors_left -= 1
+        return error(text) if errors_left >= 0 else b":1\r\n" if lock_type == "ReentrantLock" else b"+OK\r\n"
 
     replies = by_name(SET=answer, EVALSHA=answer, EVAL=answer, DELIFEQ=b":1\r\n")
     with ScriptedNode(answer=replies) as node:
@@ -267,7 +279,7 @@ def test_they_pass(engine_kind: str, text: str, lock_type: str) -> None:
             lock.acquire(blocking=False)
         assert text[:7] in str(caught.value)
         assert lock.acquire(blocking_timeout=5 * SLACK)
-        assert left < 0
+        assert errors_left < 0
         lock.release()
         redbolt.close()
 
@@ -276,14 +288,14 @@ def test_they_pass(engine_kind: str, text: str, lock_type: str) -> None:
 
 
 @pytest.mark.slow
-def test_scripts_are_forgotten_between_every_two_verbs(make, nodes: LocalNodes) -> None:
-    """Debian's Redis has no commands that compare, so extensions and releases use scripts."""
+def test_lock_works_if_scripts_are_flushed_before_every_call(make, nodes: LocalNodes) -> None:
+    """Debian's Redis has no compare-and-set commands, so extensions and releases use scripts."""
     for urls in ([nodes[0].url], [node.url for node in nodes]):
         lock = make(*urls)
         for _ in range(3):
-            for verb in (lock.acquire, lambda lock=lock: lock.extend(5), lock.owned, lock.release):
+            for method in (lock.acquire, lambda lock=lock: lock.extend(5), lock.owned, lock.release):
                 for node in nodes:
                     raw(node, "SCRIPT", "FLUSH")
-                assert verb() is not False
+                assert method() is not False
         for node in nodes:
             eventually(lambda node=node: not raw(node, "EXISTS", NAME))  # type: ignore[misc]

@@ -10,7 +10,7 @@ class Thing:
     pass
 
 
-def test_each_object_has_its_latest_value():
+def test_side_table_keeps_the_latest_value_per_object():
     table, first, second = SideTable(), Thing(), Thing()
     table[first] = 1
     table[first] = 2

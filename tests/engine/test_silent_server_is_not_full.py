@@ -1,4 +1,4 @@
-"""The pure engine takes a server for full only if a new connection fails while another one works."""
+"""The pure engine assumes a connection limit only if a new connection fails while another one works."""
 
 import redbolt
 from redbolt._pure.connection import Connection

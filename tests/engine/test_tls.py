@@ -60,12 +60,12 @@ class TlsNode:
         self.port = node.tls_port
         self.path, self.key = node._certificate  # type: ignore[misc]
 
-    def url(self, options: str = "", who: str = "", host: str = "localhost") -> str:
-        return f"rediss://{who}{host}:{self.port}?ssl_ca_certs={self.path}{options}"
+    def url(self, options: str = "", credentials: str = "", host: str = "localhost") -> str:
+        return f"rediss://{credentials}{host}:{self.port}?ssl_ca_certs={self.path}{options}"
 
 
 @pytest.fixture(scope="module")
-def real() -> Iterator[TlsNode]:
+def tls_server() -> Iterator[TlsNode]:
     """The system's Redis: the Valkey of the wheel is built without TLS."""
     if shutil.which("redis-server") is None:
         pytest.skip("redis-server is not installed (Debian: apt-get install redis-server)")
@@ -78,34 +78,42 @@ def real() -> Iterator[TlsNode]:
 # ---- a real server ----
 
 
-def test_the_server_sees_the_settings_of_a_url(engine_kind: str, real: TlsNode) -> None:
-    lock = Lock(real.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=engine_kind)
+def test_tls_connection_uses_the_db_user_and_protocol_of_the_url(
+    engine_kind: str, tls_server: TlsNode
+) -> None:
+    lock = Lock(tls_server.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=engine_kind)
     with lock:
-        mine = [one for one in client_list(real.node) if one["name"] == "url"]
-        assert [(one["db"], one["user"], one["resp"]) for one in mine] == [("4", "ann", "3")]
-        assert mine[0]["laddr"].endswith(f":{real.port}")
-        assert not Lock(real.url("&db=4", "ann:sesame@"), "name").acquire(blocking=False)
+        connections = [
+            client_info for client_info in client_list(tls_server.node) if client_info["name"] == "url"
+        ]
+        assert [
+            (client_info["db"], client_info["user"], client_info["resp"]) for client_info in connections
+        ] == [("4", "ann", "3")]
+        assert connections[0]["laddr"].endswith(f":{tls_server.port}")
+        assert not Lock(tls_server.url("&db=4", "ann:sesame@"), "name").acquire(blocking=False)
     cycle(lock)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("client_class", [redis.Redis, Valkey, redis.asyncio.Redis, AsyncValkey])
-def test_a_client_works_and_its_password_is_not_shown(
-    engine_kind: str, real: TlsNode, client_class: Any, protocol: int
+def test_lock_works_with_a_tls_client_and_hides_its_password(
+    engine_kind: str, tls_server: TlsNode, client_class: Any, protocol: int
 ) -> None:
-    settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": real.path, "protocol": protocol}
+    settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": tls_server.path, "protocol": protocol}
     user = {"username": "ann", "password": "sesame"}
-    client = client_class(host="localhost", port=real.port, db=1, **user, **settings)
+    client = client_class(host="localhost", port=tls_server.port, db=1, **user, **settings)
     lock = Lock(Node.from_client(client), "name", engine=engine_kind)
     cycle(lock)
-    assert lock.nodes[0].address == f"localhost:{real.port}"
+    assert lock.nodes[0].address == f"localhost:{tls_server.port}"
     assert "sesame" not in repr(lock.nodes) + repr(lock) + repr(lock.nodes[0].dialer)
 
 
 @pytest.mark.timing
-def test_a_redlock_of_tls_and_plain_nodes(engine_kind: str, real: TlsNode, valkeys: LocalNodes) -> None:
+def test_redlock_works_with_a_mix_of_tls_and_plain_nodes(
+    engine_kind: str, tls_server: TlsNode, valkeys: LocalNodes
+) -> None:
     lock = RedLock(
-        [real.url(), valkeys[0].url, valkeys[1].unix_url],
+        [tls_server.url(), valkeys[0].url, valkeys[1].unix_url],
         "name",
         quorum=3,
         node_timeout=2,
@@ -115,36 +123,44 @@ def test_a_redlock_of_tls_and_plain_nodes(engine_kind: str, real: TlsNode, valke
     valkeys[0].pause()
     cycle(
         RedLock(
-            [real.url(), valkeys[0].url, valkeys[1].unix_url], "name", node_timeout=0.2, engine=engine_kind
+            [tls_server.url(), valkeys[0].url, valkeys[1].unix_url],
+            "name",
+            node_timeout=0.2,
+            engine=engine_kind,
         )
     )
     valkeys[0].resume()
 
 
-def test_a_client_certificate_is_presented(engine_kind: str, real: TlsNode) -> None:
-    raw(real.node, "CONFIG", "SET", "tls-auth-clients", "yes")
+def test_a_client_certificate_is_presented(engine_kind: str, tls_server: TlsNode) -> None:
+    raw(tls_server.node, "CONFIG", "SET", "tls-auth-clients", "yes")
     try:
         # With TLS 1.3 the server may hang up before its alert is read. The cause is unknown then.
         with pytest.raises((SetupError, NodesUnavailable), match=r"\[SSL: |reset|closed|EOF|pipe"):
-            Lock(real.url(), "name", engine=engine_kind).acquire(blocking=False)
-        mine = f"&ssl_certfile={real.path}&ssl_keyfile={real.key}"
-        cycle(Lock(real.url(mine), "name", engine=engine_kind))
+            Lock(tls_server.url(), "name", engine=engine_kind).acquire(blocking=False)
+        cert_options = f"&ssl_certfile={tls_server.path}&ssl_keyfile={tls_server.key}"
+        cycle(Lock(tls_server.url(cert_options), "name", engine=engine_kind))
     finally:
-        raw(real.node, "CONFIG", "SET", "tls-auth-clients", "optional")
+        raw(tls_server.node, "CONFIG", "SET", "tls-auth-clients", "optional")
 
 
-def test_a_server_that_cannot_be_trusted(engine_kind: str, real: TlsNode, tmp_path: Path) -> None:
+def test_untrusted_certificate_raises_setup_error_unless_verification_is_off(
+    engine_kind: str, tls_server: TlsNode, tmp_path: Path
+) -> None:
     other = Certificate(tmp_path, "other")
-    for url in (f"rediss://localhost:{real.port}", real.url().replace(real.path, other.path)):
+    for url in (
+        f"rediss://localhost:{tls_server.port}",
+        tls_server.url().replace(tls_server.path, other.path),
+    ):
         for options in ({"blocking": False}, {"blocking_timeout": 5}):
             with pytest.raises(SetupError, match="certificate verify failed"):
                 Lock(url, "name", engine=engine_kind).acquire(**options)
-    assert raw(real.node, "EXISTS", "name") == 0
-    cycle(Lock(f"rediss://localhost:{real.port}?ssl_cert_reqs=none", "name", engine=engine_kind))
+    assert raw(tls_server.node, "EXISTS", "name") == 0
+    cycle(Lock(f"rediss://localhost:{tls_server.port}?ssl_cert_reqs=none", "name", engine=engine_kind))
 
 
-def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey, tmp_path):
-    served = Certificate(tmp_path)  # its files are replaced
+def test_intermediate_ca_alone_is_trusted_only_from_python_3_13_on(engine_kind, valkey, tmp_path):
+    served = Certificate(tmp_path)  # the loop below overwrites the certificate's files
     for name, options in (
         ("root", "keyUsage=critical,keyCertSign"),
         ("issuer", "keyUsage=critical,keyCertSign -CA root.crt -CAkey root.key"),
@@ -165,7 +181,9 @@ def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey, 
         redbolt.close()
 
 
-def test_a_certificate_of_another_name(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+def test_host_name_mismatch_raises_setup_error_unless_the_check_is_off(
+    engine_kind: str, valkey: LocalNode, tmp_path: Path
+) -> None:
     with TlsFront(valkey, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
         with pytest.raises(SetupError, match="certificate verify failed"):
             Lock(front.url, "name", engine=engine_kind).acquire(blocking=False)
@@ -173,55 +191,62 @@ def test_a_certificate_of_another_name(engine_kind: str, valkey: LocalNode, tmp_
         redbolt.close()
 
 
-def test_wrong_credentials_are_a_setup_error_without_the_password(engine_kind: str, real: TlsNode) -> None:
-    for who in ("ann:seesame@", "nobody:seesame@"):
+def test_wrong_credentials_are_a_setup_error_without_the_password(
+    engine_kind: str, tls_server: TlsNode
+) -> None:
+    for credentials in ("ann:seesame@", "nobody:seesame@"):
         with pytest.raises(SetupError, match=r"AuthenticationError|WRONGPASS") as caught:
-            Lock(real.url(who=who), "name", engine=engine_kind).acquire()
+            Lock(tls_server.url(credentials=credentials), "name", engine=engine_kind).acquire()
         assert "seesame" not in str(caught.value) + repr(caught.value.__dict__)
 
 
-def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, real: TlsNode) -> None:
-    lock = Lock(real.url(), "name", timeout=20, engine=engine_kind)
+def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, tls_server: TlsNode) -> None:
+    lock = Lock(tls_server.url(), "name", timeout=20, engine=engine_kind)
     cycle(lock)
-    real.node.kill()
+    tls_server.node.kill()
     try:
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
     finally:
-        real.node.start()
-        raw(real.node, "ACL", "SETUSER", "ann", "on", ">sesame", "~*", "+@all")
+        tls_server.node.start()
+        raw(tls_server.node, "ACL", "SETUSER", "ann", "on", ">sesame", "~*", "+@all")
     assert lock.acquire(blocking_timeout=5)
     lock.release()
 
 
 @pytest.mark.timing
-def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real: TlsNode) -> None:
+def test_paused_tls_server_executes_the_undo_when_it_resumes(engine_kind: str, tls_server: TlsNode) -> None:
     """The attempt, its undo and the end of the stream reach the server in this order, also over TLS."""
-    lock = Lock(real.url(), "undone", node_timeout=0.1, timeout=20, engine=engine_kind)
+    lock = Lock(tls_server.url(), "undone", node_timeout=0.1, timeout=20, engine=engine_kind)
     cycle(lock)
-    real.node.pause()
+    tls_server.node.pause()
     try:
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         redbolt.close()
     finally:
-        real.node.resume()
-    raw(real.node, "PING")
-    eventually(lambda: raw(real.node, "EXISTS", "undone") == 0)
-    eventually(lambda: all(one["laddr"].endswith(f":{real.node.port}") for one in client_list(real.node)))
+        tls_server.node.resume()
+    raw(tls_server.node, "PING")
+    eventually(lambda: raw(tls_server.node, "EXISTS", "undone") == 0)
+    eventually(
+        lambda: all(
+            client_info["laddr"].endswith(f":{tls_server.node.port}")
+            for client_info in client_list(tls_server.node)
+        )
+    )
 
 
 # ---- settings and faults ----
 
 
-def test_the_engine_is_native_unless_a_setting_needs_the_pure_one(real: TlsNode) -> None:
-    assert str(redbolt.engine(Lock(real.url(), "name"))) == "native (the default)"
-    checked = redis.Redis(host="localhost", port=real.port, ssl=True, ssl_validate_ocsp=True)
+def test_the_engine_is_native_unless_a_setting_needs_the_pure_one(tls_server: TlsNode) -> None:
+    assert str(redbolt.engine(Lock(tls_server.url(), "name"))) == "native (the default)"
+    checked = redis.Redis(host="localhost", port=tls_server.port, ssl=True, ssl_validate_ocsp=True)
     reason = "this TLS configuration is supported only by the pure engine"
     assert redbolt.engine(Lock(checked, "name")).reason == reason
 
 
-def test_a_certificate_that_has_expired(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+def test_expired_certificate_raises_setup_error(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey, Certificate(tmp_path, expired=True)) as front:
         with pytest.raises(SetupError, match=rf"{front.port}: .*certificate has expired"):
             Lock(front.url, "name", engine=engine_kind).acquire()
@@ -229,7 +254,9 @@ def test_a_certificate_that_has_expired(engine_kind: str, valkey: LocalNode, tmp
 
 
 @pytest.mark.slow
-def test_a_certificate_that_is_replaced(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+def test_replaced_ca_file_is_reloaded_for_new_connections(
+    engine_kind: str, valkey: LocalNode, tmp_path: Path
+) -> None:
     """The files are read again for new connections, as long-running programs outlive their certificates."""
     ca = tmp_path / "ca.crt"
     for name in ("first", "second"):
@@ -239,22 +266,26 @@ def test_a_certificate_that_is_replaced(engine_kind: str, valkey: LocalNode, tmp
             url = f"rediss://{front.host}:{front.port}?ssl_ca_certs={ca}"
             cycle(Lock(url, "name", engine=engine_kind))
             if name == "first":
-                kept, port = Lock(url, "name", engine=engine_kind), front.port
+                old_lock, port = Lock(url, "name", engine=engine_kind), front.port
     with TlsFront(valkey, certificate, port) as front:
-        eventually(lambda: kept.acquire(blocking=False) or None)
-        kept.release()
+        eventually(lambda: old_lock.acquire(blocking=False) or None)
+        old_lock.release()
         redbolt.close()
 
 
-def test_settings_that_cannot_work(engine_kind: str, real: TlsNode, tmp_path: Path) -> None:
+def test_missing_certificate_file_raises_setup_error(
+    engine_kind: str, tls_server: TlsNode, tmp_path: Path
+) -> None:
     missing = tmp_path / "missing.crt"
     for option in (f"ssl_ca_certs={missing}", f"ssl_certfile={missing}"):
-        url = f"rediss://localhost:{real.port}?ssl_cert_reqs=none&{option}"
+        url = f"rediss://localhost:{tls_server.port}?ssl_cert_reqs=none&{option}"
         with pytest.raises(SetupError, match="No such file"):
             Lock(url, "name", engine=engine_kind).acquire()
 
 
-def test_the_oldest_version_of_tls(engine_kind: str, valkey: LocalNode, certificate: Certificate) -> None:
+def test_ssl_min_version_rejects_a_server_with_older_tls(
+    engine_kind: str, valkey: LocalNode, certificate: Certificate
+) -> None:
     with TlsFront(valkey, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
         settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": front.ca, "host": front.host}
         cycle(Lock(redis.Redis(port=front.port, **settings), "name", engine=engine_kind))
@@ -265,7 +296,9 @@ def test_the_oldest_version_of_tls(engine_kind: str, valkey: LocalNode, certific
 
 
 @pytest.mark.timing
-def test_a_handshake_that_is_never_answered(engine_kind: str, certificate: Certificate) -> None:
+def test_unanswered_tls_handshake_fails_at_the_node_timeout(
+    engine_kind: str, certificate: Certificate
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"rediss://127.0.0.1:{silent.getsockname()[1]}?ssl_ca_certs={certificate.path}"
         started = time.monotonic()
@@ -281,7 +314,7 @@ def test_a_handshake_that_is_never_answered(engine_kind: str, certificate: Certi
 
 @pytest.mark.slow
 @on_loop
-async def test_tasks_over_tls(engine_kind: str, loop_kind: str, front: TlsFront) -> None:
+async def test_concurrent_tasks_can_lock_over_tls(engine_kind: str, loop_kind: str, front: TlsFront) -> None:
     locks = [
         redbolt.asyncio.Lock(front.url, f"name {i}", engine=engine_kind, node_timeout=5) for i in range(20)
     ]
@@ -298,7 +331,7 @@ async def test_tasks_over_tls(engine_kind: str, loop_kind: str, front: TlsFront)
 # ---- TLS sockets ----
 
 
-class Narrow(redis.connection.SSLConnection):
+class SmallBufferConnection(redis.connection.SSLConnection):
     """A connection with a small send buffer."""
 
     def _connect(self) -> Any:
@@ -307,24 +340,27 @@ class Narrow(redis.connection.SSLConnection):
         return sock
 
 
-def test_commands_that_go_in_pieces(real: TlsNode) -> None:
+def test_commands_larger_than_the_send_buffer_arrive_intact_over_tls(tls_server: TlsNode) -> None:
     pool = redis.ConnectionPool(
-        connection_class=Narrow, host="localhost", port=real.port, ssl_ca_certs=real.path
+        connection_class=SmallBufferConnection,
+        host="localhost",
+        port=tls_server.port,
+        ssl_ca_certs=tls_server.path,
     )
     node = Node.from_client(redis.Redis(connection_pool=pool))
     engine = engine_for((node,))
     names = ["x" * 60_000 + str(i) for i in range(8)]
     assert Lock(node, names[0], timeout=30, node_timeout=5).acquire(blocking=False)
-    real.node.pause()
+    tls_server.node.pause()
     try:
-        for name in names:  # the server does not read: they stay in our buffers, and in those of TLS
+        for name in names:  # the server is paused, so these stay in the client's and the TLS buffers
             engine.undo(name.encode(), b"token")
-        tries = [InBackground(Lock(node, name, timeout=30, node_timeout=5).acquire) for name in names[1:3]]
+        acquires = [InBackground(Lock(node, name, timeout=30, node_timeout=5).acquire) for name in names[1:3]]
     finally:
-        real.node.resume()
-    assert [one.result() for one in tries] == [True, True]
-    assert all(raw(real.node, "EXISTS", name) for name in names[:3])
-    raw(real.node, "FLUSHALL")
+        tls_server.node.resume()
+    assert [call.result() for call in acquires] == [True, True]
+    assert all(raw(tls_server.node, "EXISTS", name) for name in names[:3])
+    raw(tls_server.node, "FLUSHALL")
 
 
 def tls_pair(certificate: Certificate) -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
@@ -334,7 +370,7 @@ def tls_pair(certificate: Certificate) -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
     return context.wrap_socket(ours, server_hostname="localhost"), server.result()
 
 
-def test_what_tls_has_deciphered_already_is_read_at_once(certificate: Certificate) -> None:
+def test_tls_socket_recv_returns_all_data_that_is_already_decrypted(certificate: Certificate) -> None:
     """poll() does not report data that is already decrypted."""
     client, server = tls_pair(certificate)
     with client, server:
@@ -371,7 +407,7 @@ def test_a_tls_socket_with_a_full_send_buffer_raises_blocking_io_error(certifica
         assert reader.result() == len(data)
 
 
-def test_after_the_end_of_sending_replies_are_still_read(certificate: Certificate) -> None:
+def test_tls_socket_still_receives_after_its_write_side_is_shut_down(certificate: Certificate) -> None:
     client, server = tls_pair(certificate)
     with client, server:
         client.setblocking(False)
@@ -383,7 +419,7 @@ def test_after_the_end_of_sending_replies_are_still_read(certificate: Certificat
         assert eventually(lambda: read(ours)) == b"answer"
 
 
-def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
+def test_concurrent_threads_can_lock_over_tls(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
     locks = [Lock(front.url, f"name {i}", node_timeout=5, engine=engine_kind) for i in range(6)]
 
     def work(lock: Lock) -> None:
@@ -401,7 +437,9 @@ def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
+def test_interrupted_acquires_over_tls_leave_no_keys(
+    engine_kind: str, front: TlsFront, valkey: LocalNode
+) -> None:
     arguments: dict[str, Any] = {"times": 100, "span": 0.0015, "contended": False}
     with program(
         "interrupts", "interrupt_acquires", urls=[front.url], engine_kind=engine_kind, **arguments
@@ -421,7 +459,7 @@ def test_a_forked_child_leaves_the_streams_of_its_parent_open(
 ) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
-    url = f"{front.url}&client_name=parent"  # without a handshake, `raw` takes session tickets for a reply
+    url = f"{front.url}&client_name=parent"  # or `raw` would mistake session tickets for a reply
     with program("forks", scenario, urls=[url], engine_kind=engine_kind, **arguments) as process:
         finish(process)
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -14,28 +14,28 @@ from tests.support.clients import eventually
 from tests.support.tls import Certificate, TlsFront
 
 
-def dialled(url: str) -> Any:
+def connection_for(url: str) -> Any:
     dialer = Node.from_url(url).dialer
     assert dialer is not None
     return dialer.make()
 
 
 @pytest.mark.slow
-def test_a_plain_port_for_a_url_with_tls(valkey: LocalNode) -> None:
+def test_rediss_url_to_a_plain_port_suggests_the_redis_scheme(valkey: LocalNode) -> None:
     url = valkey.url.replace("redis://", "rediss://")
     with pytest.raises(redis.ConnectionError, match="no TLS: use a redis:// URL instead of rediss://"):
-        dialled(url).connect()
+        connection_for(url).connect()
 
-    def told() -> bool:
+    def suggests_plain_url() -> bool:
         with pytest.raises((SetupError, NodesUnavailable)) as caught:
             Lock(url, "name").acquire(blocking=False)
         return caught.type is SetupError and "use a redis:// URL" in str(caught.value)
 
-    eventually(told, 10, "the cause is known, and that waiting does not help")
+    eventually(suggests_plain_url, 10, "the cause is known, and that waiting does not help")
 
 
 @pytest.mark.timing
-def test_the_first_call_names_a_plain_port(engine_kind, valkey):
+def test_first_acquire_already_reports_that_the_port_has_no_tls(engine_kind, valkey):
     with pytest.raises(SetupError, match="this port has no TLS"):
         RedLock([valkey.url.replace("redis://", "rediss://")], "name", engine=engine_kind).acquire(
             blocking=False
@@ -43,7 +43,9 @@ def test_the_first_call_names_a_plain_port(engine_kind, valkey):
 
 
 @pytest.mark.optional  # openssl
-def test_a_port_with_tls_for_a_url_without(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+def test_redis_url_to_a_tls_port_suggests_the_rediss_scheme(
+    engine_kind: str, valkey: LocalNode, tmp_path: Path
+) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
         with pytest.raises(NodesUnavailable, match="expects TLS, the URL must begin with rediss://"):
             Lock(f"redis://{front.host}:{front.port}", "name", engine=engine_kind).acquire(blocking=False)
@@ -56,7 +58,7 @@ def test_a_slow_tls_handshake_is_retried_with_the_full_timeout(
     """If the first handshake exceeds its short timeout, a second one gets the client's full timeout."""
     monkeypatch.setattr("redbolt._clients.tls_port._FIRST_HANDSHAKE_TIMEOUT", 1e-6)
     with TlsFront(valkey, Certificate(tmp_path)) as front:
-        connection = dialled(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}")
+        connection = connection_for(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}")
         connection.connect()
         assert connection.socket_timeout != 1e-6
         connection.disconnect()

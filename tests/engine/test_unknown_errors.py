@@ -21,15 +21,15 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
 
 NAME = "name"
-WORDS = [
+PROXY_ERRORS = [
     "unsupported command '{}'",  # Envoy
     "ERR unknown command `{}`, with args beginning with: ",
     "ERR Proxy error: command {} is disabled",
     "invalid request",
     "Forbidden",
 ]
-OF_OTHER_TYPE = "ERR Key should be of string type if conditions are specified"  # DELEX of Redis 8.4
-ENVOY = ("HELLO", "CLIENT", "SELECT", "SUBSCRIBE", "DELIFEQ", "DELEX")
+DELEX_WRONG_TYPE = "ERR Key should be of string type if conditions are specified"  # DELEX of Redis 8.4
+UNSUPPORTED_BY_ENVOY = ("HELLO", "CLIENT", "SELECT", "SUBSCRIBE", "DELIFEQ", "DELEX")
 
 
 class Proxy(ScriptedNode):
@@ -44,9 +44,9 @@ class Proxy(ScriptedNode):
         self._refused = refused
         self._client = Client(server)
         self._lock = threading.Lock()
-        super().__init__(answer=self._pass_on)
+        super().__init__(answer=self._forward)
 
-    def _pass_on(self, argv: Argv) -> bytes:
+    def _forward(self, argv: Argv) -> bytes:
         name = argv[0].decode().upper()
         if name == "SET" and b"IFEQ" in argv:
             name = "IFEQ"
@@ -65,10 +65,12 @@ class Proxy(ScriptedNode):
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "RedLock"])
-@pytest.mark.parametrize("words", WORDS)
-def test_a_lock_behind_a_proxy(make, valkeys: LocalNodes, lock_type: str, words: str) -> None:
+@pytest.mark.parametrize("error_text", PROXY_ERRORS)
+def test_lock_works_behind_a_proxy_that_rejects_most_commands(
+    make, valkeys: LocalNodes, lock_type: str, error_text: str
+) -> None:
     """The proxy accepts only SET, reads and EVAL."""
-    refused = dict.fromkeys((*ENVOY, "EVALSHA", "IFEQ", "PING"), words)
+    refused = dict.fromkeys((*UNSUPPORTED_BY_ENVOY, "EVALSHA", "IFEQ", "PING"), error_text)
     servers = list(valkeys)[: 3 if lock_type == "RedLock" else 1]
     proxies = [Proxy(server, refused) for server in servers]
     try:
@@ -84,8 +86,8 @@ def test_a_lock_behind_a_proxy(make, valkeys: LocalNodes, lock_type: str, words:
             proxy.close()
 
 
-def test_who_waits_behind_a_proxy_polls(make, valkey: LocalNode) -> None:
-    refused = dict.fromkeys(ENVOY, WORDS[0])
+def test_waiter_polls_behind_a_proxy_without_notifications(make, valkey: LocalNode) -> None:
+    refused = dict.fromkeys(UNSUPPORTED_BY_ENVOY, PROXY_ERRORS[0])
     with Proxy(valkey, refused) as proxy:
         raw(valkey, "SET", NAME, "somebody else's", "PX", int(300 * SLACK))
         lock = make(proxy.url, sleep=0.02, blocking_timeout=10 * SLACK)
@@ -93,9 +95,13 @@ def test_who_waits_behind_a_proxy_polls(make, valkey: LocalNode) -> None:
         lock.release()
 
 
-@pytest.mark.parametrize("words", [OF_OTHER_TYPE, "WRONGTYPE Operation against a key of another kind"])
-def test_a_lock_whose_name_has_another_type_now_is_lost(make, valkey: LocalNode, words: str) -> None:
-    with Proxy(valkey, {"DELIFEQ": WORDS[1], "DELEX": words}) as proxy:
+@pytest.mark.parametrize(
+    "error_text", [DELEX_WRONG_TYPE, "WRONGTYPE Operation against a key of another kind"]
+)
+def test_release_raises_lock_lost_if_the_key_has_changed_type(
+    make, valkey: LocalNode, error_text: str
+) -> None:
+    with Proxy(valkey, {"DELIFEQ": PROXY_ERRORS[1], "DELEX": error_text}) as proxy:
         lock = make(proxy.url)
         assert lock.acquire(blocking=False)
         raw(valkey, "DEL", NAME)
@@ -107,18 +113,20 @@ def test_a_lock_whose_name_has_another_type_now_is_lost(make, valkey: LocalNode,
 
 # ---- by command ----
 
-VARIANTS = [command for command in COMMANDS if len(command.variants) > 1]
+COMMANDS_WITH_VARIANTS = [command for command in COMMANDS if len(command.variants) > 1]
 
 
-@pytest.mark.parametrize("words", WORDS)
-@pytest.mark.parametrize("command", VARIANTS, ids=lambda command: command.name)
-def test_every_command_that_has_variants(engine_of: Callable[..., Any], command: Command, words: str) -> None:
+@pytest.mark.parametrize("error_text", PROXY_ERRORS)
+@pytest.mark.parametrize("command", COMMANDS_WITH_VARIANTS, ids=lambda command: command.name)
+def test_every_command_falls_back_to_eval_on_any_proxy_error_text(
+    engine_of: Callable[..., Any], command: Command, error_text: str
+) -> None:
     """The last variant works, and each of the others is tried once."""
     last = b"EVAL"
 
     def answer(argv: Argv) -> bytes:
         good = b"+OK\r\n" if command.decoder == Decoder.TEXT else b":1\r\n"
-        return good if argv[0] == last else error(words.format(argv[0].decode()))
+        return good if argv[0] == last else error(error_text.format(argv[0].decode()))
 
     with ScriptedNode(answer=answer) as node:
         engine = engine_of(node.url)
@@ -140,11 +148,13 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
             else:
                 engine.request(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)
             assert votes.verdict == GRANTED
-        names = [one.name for one in node.received() if one.name != "PING"]
-        assert len(names) == len(command.variants) - 1 + 6
+        commands_of_next_release = [received.name for received in node.received() if received.name != "PING"]
+        assert len(commands_of_next_release) == len(command.variants) - 1 + 6
 
 
-def test_an_error_to_a_variant_that_was_answered_is_no_missing_command(engine_of: Callable[..., Any]) -> None:
+def test_unknown_error_causes_no_fallback_from_a_variant_that_has_worked(
+    engine_of: Callable[..., Any],
+) -> None:
     """The error is reported, and the next request uses the same variant."""
     answers = iter([b":1\r\n", error("ERR something went wrong"), b":1\r\n"])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
@@ -153,54 +163,59 @@ def test_an_error_to_a_variant_that_was_answered_is_no_missing_command(engine_of
         votes = ask(engine, RELEASE, TOKEN)
         assert (said(votes), causes(votes)) == ([FAULT], ["ERR something went wrong"])
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert [one.name for one in node.received()] == ["DELIFEQ"] * 3
+        assert [command.name for command in node.received()] == ["DELIFEQ"] * 3
 
 
-@pytest.mark.parametrize("words", ["LOADING the dataset", "BUSY a script", "no upstream host"])
-def test_an_error_that_passes_is_no_missing_command(engine_of: Callable[..., Any], words: str) -> None:
-    answers = iter([error(words), b":1\r\n"])
+@pytest.mark.parametrize("error_text", ["LOADING the dataset", "BUSY a script", "no upstream host"])
+def test_transient_error_causes_no_fallback(engine_of: Callable[..., Any], error_text: str) -> None:
+    answers = iter([error(error_text), b":1\r\n"])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), causes(votes)) == ([FAULT], [words])
+        assert (said(votes), causes(votes)) == ([FAULT], [error_text])
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert [one.name for one in node.received()] == ["DELIFEQ"] * 2
+        assert [command.name for command in node.received()] == ["DELIFEQ"] * 2
 
 
-def test_what_a_node_lacks_is_found_out_anew(
+def test_unsupported_variants_are_probed_again_after_five_minutes(
     engine_of: Callable[..., Any], clock: Callable[[float], None]
 ) -> None:
-    """After five minutes, since a proxy or server may be replaced while the connection stays open."""
-    knows: list[str] = []
+    """A proxy or server may be replaced while the connection stays open."""
+    upgraded: list[str] = []
 
     def delete(argv: Argv) -> bytes:
-        return b":1\r\n" if knows else error("unsupported command")
+        return b":1\r\n" if upgraded else error("unsupported command")
 
     with ScriptedNode(answer=by_name(DELIFEQ=delete, DELEX=delete, EVALSHA=b":1\r\n", SET=OK)) as node:
         engine = engine_of(node.url)
 
-        def names() -> list[str]:
+        def commands_of_next_release() -> list[str]:
             before = len(node.received())
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-            return [one.name for one in node.received()[before:] if one.name != "PING"]
+            return [command.name for command in node.received()[before:] if command.name != "PING"]
 
-        assert [names() for _ in range(4)] == [["EVAL"], ["DELIFEQ", "EVAL"], ["DELEX", "EVAL"], ["EVAL"]]
-        knows.append("it")
+        assert [commands_of_next_release() for _ in range(4)] == [
+            ["EVAL"],
+            ["DELIFEQ", "EVAL"],
+            ["DELEX", "EVAL"],
+            ["EVAL"],
+        ]
+        upgraded.append("it")
         clock(200)
-        assert names() == ["EVALSHA"]
+        assert commands_of_next_release() == ["EVALSHA"]
         clock(101)
-        assert names() == ["DELIFEQ", "EVAL"]
-        assert names() == ["DELIFEQ"]
+        assert commands_of_next_release() == ["DELIFEQ", "EVAL"]
+        assert commands_of_next_release() == ["DELIFEQ"]
         ask(engine, EXISTS)
 
 
 def test_an_error_of_the_last_variant_is_reported(make, valkey: LocalNode) -> None:
-    refused = dict.fromkeys((*ENVOY, "EVALSHA", "EVAL"), WORDS[0])
+    refused = dict.fromkeys((*UNSUPPORTED_BY_ENVOY, "EVALSHA", "EVAL"), PROXY_ERRORS[0])
     with Proxy(valkey, refused) as proxy:
         lock = make(proxy.url)
         assert lock.acquire(blocking=False)
         with pytest.raises(ReleaseUnconfirmed, match="unsupported command 'EVAL'"):
             lock.release()
-    with Proxy(valkey, {"SET": WORDS[0]}) as proxy:
+    with Proxy(valkey, {"SET": PROXY_ERRORS[0]}) as proxy:
         with pytest.raises(SetupError, match="unsupported command 'SET'"):
             make(proxy.url, "other").acquire(blocking=False)

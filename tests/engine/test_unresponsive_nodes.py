@@ -1,4 +1,4 @@
-"""A node that does not reply is left out until it does. No commands pile up for it, and no undo is lost."""
+"""A node that does not reply is skipped until it does. No commands pile up for it, and no undo is lost."""
 
 from __future__ import annotations
 
@@ -34,11 +34,13 @@ from tests.support.steps import (
 )
 from tests.support.time_checks import check_of_time
 
-E = 0.15 * SLACK
-SHORT = 0.02  # seconds: the node timeout of requests that get no reply
-LEFT_OUT = f"left out until it answers again: no answer within {round(SHORT * SLACK * 1000)} ms"
+TOLERANCE = 0.15 * SLACK
+SHORT_TIMEOUT = 0.02  # seconds: the node timeout of requests that get no reply
+SKIPPED_MESSAGE = (
+    f"left out until it answers again: no answer within {round(SHORT_TIMEOUT * SLACK * 1000)} ms"
+)
 
-READS: list[tuple[Command, tuple[bytes, ...]]] = [
+SKIPPED_COMMANDS: list[tuple[Command, tuple[bytes, ...]]] = [
     (EXTEND, (TOKEN, b"5000")),
     (EXISTS, ()),
     (IS_OWNER, (TOKEN, b"5")),
@@ -46,18 +48,18 @@ READS: list[tuple[Command, tuple[bytes, ...]]] = [
 ]
 
 
-def granted(engine: Engine) -> bool:
+def try_acquire(engine: Engine) -> bool:
     return said(attempt(engine, token=b"next")) == [YES]
 
 
-def make_suspect(engine: Engine, limit: float = SHORT) -> None:
+def make_unresponsive(engine: Engine, limit: float = SHORT_TIMEOUT) -> None:
     votes = attempt(engine, limit=limit)
     assert votes.verdict == UNDECIDED
     with check_of_time():
         assert causes(votes) == [f"no answer within {round(limit * SLACK * 1000)} ms"]
 
 
-# ---- left out ----
+# ---- skipping an unresponsive node ----
 
 
 @pytest.mark.timing
@@ -65,23 +67,23 @@ def make_suspect(engine: Engine, limit: float = SHORT) -> None:
 def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
     with ScriptedNode([ignore_rest()], answer=by_name()) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         started = time.monotonic()
         with check_of_time():
             for _ in range(20):
                 votes = attempt(engine, token=None, limit=5.0)
-                assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
-            for command, args in READS:
+                assert (said(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
+            for command, args in SKIPPED_COMMANDS:
                 votes = ask(engine, command, *args, limit=5.0)
-                assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
-            assert time.monotonic() - started < E, "it was waited for"
-            assert said(ask(engine, RELEASE, b"held", limit=SHORT)) == [FAULT]
+                assert (said(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
+            assert time.monotonic() - started < TOLERANCE, "it was waited for"
+            assert said(ask(engine, RELEASE, b"held", limit=SHORT_TIMEOUT)) == [FAULT]
         engine.undo(KEY, b"discarded")
         eventually(lambda: len(node.received()) == 4)
         with check_of_time():
-            first, undo, drop, discarded = node.received()
+            first, undo, release, discarded = node.received()
             assert (first.name, undo.name) == ("SET", "EVAL")
-            assert b"held" in drop.argv
+            assert b"held" in release.argv
             assert (discarded.name, discarded.argv[4]) == ("EVAL", b"discarded")
         engine.close()
 
@@ -94,15 +96,15 @@ def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -
             stack.enter_context(ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n"))) for _ in range(2)
         ]
         engine = engine_of(silent.url, *(node.url for node in others))
-        assert attempt(engine, quorum=3, limit=SHORT).verdict == UNDECIDED
+        assert attempt(engine, quorum=3, limit=SHORT_TIMEOUT).verdict == UNDECIDED
         started = time.monotonic()
         with check_of_time():
             for _ in range(10):
                 votes = attempt(engine, token=None, quorum=2, limit=5.0)
                 assert votes.verdict == GRANTED
-                assert causes(votes)[0] == LEFT_OUT
+                assert causes(votes)[0] == SKIPPED_MESSAGE
                 assert ask(engine, RELEASE, votes.token, quorum=2, limit=5.0).verdict == GRANTED
-            assert time.monotonic() - started < E
+            assert time.monotonic() - started < TOLERANCE
         engine.close()
 
 
@@ -117,8 +119,10 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
         engine = engine_of(silent.url, *(node.url for node in others))
         ask(engine, EXISTS, quorum=3)
         with check_of_time():
-            assert attempt(engine, quorum=2, limit=SHORT).verdict == GRANTED
-        eventually(lambda: causes(attempt(engine, token=None, quorum=3, limit=SHORT))[0] == LEFT_OUT)
+            assert attempt(engine, quorum=2, limit=SHORT_TIMEOUT).verdict == GRANTED
+        eventually(
+            lambda: causes(attempt(engine, token=None, quorum=3, limit=SHORT_TIMEOUT))[0] == SKIPPED_MESSAGE
+        )
         with check_of_time():
             assert names(silent).count("SET") <= 2
         engine.close()
@@ -140,51 +144,58 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
     ids=["yes", "no", "error", "push", "one of two"],
 )
 def test_any_late_reply_makes_an_unresponsive_node_available_again(engine_of, late: bytes) -> None:
-    go, sent = threading.Event(), threading.Event()
-    script = [expect("SET"), expect("EVAL"), wait(go), send(late), tell(sent), serve(finish(late))]
-    with ScriptedNode(script, answer=by_name()) as node:  # a refused undo is repeated on another connection
+    proceed, sent = threading.Event(), threading.Event()
+    script = [
+        expect("SET"),
+        expect("EVAL"),
+        wait(proceed),
+        send(late),
+        tell(sent),
+        serve(responder_after(late)),
+    ]
+    with ScriptedNode(script, answer=by_name()) as node:  # a failed undo is retried on another connection
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         with check_of_time():
-            assert causes(attempt(engine, token=b"early")) == [LEFT_OUT]
-        go.set()
+            assert causes(attempt(engine, token=b"early")) == [SKIPPED_MESSAGE]
+        proceed.set()
         assert sent.wait(5)
-        eventually(lambda: granted(engine), 1)
+        eventually(lambda: try_acquire(engine), 1)
         with check_of_time():
             assert names(node)[2] == "SET"
             assert node.received()[2].argv[2] == b"next"
         engine.close()
 
 
-def finish(late: bytes) -> Answer:
+def responder_after(late: bytes) -> Answer:
     """If the undo is still unanswered, its reply comes with the next one."""
-    owed = [b":1\r\n"] if late == OK else []
+    outstanding = [b":1\r\n"] if late == OK else []
 
     def answer(argv: Argv) -> bytes:
-        return (owed.pop() if owed else b"") + (OK if argv[0] == b"SET" else b":0\r\n")
+        return (outstanding.pop() if outstanding else b"") + (OK if argv[0] == b"SET" else b":0\r\n")
 
     return answer
 
 
 @pytest.mark.timing
-def test_a_push_is_no_answer(engine_of) -> None:
-    go, sent = threading.Event(), threading.Event()
+def test_push_message_does_not_make_an_unresponsive_node_available(engine_of) -> None:
+    proceed, sent = threading.Event(), threading.Event()
     script = [
         expect("SET"),
         expect("EVAL"),
-        wait(go),
+        wait(proceed),
         send(push("invalidate", None)),
         tell(sent),
         ignore_rest(),
     ]
     with ScriptedNode(script, answer=by_name()) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
-        go.set()
+        make_unresponsive(engine)
+        proceed.set()
         assert sent.wait(5)
         with check_of_time():
             for _ in range(20):
-                assert causes(attempt(engine, token=None)) == [LEFT_OUT]
+                assert causes(attempt(engine, token=None)) == [SKIPPED_MESSAGE]
                 time.sleep(0.001)
             assert names(node) == ["SET", "EVAL"]
         engine.close()
@@ -193,20 +204,20 @@ def test_a_push_is_no_answer(engine_of) -> None:
 @pytest.mark.timing
 def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping(engine_of, clock) -> None:
     """Only PING is sent until the node has replied to it."""
-    go = threading.Event()
-    second = [expect(["PING"]), wait(go), send(PONG), serve(by_name(SET=OK, EVAL=b":0\r\n"))]
+    proceed = threading.Event()
+    second = [expect(["PING"]), wait(proceed), send(PONG), serve(by_name(SET=OK, EVAL=b":0\r\n"))]
     with ScriptedNode([ignore_rest(), hang_up()], second) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         clock(1.5)
         eventually(lambda: names(node, 1) == ["PING"])
         with check_of_time():
             for _ in range(5):
-                votes = attempt(engine, token=None, limit=SHORT)
+                votes = attempt(engine, token=None, limit=SHORT_TIMEOUT)
                 assert said(votes) == [FAULT]
             assert names(node, 1) == ["PING"]
-        go.set()
-        eventually(lambda: granted(engine))
+        proceed.set()
+        eventually(lambda: try_acquire(engine))
         with check_of_time():
             assert names(node, 1)[:2] in (["PING", "EVAL"], ["PING", "SET"])
         engine.close()
@@ -221,9 +232,9 @@ def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> N
             [ignore_rest(), hang_up()], answer=by_name(SET=OK, PING=answer, EVAL=b":0\r\n")
         ) as node:
             engine = engine_of(node.url)
-            make_suspect(engine)
+            make_unresponsive(engine)
             clock(1.5)
-            eventually(partial(granted, engine))
+            eventually(partial(try_acquire, engine))
             with check_of_time():
                 assert len(node.received("PING")) == 1
             engine.close()
@@ -234,18 +245,18 @@ def test_reconnecting_to_a_node_with_a_password_sends_auth_first(engine_of, cloc
     first = [expect("AUTH"), send(OK), ignore_rest(), hang_up()]
     with ScriptedNode(first, answer=by_name(AUTH=OK, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
-        make_suspect(engine, limit=0.3)  # the handshake has to fit in
+        make_unresponsive(engine, limit=0.3)  # long enough for the handshake
         clock(1.5 * SLACK)
-        eventually(lambda: granted(engine))
+        eventually(lambda: try_acquire(engine))
         assert names(node, 1)[0] == "AUTH"
         engine.close()
 
 
 @pytest.mark.timing
-def test_a_node_that_is_not_used_is_not_asked_for_ever(engine_of, clock) -> None:
+def test_unused_engine_stops_probing_an_unresponsive_node(engine_of, clock) -> None:
     with ScriptedNode([ignore_rest(), hang_up()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         for _ in range(20):
             clock(100)
             time.sleep(0.005)
@@ -258,63 +269,65 @@ def test_a_node_that_is_not_used_is_not_asked_for_ever(engine_of, clock) -> None
 
 
 @pytest.mark.timing
-def test_a_replaced_connection_is_read_to_its_end(engine_of, clock) -> None:
-    """Its sending side is closed. Late replies are read, so that the server gets no reset."""
+def test_replaced_connection_is_drained(engine_of, clock) -> None:
+    """The client shuts down its sending side and reads late replies, so that the server gets no reset."""
     done = threading.Event()
     late = [send(OK), sleep(0.01), send(b":1\r\n"), sleep(0.01), send(push("bye")), tell(done), hang_up()]
     first = [expect("SET"), expect("EVAL"), expect_end(), *late]
     with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         clock(1.5)
         assert done.wait(5)
-        eventually(lambda: granted(engine))
+        eventually(lambda: try_acquire(engine))
 
 
 @pytest.mark.timing
 @pytest.mark.every_case
-def test_its_deletes_go_on_the_next_connection_at_once_and_after_its_end(engine_of, clock) -> None:
-    """At once, because only the reply may be lost. Again, because a server that was paused may execute the
+def test_undos_of_a_retired_connection_are_resent_immediately_and_after_it_closes(engine_of, clock) -> None:
+    """The first resend covers a lost connection. The second is needed because a paused server may execute the
     first undos before the writes that they undo.
     """
-    over, go = threading.Event(), threading.Event()
-    first = [expect("SET"), expect("EVAL"), expect_end(), tell(over), wait(go), hang_up()]
+    half_closed, proceed = threading.Event(), threading.Event()
+    first = [expect("SET"), expect("EVAL"), expect_end(), tell(half_closed), wait(proceed), hang_up()]
     with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         clock(1.5)
-        assert over.wait(5)
-        eventually(lambda: granted(engine))
+        assert half_closed.wait(5)
+        eventually(lambda: try_acquire(engine))
         with check_of_time():
             assert engine.pending(TOKEN)
             assert names(node, 1).count("EVAL") == 1
-        go.set()
-        undo = eventually(lambda: [one for one in node.received("EVAL") if one.connection == 1][1:])
+        proceed.set()
+        undo = eventually(
+            lambda: [command for command in node.received("EVAL") if command.connection == 1][1:]
+        )
         assert undo[0].argv[2:] == (b"1", KEY, TOKEN)
 
 
 @pytest.mark.timing
-def test_a_connection_that_never_ends_is_closed_after_a_bound(engine_of, clock) -> None:
-    over = threading.Event()
+def test_undo_on_a_retired_connection_stops_being_pending_when_the_key_expires(engine_of, clock) -> None:
+    half_closed = threading.Event()
     first = [
         expect("SET"),
         expect("EVAL"),
         expect_end(),
-        tell(over),
+        tell(half_closed),
         *[sleep(0.01), send(b":1\r\n", may_fail=True)] * 30,
     ]
     with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         clock(1.5)
-        assert over.wait(5)
-        eventually(lambda: granted(engine))
+        assert half_closed.wait(5)
+        eventually(lambda: try_acquire(engine))
         clock(11)  # the key of the attempt has expired
         eventually(lambda: not engine.pending(TOKEN))
 
 
 @pytest.mark.timing
-def test_close_lets_what_was_sent_be_executed(engine_of) -> None:
+def test_close_lets_the_server_execute_commands_in_flight(engine_of) -> None:
     """An attempt and its undo are in flight when the engine is closed. The server gets both, and no reset."""
     closed = threading.Event()
     script = [
@@ -328,7 +341,7 @@ def test_close_lets_what_was_sent_be_executed(engine_of) -> None:
     ]
     with ScriptedNode([*script, hang_up()], answer=by_name(PING=PONG)) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         engine.close()
         closed.set()
 
@@ -337,19 +350,19 @@ def test_close_lets_what_was_sent_be_executed(engine_of) -> None:
 
 
 @pytest.mark.timing
-def test_what_is_unanswered_on_a_connection_is_bounded(engine_of) -> None:
+def test_unanswered_bytes_per_connection_are_bounded(engine_of) -> None:
     """The undos that are stored for later are limited, too."""
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         for number in range(400):
             engine.undo(KEY, b"%d" % number * 1000)
-        eventually(lambda: settled(lambda: len(node.received())))
-        assert sum(len(word) for one in node.received() for word in one.argv) < 600_000
+        eventually(lambda: is_stable(lambda: len(node.received())))
+        assert sum(len(word) for command in node.received() for word in command.argv) < 600_000
         engine.close()
 
 
-def settled(value: Callable[[], int]) -> bool:
+def is_stable(value: Callable[[], int]) -> bool:
     before = value()
     time.sleep(0.05)
     return value() == before
@@ -359,7 +372,7 @@ def settled(value: Callable[[], int]) -> bool:
 def test_a_release_beyond_the_limit_of_unanswered_commands_reports_an_error(engine_of) -> None:
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
-        make_suspect(engine)
+        make_unresponsive(engine)
         found = [causes(ask(engine, RELEASE, b"t" * 60_000, key=b"k", limit=0.001))[0] for _ in range(8)]
         with check_of_time():
             assert found[-1] in ("too many unanswered commands", "queued behind an unanswered write")

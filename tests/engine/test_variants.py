@@ -29,7 +29,7 @@ from tests.support.steps import (
     wait,
 )
 
-UNKNOWN = {
+UNSUPPORTED_ERRORS = {
     "Valkey 9, Redis 7": "ERR unknown command 'DELIFEQ', with args beginning with: 'name' 'token' ",
     "Redis 5": "ERR unknown command `DELIFEQ`, with args beginning with: `name`, `token`, ",
     "Redis 3": "ERR unknown command 'DELIFEQ'",
@@ -42,7 +42,7 @@ NO_SCRIPT = {
     "Valkey": "NOSCRIPT No matching script.",
     "Redis": "NOSCRIPT No matching script. Please use EVAL.",
 }
-DELETE = "if redis.call('get', KEYS[1]) == ARGV[1] then"
+DELETE_SCRIPT_LINE = "if redis.call('get', KEYS[1]) == ARGV[1] then"
 
 
 def arguments(argv: Argv) -> tuple[bytes, ...]:
@@ -54,7 +54,7 @@ def is_digest(word: bytes) -> bool:
     return len(word) == 40 and set(word) <= set(b"0123456789abcdef")
 
 
-@pytest.mark.parametrize("text", UNKNOWN.values(), ids=UNKNOWN)
+@pytest.mark.parametrize("text", UNSUPPORTED_ERRORS.values(), ids=UNSUPPORTED_ERRORS)
 @pytest.mark.parametrize("no_script", NO_SCRIPT.values(), ids=NO_SCRIPT)
 def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_script: str) -> None:
     refusals = {name: error(text.replace("delifeq", name.lower())) for name in ("DELIFEQ", "DELEX")}
@@ -62,13 +62,13 @@ def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_
     with ScriptedNode(answer=answer) as node:
         votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
         assert (said(votes), votes.deleted) == ([YES], 1)
-        first, second, third, fourth = (one.argv for one in node.received())
+        first, second, third, fourth = (command.argv for command in node.received())
         assert first == (b"DELIFEQ", KEY, TOKEN)
         assert second == (b"DELEX", KEY, b"IFEQ", TOKEN)
         assert third[0] == b"EVALSHA"
         assert is_digest(third[1])
         assert fourth[0] == b"EVAL"
-        assert DELETE in fourth[1].decode()
+        assert DELETE_SCRIPT_LINE in fourth[1].decode()
         assert third[2:] == fourth[2:] == (b"1", KEY, TOKEN)
         assert len(node.peers) == 1
 
@@ -82,7 +82,7 @@ def test_an_extend_tries_each_command_variant_in_order(engine_of, text: str, no_
     with ScriptedNode(answer=answer) as node:
         votes = ask(warmed_up(engine_of(node.url), EXTEND), EXTEND, TOKEN, b"777")
         assert (said(votes), votes.token) == ([YES], TOKEN)
-        native, by_digest, by_text = (one.argv for one in node.received())
+        native, by_digest, by_text = (command.argv for command in node.received())
         assert native == (b"SET", KEY, TOKEN, b"IFEQ", TOKEN, b"PX", b"777")
         assert by_digest[0] == b"EVALSHA"
         assert is_digest(by_digest[1])
@@ -90,7 +90,7 @@ def test_an_extend_tries_each_command_variant_in_order(engine_of, text: str, no_
         assert by_digest[2:] == by_text[2:] == (b"1", KEY, TOKEN, b"777")
 
 
-def test_fallbacks_may_be_cut_anywhere(engine_of) -> None:
+def test_fallback_works_wherever_the_error_replies_are_split(engine_of) -> None:
     replies = {name: error(f"ERR unknown command '{name}'") for name in ("DELIFEQ", "DELEX")}
     replies |= {"EVALSHA": error("NOSCRIPT No matching script."), "EVAL": b":1\r\n"}
     for position in anew(range(1, 30)):
@@ -103,22 +103,22 @@ def test_fallbacks_may_be_cut_anywhere(engine_of) -> None:
             assert (said(votes), votes.deleted) == ([YES], 1), f"cut at {position}"
 
 
-@pytest.mark.parametrize("known", ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"])
-def test_the_variant_that_worked_is_remembered(engine_of, known: str) -> None:
-    forms = ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"]
-    tried = forms[: forms.index(known) + 1]
+@pytest.mark.parametrize("supported", ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"])
+def test_the_variant_that_worked_is_remembered(engine_of, supported: str) -> None:
+    variants = ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"]
+    tried = variants[: variants.index(supported) + 1]
 
     def answer(argv: Argv) -> bytes:
-        return b":1\r\n" if argv[0].decode() == known else unknown_command(argv)
+        return b":1\r\n" if argv[0].decode() == supported else unknown_command(argv)
 
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         for _ in range(3):
             assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert names(node) == [*tried, known, known]
+        assert names(node) == [*tried, supported, supported]
 
 
-def test_a_forgotten_script_is_asked_for_by_its_digest_again(engine_of) -> None:
+def test_evalsha_is_used_again_after_a_flushed_script_is_reloaded(engine_of) -> None:
     scripts: set[bytes] = set()
 
     def answer(argv: Argv) -> bytes:
@@ -179,8 +179,8 @@ def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
             assert "unknown command" in causes(votes)[0]
 
 
-def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
-    """The node answers a trial only with the next command, so a request that waited for one would fail."""
+def test_script_is_used_until_a_probe_of_a_plain_command_succeeds(engine_of) -> None:
+    """The node answers a probe only with the next command, so a request that waited for it would fail."""
     held_back = []
 
     def answer(argv):
@@ -195,7 +195,7 @@ def test_a_script_stands_in_until_a_trial_has_succeeded(engine_of) -> None:
         assert names(node) == ["EVAL", "DELIFEQ", "EVAL", "DELEX", "EVAL", "DELEX"]
 
 
-def test_a_trial_changes_nothing(engine_of, valkey) -> None:
+def test_variant_probe_does_not_modify_the_key(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     hand_off = Settings(60_000, 1, 0, 30_000_000_000, HAND_OFF)
     for _ in range(3):
@@ -205,7 +205,7 @@ def test_a_trial_changes_nothing(engine_of, valkey) -> None:
         assert ask(engine, RELEASE, TOKEN).deleted == 1
 
 
-def test_a_script_is_sent_whole_on_each_connection(engine_of) -> None:
+def test_script_is_first_sent_with_eval_on_each_connection(engine_of) -> None:
     with ScriptedNode(answer=by_name()) as node:
         engine = engine_of(node.url)
         for _ in range(2):
@@ -217,17 +217,17 @@ def test_a_script_is_sent_whole_on_each_connection(engine_of) -> None:
 
 @pytest.mark.every_case
 @pytest.mark.parametrize(
-    "words", ["NOPERM no right to 'eval'", "ERR ACL failure in script: no right to 'del'"]
+    "error_text", ["NOPERM no right to 'eval'", "ERR ACL failure in script: no right to 'del'"]
 )
-def test_a_user_who_may_not_run_the_script_can_release(engine_of, words) -> None:
-    denied = error(words)
+def test_a_user_who_may_not_run_the_script_can_release(engine_of, error_text) -> None:
+    denied = error(error_text)
     with ScriptedNode(answer=by_name(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
         assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(2)] == [1, 1]
         assert names(node) == ["EVAL", "DELIFEQ", "DELIFEQ"]
 
 
-def test_a_proxy_that_hangs_up_on_a_trial_gets_no_other(engine_of, clock) -> None:
+def test_proxy_that_hangs_up_on_a_probe_is_not_probed_again(engine_of, clock) -> None:
     with ScriptedNode(answer=by_name(DELIFEQ=hang_up(), DELEX=hang_up())) as node:
         engine = engine_of(node.url)
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
@@ -241,12 +241,12 @@ def test_a_proxy_that_hangs_up_on_a_trial_gets_no_other(engine_of, clock) -> Non
 def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -> None:
     """The undo of the lost delete is the first command on the next connection."""
     first = [expect("SET"), send(OK), expect(["DELIFEQ", KEY, TOKEN]), hang_up()]
-    owed = [
+    second = [
         expect(lambda argv: argv[0] == b"EVAL" and argv[2:] == (b"1", KEY, TOKEN)),
         send(b":1\r\n"),
         expect_end(),
     ]
-    with ScriptedNode(first, owed) as node:
+    with ScriptedNode(first, second) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         assert said(attempt(engine)) == [YES]
         votes = ask(engine, RELEASE, TOKEN)
@@ -263,7 +263,7 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
     engine_of, command: Command, args: tuple[bytes, ...]
 ) -> None:
     """The quorum is reached before one node replies that it does not know the command."""
-    late, repeated = threading.Event(), threading.Event()
+    late, fallback_sent = threading.Event(), threading.Event()
     script = [
         expect("TYPE"),
         send(OK),
@@ -271,7 +271,7 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
         wait(late),
         send(error("ERR unknown command")),
         expect(lambda argv: argv[-len(args) :] == args),
-        tell(repeated),
+        tell(fallback_sent),
         send(b":1\r\n"),
         expect_end(),
     ]
@@ -282,12 +282,12 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
         ScriptedNode([expect("EXISTS"), send(b":0\r\n"), hang_up()], script) as slow,
     ):
         engine = warmed_up(engine_of(one.url, two.url, slow.url), command)
-        ask(engine, EXISTS, quorum=3)  # the next connection leads to a server that knows less
+        ask(engine, EXISTS, quorum=3)  # the next connection reaches a server with fewer commands
         eventually(lambda: slow.peers and not slow.peers[0].open)
         eventually(lambda: ask(engine, TYPE, quorum=3).verdict == GRANTED)
         assert ask(engine, command, *args, limit=30).verdict == GRANTED
         late.set()
-        assert repeated.wait(5 * SLACK)
+        assert fallback_sent.wait(5 * SLACK)
         engine.close()
 
 
@@ -295,7 +295,7 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
 
 
 def test_a_background_undo_uses_a_variant_that_needs_no_fallback(engine_of) -> None:
-    """On a new connection only EVAL is sure to work; a native command is once the node has answered it."""
+    """On a new connection only EVAL is sure to work. A native command is used once it has succeeded."""
     with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":0\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -309,7 +309,7 @@ def test_a_background_undo_uses_a_variant_that_needs_no_fallback(engine_of) -> N
         assert node.received()[3].name in ("EVAL", "DELIFEQ")
 
 
-def test_what_was_proven_on_one_connection_is_not_relied_on_on_another(engine_of) -> None:
+def test_variant_proven_on_one_connection_is_not_assumed_on_the_next(engine_of) -> None:
     with ScriptedNode(
         [expect("SET"), send(OK), expect("DELIFEQ"), send(b":0\r\n"), hang_up()], answer=by_name(SET=OK)
     ) as node:
@@ -319,7 +319,9 @@ def test_what_was_proven_on_one_connection_is_not_relied_on_on_another(engine_of
         eventually(lambda: said(attempt(engine)) == [YES] and len(node.peers) == 2)
         engine.undo(KEY, TOKEN)
         discarded = eventually(
-            lambda: [one for one in node.received() if one.connection == 1 and one.name != "SET"]
+            lambda: [
+                command for command in node.received() if command.connection == 1 and command.name != "SET"
+            ]
         )
         assert discarded[0].name == "EVAL"
 
@@ -327,7 +329,9 @@ def test_what_was_proven_on_one_connection_is_not_relied_on_on_another(engine_of
 # ---- on real servers ----
 
 
-def test_the_texts_of_the_servers_lead_to_a_fallback(engine_of: Callable[..., Engine], node) -> None:
+def test_noperm_and_noscript_from_a_real_server_cause_a_fallback(
+    engine_of: Callable[..., Engine], node
+) -> None:
     """The user may run scripts, but neither DELIFEQ nor DELEX."""
     raw(node, "ACL", "SETUSER", "scripts", "on", ">pw", "~*", "+eval", "+evalsha", "+get", "+del", "+pexpire")
     raw(node, "ACL", "SETUSER", "scripts", "+set")

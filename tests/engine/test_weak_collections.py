@@ -18,7 +18,7 @@ from tests.support.scripted import ScriptedNode
 
 @pytest.fixture
 def addresses():
-    """Those of two servers of a cluster. They get no request."""
+    """The addresses of two cluster servers, which get no requests."""
     with ScriptedNode() as first, ScriptedNode() as second:
         yield [("127.0.0.1", node.port) for node in (first, second)]
 
@@ -28,7 +28,7 @@ def cluster_url(address):
 
 
 @contextmanager
-def growing(collection, add):
+def grows_during_iteration(collection, add):
     """Call ``add()`` from within each iteration over a weak collection, as another thread might.
 
     A set is left alone in every second iteration, so that a reader that starts over can finish.
@@ -60,18 +60,18 @@ def growing(collection, add):
     assert added, "the collection was not read"
 
 
-def test_engines_follow_their_slot_although_a_lock_is_made_meanwhile(engine_kind, addresses):
+def test_engines_follow_a_slot_move_while_another_lock_is_created(engine_kind, addresses):
     url = cluster_url(addresses[0])
     lock = redbolt.Lock(url, "moving", engine=engine_kind)
     cluster = cluster_of(redbolt.Node.from_url(url))
     names = (f"name {number}" for number in range(100))
 
-    with growing(cluster._engines, lambda: redbolt.Lock(url, next(names), engine=engine_kind)):
+    with grows_during_iteration(cluster._engines, lambda: redbolt.Lock(url, next(names), engine=engine_kind)):
         cluster.assign_slot(key_slot(b"moving"), addresses[1])
     assert lock._lock_engine.inner.nodes == (cluster.shard_at(addresses[1]).node,)
 
 
-def test_an_engine_follows_a_slot_that_moves_while_it_is_made(engine_kind, addresses, background):
+def test_engine_follows_a_slot_that_moves_during_its_creation(engine_kind, addresses, background):
     first, second = addresses
     cluster = cluster_of(redbolt.Node.from_url(cluster_url(first)))
     moves = []
@@ -79,7 +79,7 @@ def test_an_engine_follows_a_slot_that_moves_while_it_is_made(engine_kind, addre
     def make(node):
         if not moves:
             moves.append(background.submit(cluster.assign_slot, key_slot(b"moving"), second))
-            wait(moves, 0.1)  # it ends only if nothing holds it back
+            wait(moves, 0.1)  # the move finishes here only if no lock blocks it
         return engine_for((node,), engine_kind)
 
     engine = cluster.engine(b"moving", engine_kind, make)
@@ -87,7 +87,7 @@ def test_an_engine_follows_a_slot_that_moves_while_it_is_made(engine_kind, addre
     assert engine.inner.nodes == (cluster.shard_at(second).node,)
 
 
-def test_close_works_although_a_loop_is_first_used_meanwhile():
+def test_close_works_while_a_new_event_loop_is_registered():
     with ExitStack() as loops:
 
         def use_a_loop():
@@ -95,11 +95,11 @@ def test_close_works_although_a_loop_is_first_used_meanwhile():
             loop.run_until_complete(redbolt.asyncio.close())
 
         redbolt.close()  # forgets the loops of earlier tests, whose removal would offset an addition
-        with growing(event_loop._loops, use_a_loop):
+        with grows_during_iteration(event_loop._loops, use_a_loop):
             redbolt.close()
 
 
-def test_the_clock_can_be_moved_although_a_queue_is_made_meanwhile(engine_kind, valkey, clock):
+def test_clock_can_be_advanced_while_a_queue_is_created(engine_kind, valkey, clock):
     engine = engine_for((redbolt.Node.from_url(valkey.url),), engine_kind)
-    with growing(queue._queues, lambda: queue.Queue(engine)):
+    with grows_during_iteration(queue._queues, lambda: queue.Queue(engine)):
         clock(0)

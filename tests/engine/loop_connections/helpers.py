@@ -1,4 +1,4 @@
-"""Shared by the tests of loop connections."""
+"""Helpers for the tests of loop connections."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.steps import (
 )
 
 OOM = error("OOM no room")
-WRONG = error("WRONGTYPE Operation against a key holding the wrong kind of value")
+WRONG_TYPE = error("WRONGTYPE Operation against a key holding the wrong kind of value")
 
 
 def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
@@ -20,8 +20,8 @@ def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
     return argv[0] == b"EVAL" and b"get" in argv[1] and argv[2:] == (b"1", key, token)
 
 
-def nodes_saying(stack: ExitStack, replies: list[bytes | None]) -> list[ScriptedNode]:
+def nodes_with_set_replies(stack: ExitStack, replies: list[bytes | None]) -> list[ScriptedNode]:
     return [stack.enter_context(ScriptedNode(answer=by_name(SET=reply, EVAL=b":1\r\n"))) for reply in replies]
 
 
-OWNER, CHANNEL, SECONDS = b"uuid:1", b"channel", b"5000"
+OWNER, CHANNEL, TTL_MS = b"uuid:1", b"channel", b"5000"

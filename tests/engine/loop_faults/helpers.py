@@ -1,4 +1,4 @@
-"""Shared by the tests of loop connections under faults."""
+"""Helpers for the fault tests of loop connections."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from itertools import pairwise
 from tests.support.machine_stalls import Moment, Stalls
 from tests.support.time_checks import check_of_time
 
-LONG = 20.0  # seconds: a timeout that expires only if the test moves the clock
+LONG_TIMEOUT = 20.0  # seconds: a timeout that expires only if the test moves the clock
 
 
-class Beat:
+class LoopHeartbeat:
     """A task that wakes every few milliseconds, and fails the test if the loop was blocked.
 
     Time in which the machine did not run the loop's thread does not count, so the limit needs no SLACK.
 
     Args:
-        limit: the seconds for which the loop may be blocked at a stretch.
+        max_stall: the seconds for which the loop may be blocked at a stretch.
     """
 
-    def __init__(self, limit: float = 0.4) -> None:
-        self._limit = limit
+    def __init__(self, max_stall: float = 0.4) -> None:
+        self._max_stall = max_stall
         self._beats: list[Moment] = []
 
     async def _run(self) -> None:
@@ -29,7 +29,7 @@ class Beat:
             await asyncio.sleep(0.005)
             self._beats.append(Moment.now())
 
-    async def __aenter__(self) -> Beat:
+    async def __aenter__(self) -> LoopHeartbeat:
         self._stalls = Stalls()
         self._beats.append(Moment.now())
         self._task = asyncio.create_task(self._run())
@@ -44,4 +44,4 @@ class Beat:
         if error == (None, None, None):
             longest = max(self._stalls.time_without_them(*span) for span in pairwise(self._beats))
             with check_of_time():
-                assert longest < self._limit, f"the loop stood still for {longest:.3f} s"
+                assert longest < self._max_stall, f"the loop stood still for {longest:.3f} s"

@@ -1,4 +1,4 @@
-"""A loop that is always late still gives up connecting, and its delays are not held against the server."""
+"""Connecting still times out in an overloaded event loop, and the loop's lag is not blamed on the server."""
 
 import asyncio
 import time
@@ -12,48 +12,48 @@ from tests.support.clients import SLACK
 from tests.support.scripted import ScriptedNode
 from tests.support.time_checks import check_of_time
 
-TURN = 0.02  # seconds for which each turn of the loop computes
+ITERATION_TIME = 0.02  # seconds for which each loop iteration blocks
 NODE_TIMEOUT = 0.1
 
 
 @asynccontextmanager
-async def busy_loop(turn):
-    """Yield a list that gets an entry for each turn."""
-    turns = []
+async def busy_loop(iteration_time):
+    """Keep the event loop busy, and yield a list that gets an entry for each iteration."""
+    iterations = []
 
     async def compute():
         while True:
-            time.sleep(turn)
-            turns.append(None)
+            time.sleep(iteration_time)
+            iterations.append(None)
             await asyncio.sleep(0)
 
     task = asyncio.create_task(compute())
     try:
-        yield turns
+        yield iterations
     finally:
         task.cancel()
         await redbolt.asyncio.close()
 
 
-def test_a_silent_handshake_ends_in_a_busy_loop(engine_kind):
-    """Turns are counted instead of seconds: a slow machine only makes them fewer."""
+def test_unanswered_handshake_times_out_in_a_busy_loop(engine_kind):
+    """The test counts loop iterations instead of seconds, because a slow machine only reduces the count."""
 
     async def main(silent):
         url = f"redis://:secret@{silent.host}:{silent.port}"
         lock = redbolt.asyncio.Lock(url, "order", engine=engine_kind, node_timeout=NODE_TIMEOUT)
-        async with busy_loop(TURN) as turns, asyncio.timeout(5 * SLACK):
+        async with busy_loop(ITERATION_TIME) as iterations, asyncio.timeout(5 * SLACK):
             with pytest.raises(NodesUnavailable, match=r"no (connection|answer)"):
                 await lock.acquire(blocking=False)
-            return len(turns)
+            return len(iterations)
 
     with ScriptedNode(answer=lambda argv: None) as silent:
-        assert asyncio.run(main(silent)) < 6 * NODE_TIMEOUT / TURN
+        assert asyncio.run(main(silent)) < 6 * NODE_TIMEOUT / ITERATION_TIME
 
 
 @pytest.mark.timing
-def test_a_loop_whose_turns_outlast_the_time_limit_still_connects(valkey, engine_kind):
+def test_loop_connects_even_if_each_iteration_outlasts_the_node_timeout(valkey, engine_kind):
     async def main():
-        url = f"redis://{valkey.host}:{valkey.port}/1"  # the database needs a handshake
+        url = f"redis://{valkey.host}:{valkey.port}/1"  # selecting a database requires a handshake
         lock = redbolt.asyncio.Lock(url, "order", engine=engine_kind, node_timeout=NODE_TIMEOUT)
         async with busy_loop(2 * NODE_TIMEOUT):
             with check_of_time(NodesUnavailable):

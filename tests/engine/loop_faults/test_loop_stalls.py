@@ -13,7 +13,7 @@ import pytest
 
 from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, Beat
+from tests.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
     Asker,
@@ -38,11 +38,11 @@ from tests.support.steps import (
 )
 from tests.support.time_checks import check_of_time
 
-SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
-LEFT_OUT = "left out until it answers again"
+SHORT_TIMEOUT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
+SKIPPED_MESSAGE = "left out until it answers again"
 
 
-def silent(argv: object) -> None:
+def never_reply(argv: object) -> None:
     """An ``Answer`` that never replies."""
 
 
@@ -51,85 +51,85 @@ def silent(argv: object) -> None:
 
 @pytest.mark.timing
 @on_loop
-async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
-    engine_of, valkeys, loop_kind: str
-) -> None:
+async def test_paused_node_delays_requests_by_at_most_one_timeout(engine_of, valkeys, loop_kind: str) -> None:
     """Requests that reach their quorum without the node do not wait; those that need all nodes wait once."""
     engine = engine_of(*urls_of(valkeys))
-    asker = Asker(engine)
-    await asker.ask(EXISTS, quorum=5)
+    client = Asker(engine)
+    await client.ask(EXISTS, quorum=5)
     with paused(valkeys[1]):
-        async with Beat():
+        async with LoopHeartbeat():
             started = time.monotonic()
             for _ in range(5):
-                votes = await asker.attempt(token=None, limit=LONG)
+                votes = await client.attempt(token=None, limit=LONG_TIMEOUT)
                 assert (votes.verdict, votes.yes) == (GRANTED, 3)
-                assert (await asker.ask(RELEASE, votes.token, limit=LONG)).verdict == GRANTED
+                assert (await client.ask(RELEASE, votes.token, limit=LONG_TIMEOUT)).verdict == GRANTED
             with check_of_time():
-                assert time.monotonic() - started < LONG / 2
-            votes = await asker.attempt(token=None, quorum=5, limit=SHORT)
+                assert time.monotonic() - started < LONG_TIMEOUT / 2
+            votes = await client.attempt(token=None, quorum=5, limit=SHORT_TIMEOUT)
             assert (votes.verdict, said(votes)[1]) == (UNDECIDED, FAULT)
-            assert causes(votes)[1] == f"no answer within {round(SHORT * SLACK * 1000)} ms"
+            assert causes(votes)[1] == f"no answer within {round(SHORT_TIMEOUT * SLACK * 1000)} ms"
             with check_of_time():
                 assert engine.unavailable() == 0b00010
             started = time.monotonic()
             for _ in range(5):
-                votes = await asker.attempt(token=None, quorum=5, limit=LONG)
+                votes = await client.attempt(token=None, quorum=5, limit=LONG_TIMEOUT)
                 with check_of_time():
                     assert said(votes) == [YES, FAULT, YES, YES, YES]
-                    assert causes(votes)[1].startswith(LEFT_OUT)
+                    assert causes(votes)[1].startswith(SKIPPED_MESSAGE)
             with check_of_time():
-                assert time.monotonic() - started < LONG / 2
+                assert time.monotonic() - started < LONG_TIMEOUT / 2
     await soon(lambda: engine.unavailable() == 0)
-    votes = await asker.attempt(token=None, quorum=5)
+    votes = await client.attempt(token=None, quorum=5)
     with check_of_time():
         assert votes.verdict == GRANTED, causes(votes)
-    await asker.ask(RELEASE, votes.token, quorum=5)
+    await client.ask(RELEASE, votes.token, quorum=5)
     await gone(valkeys)
 
 
 @on_loop
-async def test_limits_are_by_the_librarys_clock(engine_of, clock) -> None:
-    """Each request ends at its own timeout, in whatever order they were made."""
-    with ScriptedNode(answer=silent) as node:
-        asker = Asker(engine_of(node.url))
-        first, second = asker.attempt(limit=100.0), asker.attempt(b"other", b"other", limit=50.0)
-        read = asker.ask(EXISTS, limit=75.0)
+async def test_request_timeouts_follow_the_library_clock(engine_of, clock) -> None:
+    """Each request ends at its own deadline, regardless of the order in which the requests started."""
+    with ScriptedNode(answer=never_reply) as node:
+        client = Asker(engine_of(node.url))
+        first, second = client.attempt(limit=100.0), client.attempt(b"other", b"other", limit=50.0)
+        read = client.ask(EXISTS, limit=75.0)
         await soon(lambda: len(node.received()) == 3)
-        for ends in (second, read, first):
+        for next_to_expire in (second, read, first):
             await turns()
-            assert not ends.future.done()
-            clock(26.0 * SLACK if ends is not second else 51.0 * SLACK)
-            votes = await asyncio.wait_for(ends, 5 * SLACK)
+            assert not next_to_expire.future.done()
+            clock(26.0 * SLACK if next_to_expire is not second else 51.0 * SLACK)
+            votes = await asyncio.wait_for(next_to_expire, 5 * SLACK)
             assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT])
 
 
 @on_loop
-async def test_a_clock_that_is_set_back_ends_no_request(engine_of, clock) -> None:
+async def test_setting_the_clock_back_does_not_time_out_requests(engine_of, clock) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
-        asker = Asker(engine_of(node.url))
-        await asker.attempt()
+        client = Asker(engine_of(node.url))
+        await client.attempt()
         clock(-5.0)
-        assert (await asker.attempt()).verdict == GRANTED
-        assert (await asker.ask(RELEASE, TOKEN)).verdict == GRANTED
+        assert (await client.attempt()).verdict == GRANTED
+        assert (await client.ask(RELEASE, TOKEN)).verdict == GRANTED
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fresh", [False, True], ids=["asked before", "asked in between"])
+@pytest.mark.parametrize("blocks_before_flush", [False, True], ids=["asked before", "asked in between"])
 @on_loop
-async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, loop_kind: str) -> None:
+async def test_blocked_loop_does_not_mark_nodes_as_unresponsive(
+    engine_of, blocks_before_flush: bool, loop_kind: str
+) -> None:
     """Replies that arrived while the loop was blocked count, even if it reads them after the timeout."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
         engine = engine_of(*urls_of(nodes))
-        asker = Asker(engine)
-        await asker.attempt(quorum=3)
+        client = Asker(engine)
+        await client.attempt(quorum=3)
         for number in range(3):
-            asked = asker.attempt(token=b"%d" % number, quorum=3, limit=0.2)
-            if not fresh:
+            request = client.attempt(token=b"%d" % number, quorum=3, limit=0.2)
+            if not blocks_before_flush:
                 await turns(1)
             time.sleep(0.3 * SLACK)
-            votes = await asked
+            votes = await request
             with check_of_time():
                 assert (votes.verdict, votes.yes) == (GRANTED, 3), causes(votes)
                 assert engine.unavailable() == 0
@@ -140,20 +140,20 @@ async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, l
 
 @pytest.mark.timing
 @on_loop
-async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_of, valkeys) -> None:
+async def test_loop_blocked_while_connecting_does_not_mark_nodes_as_unavailable(engine_of, valkeys) -> None:
     engine = engine_of(*urls_of(valkeys))
-    asker = Asker(engine)
+    client = Asker(engine)
     for _ in range(2):
-        asked = asker.attempt(token=None, quorum=5, limit=0.2)
+        request = client.attempt(token=None, quorum=5, limit=0.2)
         time.sleep(0.3 * SLACK)
-        votes = await asked
+        votes = await request
         with check_of_time():
             assert engine.unavailable() == 0
         if votes.verdict == GRANTED:
             break
     with check_of_time():
         assert votes.verdict == GRANTED, causes(votes)
-    await asker.ask(RELEASE, votes.token, quorum=5)
+    await client.ask(RELEASE, votes.token, quorum=5)
 
 
 # ---- unresponsive nodes ----
@@ -162,64 +162,75 @@ async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_
 @pytest.mark.timing
 @on_loop
 async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine_of) -> None:
-    """This holds until the node replies to anything."""
-    short = SHORT / SLACK  # both timeouts must pass before the engine replaces the connection
-    go = threading.Event()
+    """Other commands are sent again as soon as the node replies to anything."""
+    short = SHORT_TIMEOUT / SLACK  # both timeouts must pass before the engine replaces the connection
+    proceed = threading.Event()
     first = [
-        expect("SET"), expect("EVAL"), expect(), expect("EVAL"), wait(go), send(OK, b":1\r\n" * 3),
+        expect("SET"), expect("EVAL"), expect(), expect("EVAL"), wait(proceed), send(OK, b":1\r\n" * 3),
         serve(by_name(SET=OK, EVAL=b":0\r\n", DELIFEQ=b":0\r\n")),
     ]  # fmt: skip
-    with ScriptedNode(first, answer=silent) as node:
+    with ScriptedNode(first, answer=never_reply) as node:
         engine = engine_of(node.url)
-        asker = Asker(engine)
-        assert (await asker.attempt(limit=short)).verdict == UNDECIDED
-        async with Beat():
+        client = Asker(engine)
+        assert (await client.attempt(limit=short)).verdict == UNDECIDED
+        async with LoopHeartbeat():
             for _ in range(10):
-                votes = await asker.attempt(token=None, limit=LONG)
-                assert causes(votes)[0].startswith(LEFT_OUT)
-            assert causes(await asker.ask(EXISTS, limit=LONG))[0].startswith(LEFT_OUT)
-            assert causes(await asker.ask(EXTEND, TOKEN, b"5000", limit=LONG))[0].startswith(LEFT_OUT)
-            assert said(await asker.ask(RELEASE, b"held", limit=short)) == [FAULT]
-            asker.line.undo(KEY, b"discarded")
-        go.set()
+                votes = await client.attempt(token=None, limit=LONG_TIMEOUT)
+                assert causes(votes)[0].startswith(SKIPPED_MESSAGE)
+            assert causes(await client.ask(EXISTS, limit=LONG_TIMEOUT))[0].startswith(SKIPPED_MESSAGE)
+            assert causes(await client.ask(EXTEND, TOKEN, b"5000", limit=LONG_TIMEOUT))[0].startswith(
+                SKIPPED_MESSAGE
+            )
+            assert said(await client.ask(RELEASE, b"held", limit=short)) == [FAULT]
+            client.line.undo(KEY, b"discarded")
+        proceed.set()
         with check_of_time():
             await soon(lambda: engine.unavailable() == 0)
-            assert (await asker.attempt(token=b"next")).verdict == GRANTED
+            assert (await client.attempt(token=b"next")).verdict == GRANTED
             tokens = [b"SET", TOKEN, b"held", b"discarded", b"next"]
-            of_first = [one for one in node.received() if one.connection == 0]
-            assert [one.name for one in of_first][:2] == ["SET", "EVAL"]
-            assert len(of_first) == len(tokens)
-            assert all(token in one.argv for token, one in zip(tokens[1:], of_first[1:], strict=True))
-        retire(asker)
+            on_first_connection = [command for command in node.received() if command.connection == 0]
+            assert [command.name for command in on_first_connection][:2] == ["SET", "EVAL"]
+            assert len(on_first_connection) == len(tokens)
+            assert all(
+                token in command.argv
+                for token, command in zip(tokens[1:], on_first_connection[1:], strict=True)
+            )
+        retire(client)
 
 
 @pytest.mark.timing
 @on_loop
 async def test_loop_connections_replace_an_unresponsive_connection(engine_of, clock) -> None:
-    """The loop stops listening before the connection is retired. Its undos are sent on another connection at
-    once, and again after its end.
+    """The loop unregisters the socket before the connection is retired. Its undos are sent on another
+    connection immediately, and again after the retired connection has closed.
     """
-    go = threading.Event()
-    first = [expect("SET"), expect("EVAL"), expect_end(), wait(go), hang_up()]
+    proceed = threading.Event()
+    first = [expect("SET"), expect("EVAL"), expect_end(), wait(proceed), hang_up()]
     with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
-        asker = Asker(engine)
-        asked = asker.attempt(limit=SHORT, lease=60)
+        client = Asker(engine)
+        request = client.attempt(limit=SHORT_TIMEOUT, lease=60)
         await soon(lambda: node.received("SET"))
-        fd = asker.host.heard[0][0]
-        await asked
+        fd = client.host.heard[0][0]
+        await request
         await soon(lambda: node.received("EVAL"))
         clock(1.0 * SLACK)
-        await soon(lambda: (0, fd, 0) in asker.host.listens)
+        await soon(lambda: (0, fd, 0) in client.host.listens)
         await soon(lambda: engine.unavailable() == 0)
-        assert {one.name for one in node.received() if one.connection > 0} <= {"PING", "EXISTS", "EVAL"}
+        assert {command.name for command in node.received() if command.connection > 0} <= {
+            "PING",
+            "EXISTS",
+            "EVAL",
+        }
         await soon(lambda: len(node.received("EVAL")) == 2)
-        go.set()
+        proceed.set()
         await soon(lambda: not engine.pending(TOKEN))
-        assert (await asker.attempt(token=b"next")).verdict == GRANTED
-        of_token = [(one.name, one.connection) for one in node.received() if TOKEN in one.argv]
+        assert (await client.attempt(token=b"next")).verdict == GRANTED
+        of_token = [
+            (command.name, command.connection) for command in node.received() if TOKEN in command.argv
+        ]
         assert of_token[:3] == [("SET", 0), ("EVAL", 0), ("EVAL", of_token[2][1])]
-        retire(asker)
+        retire(client)
 
 
 # ---- full send buffers ----
@@ -230,47 +241,50 @@ async def test_loop_connections_replace_an_unresponsive_connection(engine_of, cl
 async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_command(
     engine_of, valkey, loop_kind: str
 ) -> None:
-    """Unanswered commands are limited: beyond the limit a request waits, and nothing of it is sent. Cancelled
-    attempts are undone, and all others are answered when the server continues.
+    """Beyond the limit on unanswered commands, a request waits and is not even partly sent. Cancelled
+    attempts are undone, and all others get replies when the server resumes.
     """
     engine = engine_of(valkey.url)
-    asker = Asker(engine)
-    await asker.ask(EXISTS)
-    narrow(asker.host.heard[0][0])
+    client = Asker(engine)
+    await client.ask(EXISTS)
+    shrink_send_buffer(client.host.heard[0][0])
     tokens = [b"%d" % number + b"t" * 60_000 for number in range(75)]
     with paused(valkey):
-        async with Beat():
-            asked = []
+        async with LoopHeartbeat():
+            requests = []
             for token in tokens:
-                asked.append(asker.attempt(token[:3], token, limit=LONG))
+                requests.append(client.attempt(token[:3], token, limit=LONG_TIMEOUT))
                 await turns(1)
-            hasty = await asker.attempt(b"hasty", limit=SHORT)
+            timed_out = await client.attempt(b"hasty", limit=SHORT_TIMEOUT)
             with check_of_time():
-                assert (causes(hasty), hasty.maybe_written) == ([f"no answer within {250 * SLACK:.0f} ms"], 0)
-                assert not any(one.future.done() for one in asked)
-            for one in asked[:3] + asked[-3:]:
-                asker.cancel(one)
-    for one in asked[3:-3]:
+                assert (causes(timed_out), timed_out.maybe_written) == (
+                    [f"no answer within {250 * SLACK:.0f} ms"],
+                    0,
+                )
+                assert not any(request.future.done() for request in requests)
+            for request in requests[:3] + requests[-3:]:
+                client.cancel(request)
+    for request in requests[3:-3]:
         with check_of_time():
-            assert (await one).verdict == GRANTED
-    keys = sorted(one.votes.token[:3] for one in asked[3:-3])
+            assert (await request).verdict == GRANTED
+    keys = sorted(request.votes.token[:3] for request in requests[3:-3])
     await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
-    await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))
+    await soon(lambda: not any(engine.pending(request.votes.token) for request in requests))
 
 
-def narrow(fd: int) -> None:
+def shrink_send_buffer(fd: int) -> None:
     """Shrink the send buffer of a socket."""
-    with socket.socket(fileno=os.dup(fd)) as same:
-        same.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    with socket.socket(fileno=os.dup(fd)) as duplicate:
+        duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
 
 
 @on_loop
 async def test_a_silent_connection_is_not_used_once_its_node_answers_on_another(engine_of) -> None:
     with ScriptedNode([serve(lambda argv: None)], answer=by_name(), background=handshake) as node:
         engine = engine_of(node.url)
-        asker = Asker(engine)
-        assert (await asker.ask(EXISTS, limit=0.2)).verdict == UNDECIDED
+        client = Asker(engine)
+        assert (await client.ask(EXISTS, limit=0.2)).verdict == UNDECIDED
         await soon(lambda: not engine.unavailable())
-        assert (await asker.ask(EXISTS, limit=30)).verdict == REFUSED
-        asker.close()
+        assert (await client.ask(EXISTS, limit=30)).verdict == REFUSED
+        client.close()
         engine.close()

@@ -1,4 +1,4 @@
-"""Shared by the tests of the pure engine."""
+"""Helpers for the tests of the pure engine."""
 
 from __future__ import annotations
 

@@ -22,10 +22,18 @@ from tests.support.steps import expect, ignore_rest, send, wait
 # ---- connection sets and threads ----
 
 
-def test_a_write_for_a_token_goes_behind_one_that_is_not_sent_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_is_queued_behind_an_unsent_write_of_the_same_token(monkeypatch: pytest.MonkeyPatch) -> None:
     """The connection of the first thread is still in its handshake."""
-    go = threading.Event()
-    script = [expect("AUTH"), wait(go), send(OK), expect("SET"), send(OK), expect("EVAL"), send(b":1\r\n")]
+    proceed = threading.Event()
+    script = [
+        expect("AUTH"),
+        wait(proceed),
+        send(OK),
+        expect("SET"),
+        send(OK),
+        expect("EVAL"),
+        send(b":1\r\n"),
+    ]
     with ScriptedNode([*script, ignore_rest()], answer=by_name(AUTH=OK)) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
         first = InBackground(lambda: attempt(engine))
@@ -33,17 +41,17 @@ def test_a_write_for_a_token_goes_behind_one_that_is_not_sent_yet(monkeypatch: p
         engine.undo(KEY, TOKEN)
         time.sleep(0.02)
         assert engine.pending(TOKEN)
-        go.set()
+        proceed.set()
         assert said(first.result()) == [YES]
         eventually(lambda: not engine.pending(TOKEN))
-        assert [one.name for one in node.received() if TOKEN in one.argv] == ["SET", "EVAL"]
+        assert [command.name for command in node.received() if TOKEN in command.argv] == ["SET", "EVAL"]
         engine.close()
 
 
 # ---- processes ----
 
 
-def test_nothing_is_left_when_an_engine_is_used_and_forgotten(valkey: Any) -> None:
+def test_closed_and_collected_engine_leaks_no_file_descriptors(valkey: Any) -> None:
     before = fd_count()
     for _ in range(5):
         engine = Engine((Node.from_url(valkey.url),))
@@ -54,21 +62,21 @@ def test_nothing_is_left_when_an_engine_is_used_and_forgotten(valkey: Any) -> No
     eventually(lambda: fd_count() <= before)
 
 
-def test_of_two_threads_that_want_to_connect_at_the_same_time_only_one_may(
+def test_only_one_of_two_racing_threads_may_reconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The interpreter may switch to the other thread at any call."""
     state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None)
     now = 10**15
     state.note_disconnect("the connection was reset", now, True)
-    pause, allowed = node_state._backoff_end_ns, []
+    after_backoff, allowed = node_state._backoff_end_ns, []
 
-    def switch(*arguments: int) -> int:
+    def switch_thread(*arguments: int) -> int:
         if not allowed:
             allowed.append(False)
             allowed[0] = state.try_claim_connect(now)
-        return pause(*arguments)
+        return after_backoff(*arguments)
 
-    monkeypatch.setattr(node_state, "_backoff_end_ns", switch)
+    monkeypatch.setattr(node_state, "_backoff_end_ns", switch_thread)
     allowed.append(state.try_claim_connect(now))
     assert sorted(allowed) == [False, True]

@@ -34,7 +34,7 @@ def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
     attempt(engine)
     ask(engine, RELEASE, TOKEN)
     valkey.kill()
-    time.sleep(0.003)  # long enough for a check of the connection before anything is sent
+    time.sleep(0.003)  # idle long enough that the connection is checked before the next send
     for _ in range(3):
         assert said(attempt(engine)) == [FAULT]
     eventually(lambda: engine._pool.maintenance.due_ns == NEVER)
@@ -47,14 +47,14 @@ def test_the_watchdog_sleeps_while_nothing_is_outstanding(
     valkeys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = engine_of(*(node.url for node in valkeys))
-    looks: list[int] = []
+    wake_ups: list[int] = []
     do_work = type(engine._pool.maintenance).do_work
 
-    def counted(self: Any) -> None:
-        looks.append(1)
+    def counting_do_work(self: Any) -> None:
+        wake_ups.append(1)
         do_work(self)
 
-    monkeypatch.setattr(type(engine._pool.maintenance), "do_work", counted)
+    monkeypatch.setattr(type(engine._pool.maintenance), "do_work", counting_do_work)
     started = time.monotonic()
     for _ in range(300):
         votes = attempt(engine, KEY, None, limit=0.05)
@@ -63,45 +63,45 @@ def test_the_watchdog_sleeps_while_nothing_is_outstanding(
         ask(engine, RELEASE, votes.token, limit=0.05)
     spent = time.monotonic() - started
     with check_of_time():
-        assert len(looks) <= spent / 0.05 + 3, "once per node limit is enough"
+        assert len(wake_ups) <= spent / 0.05 + 3, "once per node limit is enough"
     eventually(lambda: WATCHDOG._next_due() == NEVER)
-    looks.clear()
+    wake_ups.clear()
     time.sleep(0.15)
     with check_of_time():
-        assert not looks
+        assert not wake_ups
 
 
-def test_an_error_in_the_watchdog_is_logged_and_it_goes_on(
+def test_watchdog_logs_an_unexpected_error_and_keeps_running(
     valkey: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = engine_of(valkey.url)
     attempt(engine)
-    care = engine._pool.maintenance
+    maintenance = engine._pool.maintenance
     with monkeypatch.context() as patch:
-        patch.setattr(type(care), "_undo", lambda *_: 1 / 0)
+        patch.setattr(type(maintenance), "_undo", lambda *_: 1 / 0)
         with engine._pool.lock:  # as in a finalizer, which leaves its undo to the watchdog
             engine.undo(KEY, TOKEN)
         eventually(lambda: "ZeroDivisionError" in caplog.text)
     eventually(lambda: raw(valkey, "EXISTS", KEY) == 0)
 
 
-def test_an_undo_that_turns_out_to_be_unnecessary_is_no_error(
+def test_watchdog_skips_an_undo_that_a_late_reply_makes_unnecessary(
     valkey: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A late reply says so, which is read before the undo is sent."""
+    """The watchdog reads the late reply just before it would send the undo."""
     engine = engine_of(valkey.url)
     votes = attempt(engine)
-    care, [node] = engine._pool.maintenance, engine._pool.nodes
-    idle_ready = care._find_idle_connection
+    maintenance, [node] = engine._pool.maintenance, engine._pool.nodes
+    idle_ready = maintenance._find_idle_connection
 
     def read_reply(node: node_state.NodeState) -> Any:
         node.pending_undos.clear()
         return idle_ready(node)
 
-    monkeypatch.setattr(type(care), "_find_idle_connection", lambda _, node: read_reply(node))
+    monkeypatch.setattr(type(maintenance), "_find_idle_connection", lambda _, node: read_reply(node))
     with engine._pool.lock:
         node.add_undo((RELEASE.index, (KEY, votes.token)), votes.ended_ns + 10**10)
-        care.do_work()
+        maintenance.do_work()
     assert raw(valkey, "EXISTS", KEY) == 1
 
 
@@ -109,12 +109,12 @@ def test_an_undo_that_turns_out_to_be_unnecessary_is_no_error(
 
 
 @pytest.mark.timing
-def test_an_extension_is_not_repeated_after_a_release() -> None:
-    go = threading.Event()
+def test_extend_is_not_retried_after_a_release() -> None:
+    proceed = threading.Event()
     script = [
         expect("SET"),
         expect("EVAL"),
-        wait(go),
+        wait(proceed),
         send(error("ERR syntax error"), b":1\r\n"),
         expect_end(),
     ]
@@ -124,7 +124,7 @@ def test_an_extension_is_not_repeated_after_a_release() -> None:
         eventually(lambda: node.received("SET"))
         engine.undo(KEY, TOKEN)
         eventually(lambda: node.received("EVAL"))
-        go.set()
+        proceed.set()
         eventually(lambda: not engine.pending(TOKEN))
         engine.close()
         node.check()
@@ -137,17 +137,17 @@ def test_an_extension_is_not_repeated_after_a_release() -> None:
 def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     valkeys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go = threading.Event()
+    proceed = threading.Event()
     real = resolve._getaddrinfo
 
-    def hanging(host: str, port: int, flags: int) -> Any:
+    def hanging_lookup(host: str, port: int, flags: int) -> Any:
         if host == "slow.invalid":
             if flags:
                 raise socket.gaierror(socket.EAI_NONAME, "not numeric")
-            go.wait(10 * SLACK)
+            proceed.wait(10 * SLACK)
         return real("127.0.0.1", port, flags)
 
-    monkeypatch.setattr(resolve, "_getaddrinfo", hanging)
+    monkeypatch.setattr(resolve, "_getaddrinfo", hanging_lookup)
     urls = [valkeys[0].url, valkeys[1].url, f"redis://slow.invalid:{valkeys[2].port}"]
     engine = engine_of(*urls)
     started = time.monotonic()
@@ -156,40 +156,40 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     assert causes(votes)[2] == f"no connection within {round(50 * SLACK)} ms"
     with check_of_time():
         assert time.monotonic() - started < 5 * SLACK
-    go.set()
+    proceed.set()
     eventually(lambda: attempt(engine, b"again", b"again", quorum=3).verdict == GRANTED)
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))
 
 
-def test_a_name_without_an_address_is_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    def unknown(*_: object) -> Any:
+def test_unresolvable_host_name_is_a_node_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    def failing_lookup(*_: object) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(resolve, "_getaddrinfo", unknown)
+    monkeypatch.setattr(resolve, "_getaddrinfo", failing_lookup)
     votes = attempt(engine_of("redis://no.invalid:1"))
     assert causes(votes) == ["cannot resolve its name: Name or service not known"]
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))
 
 
-def test_all_addresses_of_a_name_are_tried_in_one_request(
+def test_all_addresses_of_a_host_name_are_tried_in_one_request(
     valkey: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[int] = []
+    lookups: list[int] = []
     closed_port = free_port()
 
-    def two(host: str, port: int, flags: int) -> Any:
+    def multi_address_lookup(host: str, port: int, flags: int) -> Any:
         if flags:
             raise socket.gaierror(socket.EAI_NONAME, "not numeric")
-        asked.append(port)
+        lookups.append(port)
         refusing = (socket.AF_INET6, ("::1", port, 0, 0)), (socket.AF_INET, ("127.0.0.1", closed_port))
         return [*refusing, (socket.AF_INET, ("127.0.0.1", port))]
 
-    monkeypatch.setattr(resolve, "_getaddrinfo", two)
+    monkeypatch.setattr(resolve, "_getaddrinfo", multi_address_lookup)
     engine = engine_of(f"redis://localhost:{valkey.port}")
     assert said(attempt(engine)) == [YES]
     engine.close()
     assert said(ask(engine, EXISTS)) == [YES]
-    assert len(asked) == 2, "one lookup for each connection"
+    assert len(lookups) == 2, "one lookup for each connection"
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -217,7 +217,7 @@ def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, mon
 
 
 @needs_full_backlog
-def test_the_backlog_of_a_unix_socket_may_be_full(socket_path: str) -> None:
+def test_connect_is_retried_while_a_unix_sockets_backlog_is_full(socket_path: str) -> None:
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as first:
         listener.bind(socket_path)
         listener.listen(0)

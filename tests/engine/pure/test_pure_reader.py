@@ -21,7 +21,7 @@ except ImportError:
     hiredis = None  # type: ignore[assignment]
 
 
-WHOLE = (
+VALID_REPLIES = (
     b"+OK\r\n",
     b"+\r\n",
     b"-ERR no \xe2\x82\xac\r\n",
@@ -43,7 +43,7 @@ WHOLE = (
     b"~2\r\n+a\r\n+b\r\n",
     b">2\r\n+invalidate\r\n*1\r\n$1\r\na\r\n",
 )
-GARBAGE = (
+INVALID_REPLIES = (
     b"HTTP/1.1 400 Bad Request\r\n\r\n",
     b"\r\n",
     b"OK\r\n",
@@ -65,7 +65,7 @@ GARBAGE = (
 )
 
 
-def plain(reply: Reply) -> object:
+def normalize(reply: Reply) -> object:
     """Convert a reply to a form that can be compared with hiredis."""
     kind, value = reply
     if kind == ERROR:
@@ -74,7 +74,7 @@ def plain(reply: Reply) -> object:
     return {OTHER: "other", PUSH: "push"}.get(kind, value)
 
 
-def plain_hiredis(value: object) -> object:
+def normalize_hiredis(value: object) -> object:
     if isinstance(value, hiredis.PushNotification):
         return "push"
     if isinstance(value, list | dict | set | float | bool):
@@ -82,44 +82,44 @@ def plain_hiredis(value: object) -> object:
     return f"error {value}" if isinstance(value, hiredis.ReplyError) else value
 
 
-def read_in(pieces: list[bytes]) -> list[object]:
+def parse_chunks(pieces: list[bytes]) -> list[object]:
     reader = Reader()
-    found = [plain(reply) for piece in pieces for reply in reader.feed(piece)]
-    return [*found, "garbage"] if reader.fault else found
+    replies = [normalize(reply) for piece in pieces for reply in reader.feed(piece)]
+    return [*replies, "garbage"] if reader.fault else replies
 
 
-def hiredis_reads_in(pieces: list[bytes]) -> list[object]:
+def parse_chunks_with_hiredis(pieces: list[bytes]) -> list[object]:
     reader = hiredis.Reader(notEnoughData=...)
-    found: list[object] = []
+    replies: list[object] = []
     for piece in pieces:
         reader.feed(piece)
         while True:
             try:
                 value = reader.gets()
             except hiredis.ProtocolError:
-                return [*found, "garbage"]
+                return [*replies, "garbage"]
             if value is ...:
                 break
-            found.append(plain_hiredis(value))
-    return found
+            replies.append(normalize_hiredis(value))
+    return replies
 
 
-def comparable(stream: bytes) -> bool:
+def is_comparable(stream: bytes) -> bool:
     """False for big numbers and verbatim strings, which hiredis returns as plain text."""
     return stream[:1] not in (b"(", b"=")
 
 
 @pytest.mark.skipif(hiredis is None, reason="hiredis-py is not installed")
-@pytest.mark.parametrize("stream", [*filter(comparable, WHOLE), *GARBAGE], ids=repr)
-def test_the_reader_reads_as_hiredis_does_wherever_it_is_cut(stream: bytes) -> None:
+@pytest.mark.parametrize("stream", [*filter(is_comparable, VALID_REPLIES), *INVALID_REPLIES], ids=repr)
+def test_reader_agrees_with_hiredis_wherever_the_stream_is_split(stream: bytes) -> None:
     for data in (stream, b"+OK\r\n" + stream + b":1\r\n", stream + stream):
-        expected = hiredis_reads_in([data])
-        assert read_in([data]) == expected
-        assert read_in([data[i : i + 1] for i in range(len(data))]) == expected
-        for cut in range(1, len(data)):
-            assert read_in([data[:cut], data[cut:]]) == expected
-            for second in range(cut + 1, min(cut + 6, len(data))):
-                assert read_in([data[:cut], data[cut:second], data[second:]]) == expected
+        expected = parse_chunks_with_hiredis([data])
+        assert parse_chunks([data]) == expected
+        assert parse_chunks([data[i : i + 1] for i in range(len(data))]) == expected
+        for offset in range(1, len(data)):
+            assert parse_chunks([data[:offset], data[offset:]]) == expected
+            for second in range(offset + 1, min(offset + 6, len(data))):
+                assert parse_chunks([data[:offset], data[offset:second], data[second:]]) == expected
 
 
 def test_an_incomplete_push_uses_little_memory() -> None:
@@ -136,7 +136,7 @@ def test_an_incomplete_push_uses_little_memory() -> None:
 
 
 @pytest.mark.parametrize("start", [b"", b"+", b"$90000000\r\n", b"*60000\r\n", b">60000\r\n"], ids=repr)
-def test_a_reply_without_end_is_cut_off(start: bytes) -> None:
+def test_reader_rejects_a_reply_longer_than_max_reply(start: bytes) -> None:
     reader = Reader()
     block = b":1\r\n" * 1024 if start[:1] in (b"*", b">") else b"x" * 4096
     reader.feed(start or b"-")
@@ -151,8 +151,8 @@ def test_a_reply_without_end_is_cut_off(start: bytes) -> None:
 
 
 @pytest.mark.parametrize("block", [b"*1\r\n", b":1\r\n"], ids=repr)
-def test_a_reply_of_many_small_values_is_cut_off(block: bytes) -> None:
-    """Parsing it would block the event loop, and all threads that wait for the interpreter."""
+def test_reader_rejects_a_reply_with_too_many_elements(block: bytes) -> None:
+    """Parsing such a reply would block the event loop, and all threads that wait for the GIL."""
     reader = Reader()
     reader.feed(b"*60000\r\n")
     sent = 0

@@ -6,14 +6,14 @@ from redbolt._pure.resolve import Lookup, Resolver
 from redbolt.node import Node
 
 
-def found(address):
+def lookup_result(address):
     look_up = Lookup()
     look_up.addresses = [(socket.AF_INET, (address, 1))]
     return look_up
 
 
-def test_the_pool_hears_of_a_move_before_a_caller_can_use_the_new_address():
-    old, new = found("127.0.0.1"), found("127.0.0.2")
+def test_pool_is_notified_of_an_address_change_before_callers_can_use_it():
+    old, new = lookup_result("127.0.0.1"), lookup_result("127.0.0.2")
     was_usable = []
     resolver = Resolver(Node("localhost", 1), lambda: was_usable.append(new.done), lambda: None)
     resolver._finish(old)

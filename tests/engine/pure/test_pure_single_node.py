@@ -1,4 +1,4 @@
-"""What may happen to the pure engine's request to a single node that has answered before."""
+"""Edge cases of the pure engine's requests to a single node over an established connection."""
 
 from unittest.mock import Mock
 
@@ -20,7 +20,7 @@ from tests.support.steps import handshake
 UNDO = undo_for(PREPARED[RELEASE.index], (KEY, TOKEN))
 
 
-def connected(url):
+def connected_engine(url):
     """Return an engine whose node has answered an attempt and a release, and its connection."""
     engine = warmed_up(engine_of(url), RELEASE)
     attempt(engine)
@@ -29,7 +29,7 @@ def connected(url):
     return engine, conn
 
 
-def scripted(reply):
+def scripted_node(reply):
     """Return a node that grants all attempts, and gives this reply to the one with the token "odd"."""
 
     def answer(argv):
@@ -40,7 +40,7 @@ def scripted(reply):
     return ScriptedNode(answer=answer)
 
 
-def while_sending(conn, action):
+def after_next_send(conn, action):
     """Call ``action`` once, after the next command has been sent."""
     sock = conn.sock
 
@@ -53,8 +53,8 @@ def while_sending(conn, action):
     conn.sock = Mock(wraps=sock, send=send)
 
 
-def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
-    with scripted(OK) as node:
+def test_variant_counts_as_proven_only_after_it_succeeds_on_the_connection():
+    with scripted_node(OK) as node:
         engine = engine_of(node.url)
         attempt(engine)
         (conn,) = engine._pool.connections
@@ -67,25 +67,25 @@ def test_a_variant_that_was_not_answered_here_is_not_sent_as_a_proven_one():
         engine.close()
 
 
-def test_the_end_of_a_push_is_not_taken_for_a_grant():
-    with scripted(OK + b">2\r\n+invalidate\r\n") as node:
-        engine, _ = connected(node.url)
+def test_last_element_of_a_push_is_not_mistaken_for_a_grant():
+    with scripted_node(OK + b">2\r\n+invalidate\r\n") as node:
+        engine, _ = connected_engine(node.url)
         assert said(attempt(engine, token=b"odd")) == [YES]
 
         assert said(attempt(engine, limit=0.06)) == [FAULT]  # its +OK completes the push
         engine.close()
 
 
-@pytest.mark.parametrize("taken", [0, 10])
-def test_what_the_socket_does_not_take_is_sent_later(valkey, taken):
-    engine, conn = connected(valkey.url)
+@pytest.mark.parametrize("bytes_sent", [0, 10])
+def test_rest_of_a_partial_send_is_sent_later(valkey, bytes_sent):
+    engine, conn = connected_engine(valkey.url)
     sock = conn.sock
 
     def send(data, flags):
         conn.sock = sock
-        if not taken:
+        if not bytes_sent:
             raise BlockingIOError
-        return sock.send(data[:taken], flags)
+        return sock.send(data[:bytes_sent], flags)
 
     conn.sock = Mock(wraps=sock, send=send)
 
@@ -93,46 +93,46 @@ def test_what_the_socket_does_not_take_is_sent_later(valkey, taken):
     assert raw(valkey, "GET", KEY) == TOKEN
 
 
-@pytest.mark.parametrize("doubt", ["unresponsive", "unconfirmed"])
-def test_a_reply_ends_a_doubt_that_has_come_up_meanwhile(valkey, doubt):
-    engine, conn = connected(valkey.url)
-    while_sending(conn, lambda: setattr(conn.node, doubt, True))
+@pytest.mark.parametrize("flag", ["unresponsive", "unconfirmed"])
+def test_reply_clears_an_unresponsive_or_unconfirmed_flag_set_during_the_request(valkey, flag):
+    engine, conn = connected_engine(valkey.url)
+    after_next_send(conn, lambda: setattr(conn.node, flag, True))
 
     assert attempt(engine).verdict == GRANTED
-    assert not getattr(conn.node, doubt)
+    assert not getattr(conn.node, flag)
 
 
-def test_a_release_cancels_a_repeat_that_has_come_up_meanwhile(valkey):
-    engine, conn = connected(valkey.url)
-    while_sending(conn, lambda: conn.node.failed_undos.update({UNDO: (NEVER, NEVER)}))
+def test_release_cancels_an_undo_retry_scheduled_during_the_request(valkey):
+    engine, conn = connected_engine(valkey.url)
+    after_next_send(conn, lambda: conn.node.failed_undos.update({UNDO: (NEVER, NEVER)}))
 
     assert said(ask(engine, RELEASE, TOKEN)) == [YES]
     assert not conn.node.failed_undos
 
 
-@pytest.mark.parametrize(("limit_ms", "longest_ms"), [(20, 20), (60, 50)])
-def test_no_wait_goes_beyond_the_timeout(limit_ms, longest_ms):
-    with scripted(b"") as node:
-        engine, conn = connected(node.url)
+@pytest.mark.parametrize(("timeout_ms", "longest_ms"), [(20, 20), (60, 50)])
+def test_poll_waits_never_add_up_to_more_than_the_timeout(timeout_ms, longest_ms):
+    with scripted_node(b"") as node:
+        engine, conn = connected_engine(node.url)
         poll = conn.conn_set.poll = Mock(wraps=conn.conn_set.poll)
         votes = engine.votes()
 
-        engine.attempt(votes, KEY, b"odd", Settings(10_000, 1, 0, limit_ms * 1_000_000))
+        engine.attempt(votes, KEY, b"odd", Settings(10_000, 1, 0, timeout_ms * 1_000_000))
 
         waits_ms = [call.args[0] for call in poll.poll.call_args_list]
         assert max(waits_ms) == longest_ms
-        assert sum(waits_ms) <= limit_ms
-        assert causes(votes) == [f"no answer within {limit_ms} ms"]
+        assert sum(waits_ms) <= timeout_ms
+        assert causes(votes) == [f"no answer within {timeout_ms} ms"]
         engine.close()
 
 
-def test_a_command_that_is_queued_meanwhile_stays_in_the_backlog():
-    with scripted(b"") as node:
-        engine, conn = connected(node.url)
+def test_command_queued_during_a_request_stays_in_the_backlog():
+    with scripted_node(b"") as node:
+        engine, conn = connected_engine(node.url)
         later = Request(PREPARED[ACQUIRE.index], (b"other", b"odd", b"1000"), 10**9, 0, 1).unawaited_copy(
             now()
         )
-        while_sending(conn, lambda: conn.send_unawaited(later))
+        after_next_send(conn, lambda: conn.send_unawaited(later))
 
         assert attempt(engine).verdict == GRANTED
 
@@ -141,11 +141,11 @@ def test_a_command_that_is_queued_meanwhile_stays_in_the_backlog():
         engine.close()
 
 
-def test_a_clean_up_that_always_fails_is_given_up(monkeypatch):
+def test_request_raises_instead_of_retrying_a_failing_cleanup_forever(monkeypatch):
     def fail(*arguments):
         raise RuntimeError("no interrupt")
 
-    with scripted(OK) as node:
+    with scripted_node(OK) as node:
         engine = engine_of(node.url)
         with monkeypatch.context() as patch:
             patch.setattr(engine._pool, "check_out", fail)

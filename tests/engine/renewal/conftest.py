@@ -1,4 +1,4 @@
-"""Engines for the tests of renewal."""
+"""Engine fixtures for the renewal tests."""
 
 import pytest
 
@@ -13,6 +13,6 @@ def engine(engine_of, valkeys: LocalNodes) -> Engine:
 
 
 @pytest.fixture
-def one(engine_of, valkey: LocalNode) -> Engine:
+def one_node_engine(engine_of, valkey: LocalNode) -> Engine:
     """An engine for one Valkey server."""
     return engine_of(valkey.url)

@@ -43,8 +43,8 @@ from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Cut, Deployment, sett
 GONE = "its token is gone from the servers"
 UNANSWERED = "no quorum of nodes answered a renewal in time"
 RAN_OUT = "it ran out"
-END = 30 * 0.99 - 0.002
-"""When the validity of a lease of 30 seconds ends."""
+VALIDITY = 30 * 0.99 - 0.002
+"""The validity of a 30-second lease, in seconds."""
 
 
 @pytest.fixture(params=LOCK_TYPES)
@@ -56,18 +56,18 @@ def deployment(
         yield made
 
 
-class Told:
+class LossRecorder:
     """An ``on_lost`` callback that records its calls and their times."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Lease, str]] = []
-        self.at: list[int] = []
+        self.times_ns: list[int] = []
 
     def __call__(self, lease: Lease, reason: str) -> None:
-        self.at.append(now_ns())
+        self.times_ns.append(now_ns())
         self.calls.append((lease, reason))
 
-    def once(self) -> tuple[Lease, str]:
+    def single_call(self) -> tuple[Lease, str]:
         """Wait for the call, and check that it is the only one."""
         eventually(lambda: self.calls, what="on_lost is called")
         assert settled(lambda: len(self.calls)) == 1
@@ -75,7 +75,9 @@ class Told:
 
 
 @pytest.fixture
-def quiet(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Callable[[], bool]]:
+def assert_no_errors(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Iterator[Callable[[], bool]]:
     """A function that checks that no exception was left unhandled and nothing was written to stderr. The
     check is repeated at the end of the test.
     """
@@ -83,36 +85,38 @@ def quiet(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) ->
     monkeypatch.setattr(threading, "excepthook", raised.append)
     monkeypatch.setattr("sys.unraisablehook", raised.append)
 
-    def look() -> bool:
+    def check() -> bool:
         assert raised == []
         assert capfd.readouterr().err == ""
         return True
 
-    yield look
-    look()
+    yield check
+    check()
 
 
-def delete(deployment: Deployment) -> None:
+def delete_key(deployment: Deployment) -> None:
     ask_all(deployment.servers, "DEL", NAME)
 
 
-def somebody_else(deployment: Deployment) -> None:
+def overwrite_token(deployment: Deployment) -> None:
     deployment.take()
 
 
-WAYS: dict[str, tuple[Callable[[Any], None], str, float]] = {
+LOSS_MODES: dict[str, tuple[Callable[[Any], None], str, float]] = {
     # how the lease is lost, the reported reason, and when it is reported, in seconds after the grant
-    "deleted": (delete, GONE, 10.1),
-    "somebody else's": (somebody_else, GONE, 10.1),
-    "cut": (Cut.cut, UNANSWERED, END - 1.5),
+    "deleted": (delete_key, GONE, 10.1),
+    "somebody else's": (overwrite_token, GONE, 10.1),
+    "cut": (Cut.cut, UNANSWERED, VALIDITY - 1.5),
 }
 
 
-def lose(deployment: Deployment, way: str, clock: Callable[[float], None], lock: AnyLock | Lease) -> None:
-    """Make the lease be lost, and move the clock to the time at which the loss is reported."""
-    happen, _, after = WAYS[way]
-    happen(deployment)
-    if way == "cut":
+def lose_lease(
+    deployment: Deployment, mode: str, clock: Callable[[float], None], lock: AnyLock | Lease
+) -> None:
+    """Cause the loss of the lease, and advance the clock to the time at which the loss is reported."""
+    cause_loss, _, after = LOSS_MODES[mode]
+    cause_loss(deployment)
+    if mode == "cut":
         clock(10.1)
         renewal = (lock if isinstance(lock, Lease) else lease_of(lock)).renewal
         assert renewal is not None
@@ -125,13 +129,13 @@ def lose(deployment: Deployment, way: str, clock: Callable[[float], None], lock:
 
 
 @each_way_and_loop
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("mode", LOSS_MODES)
 def test_a_loss_is_reported_before_the_validity_ends(
-    deployment: Cut, actors: Actors, clock, quiet: Callable[[], bool], way: str
+    deployment: Cut, actors: Actors, clock, assert_no_errors: Callable[[], bool], mode: str
 ) -> None:
     """Other libraries did not report a loss (Redisson 4698), or the process ended (node-redlock 283)."""
-    told, reason = Told(), WAYS[way][1]
-    lock = renewed(deployment, on_lost=told)
+    on_lost, reason = LossRecorder(), LOSS_MODES[mode][1]
+    lock = renewed(deployment, on_lost=on_lost)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     lost = lock.lost
@@ -140,12 +144,12 @@ def test_a_loss_is_reported_before_the_validity_ends(
     waiting = InBackground(lambda: (lost.wait(), now_ns()))
     others = [InBackground(lambda: actors.do(lease.lost.wait)) for _ in range(2)]
     assert lost.wait(0.02) is False
-    assert all(one.is_alive() for one in (waiting, *others))
-    lose(deployment, way, clock, lock)
-    assert told.once() == (lease, reason)
-    came, at = waiting.result()
-    assert [came, *(other.result() for other in others)] == [True] * 3
-    assert max(at, *told.at) < until
+    assert all(call.is_alive() for call in (waiting, *others))
+    lose_lease(deployment, mode, clock, lock)
+    assert on_lost.single_call() == (lease, reason)
+    was_lost, woken_ns = waiting.result()
+    assert [was_lost, *(other.result() for other in others)] == [True] * 3
+    assert max(woken_ns, *on_lost.times_ns) < until
     assert now_ns() < until
     assert lost.is_set()
     assert lock.lost.reason == lost.reason == lease.lost.reason == reason
@@ -156,49 +160,49 @@ def test_a_loss_is_reported_before_the_validity_ends(
     assert lock.lease is None
     assert lost.wait(0) is True
     assert lost.reason == reason
-    assert told.once() == (lease, reason)
-    assert quiet()
-    if way == "deleted":
+    assert on_lost.single_call() == (lease, reason)
+    assert assert_no_errors()
+    if mode == "deleted":
         with lock:
             assert lost.is_set(), "it is that of the first lease"
             assert not lock.lost.is_set()
-    if way == "somebody else's":
+    if mode == "somebody else's":
         assert (
             OWNER in str(token_on(deployment.servers[0]))
             or token_on(deployment.servers[0]) == b"somebody else's"
         )
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_the_exception_of_the_block_wins(deployment: Cut, clock, way: str) -> None:
+@pytest.mark.parametrize("mode", LOSS_MODES)
+def test_exception_in_a_with_block_takes_precedence_over_lock_lost(deployment: Cut, clock, mode: str) -> None:
     with pytest.raises(ZeroDivisionError) as caught:
         with renewed(deployment) as lock:
             lease = lease_of(lock)
-            lose(deployment, way, clock, lock)
+            lose_lease(deployment, mode, clock, lock)
             assert lease.lost.wait(5 * SLACK)
             raise ZeroDivisionError
     (note,) = caught.value.__notes__
     assert "was not released cleanly" in note
-    assert WAYS[way][1] in note
+    assert LOSS_MODES[mode][1] in note
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_waiter_has_no_trouble_but_its_own(
-    deployment: Cut, clock, quiet: Callable[[], bool], way: str
+@pytest.mark.parametrize("mode", LOSS_MODES)
+def test_waiter_is_not_notified_when_the_holder_loses_its_lease(
+    deployment: Cut, clock, assert_no_errors: Callable[[], bool], mode: str
 ) -> None:
     """The waiter acquires the lock, or its own acquire fails. It is not notified of the holder's loss."""
-    told = Told()
+    on_lost = LossRecorder()
     holder = renewed(deployment)
     holder.acquire()
     # Nodes that are disconnected during a handshake may seem to lack notifications: the waiter polls then.
-    line, stay = Waiters(lambda: renewed(deployment, on_lost=told, sleep=0.1)), Stay()
-    waiting = line.join(0, inside=stay)
-    line.listens()
-    lose(deployment, way, clock, holder)
+    queue, stay = Waiters(lambda: renewed(deployment, on_lost=on_lost, sleep=0.1)), Stay()
+    waiting = queue.join(0, inside=stay)
+    queue.listens()
+    lose_lease(deployment, mode, clock, holder)
     assert holder.lost.wait(5 * SLACK)
     with pytest.raises(LockLost):
         holder.release()
-    if way == "somebody else's":
+    if mode == "somebody else's":
         deployment.free()
     deployment.heal()
     try:
@@ -206,27 +210,27 @@ def test_a_waiter_has_no_trouble_but_its_own(
     except AssertionError:
         with pytest.raises(NodesUnavailable):
             waiting.result()
-        assert way == "cut"
+        assert mode == "cut"
     else:
         assert lease.held
         stay.leave()
-        assert line.end() == [True]
+        assert queue.end() == [True]
         nothing_left(deployment.servers)
-    assert told.calls == []
+    assert on_lost.calls == []
 
 
-def test_a_lost_lock_can_be_had_again_and_is_renewed(deployment: Cut, clock) -> None:
+def test_lost_lock_can_be_acquired_again_and_is_renewed(deployment: Cut, clock) -> None:
     """In other libraries one failed renewal stopped all later ones (Redisson 2515, RedLock.net 93)."""
-    told = Told()
-    lock = renewed(deployment, on_lost=told)
+    on_lost = LossRecorder()
+    lock = renewed(deployment, on_lost=on_lost)
     for round_ in range(1, 4):
         lock.acquire()
         first = lease_of(lock)
-        lose(deployment, "cut", clock, lock)
-        eventually(lambda: len(told.calls) == round_)  # noqa: B023
+        lose_lease(deployment, "cut", clock, lock)
+        eventually(lambda: len(on_lost.calls) == round_)  # noqa: B023
         assert not lock.held
         deployment.heal()
-        delete(deployment)
+        delete_key(deployment)
         eventually(lambda: lock.acquire(blocking_timeout=1) or lock.held, 10)
         lease = lease_of(lock)
         assert lease is not first
@@ -241,21 +245,22 @@ def test_a_lost_lock_can_be_had_again_and_is_renewed(deployment: Cut, clock) -> 
         nothing_left(deployment.servers)
 
 
-def test_one_that_raises_is_logged_and_the_others_are_called(
-    deployment: Cut, clock, quiet: Callable[[], bool], caplog: pytest.LogCaptureFixture
+def test_failing_on_lost_callback_is_logged_and_other_callbacks_still_run(
+    deployment: Cut, clock, assert_no_errors: Callable[[], bool], caplog: pytest.LogCaptureFixture
 ) -> None:
-    told = Told()
+    on_lost = LossRecorder()
 
-    def fail(lease: Lease, reason: str) -> None:
-        told(lease, reason)
+    def raise_system_exit(lease: Lease, reason: str) -> None:
+        on_lost(lease, reason)
         raise SystemExit("by on_lost")
 
-    def die(lease: Lease, reason: str) -> None:
-        told(lease, reason)
+    def raise_error(lease: Lease, reason: str) -> None:
+        on_lost(lease, reason)
         raise ZeroDivisionError
 
     locks = [
-        renewed(deployment, name=f"name {i}", on_lost=call) for i, call in enumerate([fail, told, die, told])
+        renewed(deployment, name=f"name {i}", on_lost=call)
+        for i, call in enumerate([raise_system_exit, on_lost, raise_error, on_lost])
     ]
     leases = []
     for lock in locks:
@@ -265,19 +270,19 @@ def test_one_that_raises_is_logged_and_the_others_are_called(
             raw(server, "DEL", lease_of(lock).key)
     with caplog.at_level(logging.ERROR, "redbolt"):
         clock(10.6)
-        eventually(lambda: len(told.calls) == 4)
+        eventually(lambda: len(on_lost.calls) == 4)
         eventually(lambda: len(caplog.records) == 2 and "ZeroDivisionError" in caplog.text)
-    assert {id(lease) for lease, _ in told.calls} == {id(lease) for lease in leases}
+    assert {id(lease) for lease, _ in on_lost.calls} == {id(lease) for lease in leases}
     eventually(lambda: "the on_lost callback of lock 'name 0' has failed" in caplog.text)
     for lock in locks:
         with pytest.raises(LockLost):
             lock.release()
-    assert settled(lambda: len(told.calls)) == 4
+    assert settled(lambda: len(on_lost.calls)) == 4
 
 
 def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut, clock) -> None:
     """Another ``on_lost`` callback takes long, and meanwhile the last reference to the lease is dropped."""
-    told, inside, go_on = Told(), threading.Event(), threading.Event()
+    on_lost, inside, go_on = LossRecorder(), threading.Event(), threading.Event()
 
     def slow(lease: Lease, reason: str) -> None:
         inside.set()
@@ -289,9 +294,9 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut,
         raw(server, "DEL", "first")
     clock(10.1)
     assert inside.wait(5 * SLACK)
-    lock = renewed(deployment, on_lost=told)
+    lock = renewed(deployment, on_lost=on_lost)
     lock.acquire()
-    delete(deployment)
+    delete_key(deployment)
     clock(10.1)
     assert lock.lost.wait(5 * SLACK)
     with pytest.raises(LockLost):
@@ -299,16 +304,16 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut,
     del lock
     gc.collect()
     go_on.set()
-    assert told.once()[1] == GONE
+    assert on_lost.single_call()[1] == GONE
     with pytest.raises(LockLost):
         first.release()
 
 
 @each_way
-def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
-    told = Told()
+def test_released_lease_is_never_reported_as_lost(deployment: Cut, clock) -> None:
+    on_lost = LossRecorder()
     for _ in range(20):
-        with renewed(deployment, on_lost=told) as lock:
+        with renewed(deployment, on_lost=on_lost) as lock:
             lost, lease = lock.lost, lease_of(lock)
         assert not lost.is_set()
     nothing_left(deployment.servers)
@@ -322,7 +327,7 @@ def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
     clock(30)
     assert not lost.is_set()
     assert lost.wait(0) is False
-    assert settled(lambda: len(told.calls)) == 0
+    assert settled(lambda: len(on_lost.calls)) == 0
 
 
 # ---- waiting for a loss ----
@@ -330,9 +335,9 @@ def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
 
 @each_way
 @pytest.mark.timing
-def test_waiting_for_a_loss_has_an_end(deployment: Cut, clock) -> None:
+def test_lost_wait_returns_false_after_its_timeout(deployment: Cut, clock) -> None:
     with renewed(deployment) as lock:
-        waiting = InBackground(partial(lock.lost.wait, 25))  # its time begins during the waits below
+        waiting = InBackground(partial(lock.lost.wait, 25))  # its timeout starts during the waits below
         started = time.monotonic()
         assert lock.lost.wait(0) is False
         assert lock.lost.wait(0.1) is False
@@ -362,45 +367,45 @@ def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: 
     lost = lock.lost
     waiting = [InBackground(lost.wait) for _ in range(3)]
     waiting.append(InBackground(lambda: lost.wait(60)))
-    line, stay = Waiters(lambda: renewed(deployment, 20 if how == "handed on" else 21)), Stay()
+    queue, stay = Waiters(lambda: renewed(deployment, 20 if how == "handed on" else 21)), Stay()
     if how.startswith("handed on"):
-        line.join(0, inside=stay)
+        queue.join(0, inside=stay)
     time.sleep(0.02)
     if how == "released by another":
         InBackground(lock.release).result()
     else:
         lock.release()
-    for one in waiting:
-        assert one.result(2) is False
+    for call in waiting:
+        assert call.result(2) is False
     assert lost.wait() is False
     stay.leave()
-    line.end()
+    queue.end()
     nothing_left(deployment.servers)
 
 
 def test_a_loss_is_reported_between_handover_and_adoption(deployment: Cut, clock) -> None:
-    told = Told()
-    lock = renewed(deployment, on_lost=told)
+    on_lost = LossRecorder()
+    lock = renewed(deployment, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock).hand_over()
     waiting = InBackground(lambda: lease.lost.wait())
-    delete(deployment)
+    delete_key(deployment)
     clock(10.1)
     assert waiting.result() is True
-    assert told.once() == (lease, GONE)
+    assert on_lost.single_call() == (lease, GONE)
 
 
 @each_way
 def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, actors: Actors, clock) -> None:
-    before, told = Told(), Told()
+    before, on_lost = LossRecorder(), LossRecorder()
     lock = renewed(deployment, on_lost=before)
     lock.acquire()
     lease = actors.do(lease_of(lock).hand_over)
-    other = renewed(deployment, on_lost=told)
+    other = renewed(deployment, on_lost=on_lost)
     other.adopt(lease)
-    delete(deployment)
+    delete_key(deployment)
     clock(10.1)
-    assert told.once() == (lease, GONE)
+    assert on_lost.single_call() == (lease, GONE)
     with pytest.raises(LockLost):
         other.release()
     assert before.calls == []
@@ -410,33 +415,33 @@ def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, actors: A
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("listens", [True, False])
-def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: bool) -> None:
-    told = Told()
-    options: dict[str, Any] = {"on_lost": told} if listens else {}
+@pytest.mark.parametrize("has_callback", [True, False])
+def test_unrenewed_lease_is_lost_when_its_validity_ends(deployment: Cut, clock, has_callback: bool) -> None:
+    on_lost = LossRecorder()
+    options: dict[str, Any] = {"on_lost": on_lost} if has_callback else {}
     lock = deployment.lock(timeout=30, node_timeout=LIMIT, **options)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     waiting = InBackground(lambda: (lease.lost.wait(), now_ns()))
     eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
     with Monitor(deployment.servers[0]) as monitor:
-        clock(END - 0.5)
+        clock(VALIDITY - 0.5)
         with check_of_time():
             assert not lock.lost.is_set()
             assert lock.held
             assert waiting.is_alive()
-        came, at = waiting.result()
-        assert came is True
-        assert at >= until
+        was_lost, woken_ns = waiting.result()
+        assert was_lost is True
+        assert woken_ns >= until
         assert lock.lost.is_set()
         assert lock.lost.reason == RAN_OUT
-        if listens:
-            assert told.once() == (lease, RAN_OUT)
-            assert told.at[0] >= until
+        if has_callback:
+            assert on_lost.single_call() == (lease, RAN_OUT)
+            assert on_lost.times_ns[0] >= until
             with check_of_time():
-                assert told.at[0] < until + (0.1 + 2 * E) * 1e9
+                assert on_lost.times_ns[0] < until + (0.1 + 2 * E) * 1e9
         assert writes(monitor.seen()) == []
-    if listens:
+    if has_callback:
         with pytest.raises(LockLost, match=RAN_OUT):
             lock.release()
     else:
@@ -445,19 +450,19 @@ def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: boo
 
 
 @each_way_and_loop
-def test_a_fixed_lease_that_is_extended_is_lost_later(deployment: Cut, clock) -> None:
-    told = Told()
-    lock = deployment.lock(timeout=30, node_timeout=LIMIT, on_lost=told)
+def test_extending_an_unrenewed_lease_postpones_its_loss(deployment: Cut, clock) -> None:
+    on_lost = LossRecorder()
+    lock = deployment.lock(timeout=30, node_timeout=LIMIT, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lock.lost.wait)
     lock.extend(30)
     clock(45)
     assert lock.held
-    assert settled(lambda: len(told.calls)) == 0
+    assert settled(lambda: len(on_lost.calls)) == 0
     assert waiting.is_alive()
     clock(60 * 0.99 - 45)
-    assert told.once() == (lease, RAN_OUT)
+    assert on_lost.single_call() == (lease, RAN_OUT)
     assert waiting.result() is True
     assert lock.lost.reason == RAN_OUT
     with pytest.raises(LockLost):
@@ -466,25 +471,25 @@ def test_a_fixed_lease_that_is_extended_is_lost_later(deployment: Cut, clock) ->
 
 @each_way
 @pytest.mark.parametrize("renew", [True, False])
-@pytest.mark.parametrize("verb", ["extend", "reacquire"])
+@pytest.mark.parametrize("method", ["extend", "reacquire"])
 def test_an_extension_that_finds_the_key_missing_reports_the_loss(
-    deployment: Cut, renew: bool, verb: str
+    deployment: Cut, renew: bool, method: str
 ) -> None:
-    told = Told()
-    lock = renewed(deployment, renew=renew, on_lost=told)
+    on_lost = LossRecorder()
+    lock = renewed(deployment, renew=renew, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lock.lost.wait)
-    delete(deployment)
+    delete_key(deployment)
     with pytest.raises(LockLost, match="is lost"):
-        lock.extend(1) if verb == "extend" else lock.reacquire()
+        lock.extend(1) if method == "extend" else lock.reacquire()
     assert (lock.held, lock.owned(), lock.lost.is_set()) == (False, False, True)
     assert lock.lost.reason == GONE
-    assert told.once() == (lease, GONE)
+    assert on_lost.single_call() == (lease, GONE)
     assert waiting.result() is True
     with pytest.raises(LockLost):
         lock.release()
-    assert told.once() == (lease, GONE)
+    assert on_lost.single_call() == (lease, GONE)
 
 
 # ---- extensions of leases that are renewed ----
@@ -492,8 +497,8 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(
 
 @pytest.mark.timing
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", ["extend", "reacquire"])
-def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> None:
+@pytest.mark.parametrize("method", ["extend", "reacquire"])
+def test_extend_succeeds_while_renewals_are_in_flight(deployment: Cut, method: str) -> None:
     """An extension succeeds while a renewal is under way, if the nodes are healthy."""
     renewals: list[int] = []
 
@@ -505,7 +510,7 @@ def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> 
             try:
                 for _ in range(10):
                     time.sleep(random.uniform(0, 0.1))
-                    if verb == "extend":
+                    if method == "extend":
                         lock.extend(0.15, replace_ttl=True)
                     else:
                         lock.reacquire()
@@ -548,7 +553,7 @@ def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) ->
 
 
 @pytest.mark.timing
-def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
+def test_extend_cannot_shorten_a_renewed_lease(deployment: Cut) -> None:
     """If less than the node timeout were left, the lease would be lost at once."""
     with renewed(deployment) as lock:
         assert lock.extend(0.1, replace_ttl=True)
@@ -559,7 +564,7 @@ def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
 
 
 @pytest.mark.timing
-def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> None:
+def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: Cut, clock) -> None:
     with renewed(deployment) as lock:
         clock(10.1)
         once_more(lock, 1)
@@ -581,14 +586,14 @@ def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> Non
 # ---- nodes that fail for a while ----
 
 
-def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -> None:
-    """In redsync 71 a renewal did not check how long it took itself."""
-    told = Told()
-    lock = renewed(deployment, on_lost=told, node_timeout=100)
+def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: Cut, clock) -> None:
+    """In redsync issue 71, a renewal did not check its own duration."""
+    on_lost = LossRecorder()
+    lock = renewed(deployment, on_lost=on_lost, node_timeout=100)
     lock.acquire()
     lease = lease_of(lock)
     clock(10.1)
-    once_more(lock, 1)  # it connects the watchdog
+    once_more(lock, 1)  # the first renewal opens the watchdog's connections
     until = lease.valid_until_ns
     age(deployment)
     for proxy in deployment.proxies:
@@ -596,9 +601,9 @@ def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -
     clock(10.1)
     eventually(lambda: is_young(deployment), what="the servers have run it")
     assert lock.held
-    clock(END - 10.1 - 3.4)  # in the last eighth of a lease it is too late for a renewal
-    assert told.once() == (lease, UNANSWERED)
-    assert told.at[0] < until
+    clock(VALIDITY - 10.1 - 3.4)  # in the last eighth of a lease it is too late for a renewal
+    assert on_lost.single_call() == (lease, UNANSWERED)
+    assert on_lost.times_ns[0] < until
     clock(5)
     deployment.heal()
     assert settled(lambda: count(lease)) == 1
@@ -610,7 +615,7 @@ def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -
 
 
 @pytest.fixture
-def five(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+def redlock_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     with Cut("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
@@ -618,7 +623,7 @@ def five(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
 # ---- the thread that calls ``on_lost`` ----
 
 
-def callers() -> int:
+def callback_thread_count() -> int:
     return sum(thread.name == "redbolt-lost" for thread in threading.enumerate())
 
 
@@ -626,44 +631,44 @@ def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
     deployment: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 100_000_000)
-    eventually(lambda: callers() == 0, 3)
+    eventually(lambda: callback_thread_count() == 0, 3)
     with renewed(deployment):
-        assert callers() == 0
+        assert callback_thread_count() == 0
     with deployment.lock(timeout=10):
-        assert callers() == 0
-    told = Told()
-    locks = [renewed(deployment, name=f"name {i}", on_lost=told) for i in range(5)]
-    assert callers() == 0
+        assert callback_thread_count() == 0
+    on_lost = LossRecorder()
+    locks = [renewed(deployment, name=f"name {i}", on_lost=on_lost) for i in range(5)]
+    assert callback_thread_count() == 0
     for lock in locks:
         lock.acquire()
-        assert callers() == 1
+        assert callback_thread_count() == 1
     time.sleep(0.3)
-    assert callers() == 1
+    assert callback_thread_count() == 1
     for lock in locks:
         lock.release()
-    eventually(lambda: callers() == 0, 3)
+    eventually(lambda: callback_thread_count() == 0, 3)
     locks[0].acquire()
-    assert callers() == 1
+    assert callback_thread_count() == 1
     if deployment.lock_type == "ReentrantLock":
         locks[0].release()  # a reentrant lock is held by the thread, not by the lock object
     del lock, locks
     gc.collect()
-    eventually(lambda: callers() == 0, 3)
+    eventually(lambda: callback_thread_count() == 0, 3)
 
 
 def test_a_loss_is_reported_while_the_callback_thread_ends(
     deployment: Cut, monkeypatch: pytest.MonkeyPatch, clock
 ) -> None:
-    """The thread ends all the time, also while a callback is added."""
+    """The idle callback thread exits immediately here, so its exit races with each new callback."""
     monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 1)
-    told = Told()
+    on_lost = LossRecorder()
     for _ in range(50):
-        with renewed(deployment, on_lost=told):
+        with renewed(deployment, on_lost=on_lost):
             pass
-    lock = renewed(deployment, on_lost=told)
+    lock = renewed(deployment, on_lost=on_lost)
     lock.acquire()
-    delete(deployment)
+    delete_key(deployment)
     clock(10.1)
-    assert told.once()[1] == GONE
+    assert on_lost.single_call()[1] == GONE
     with pytest.raises(LockLost):
         lock.release()

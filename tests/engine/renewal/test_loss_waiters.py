@@ -1,4 +1,4 @@
-"""``lost.wait()`` is woken by what it waits for, and does not look from time to time."""
+"""``lost.wait()`` is woken by events and does not depend on polling."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def lock(valkey, options):
     return held
 
 
-def waiting_for_loss(lease, monkeypatch):
+def start_loss_waiter(lease, monkeypatch):
     """A thread in ``lost.wait()`` that has made its last check before it sleeps."""
     has_checked = threading.Event()
     ends_before = type(lease).ends_before
@@ -52,19 +52,19 @@ def waiting_for_loss(lease, monkeypatch):
     return waiter
 
 
-def test_a_loss_wakes_all_threads(lock, monkeypatch):
-    waiters = [waiting_for_loss(lock.lease, monkeypatch) for _ in range(3)]
+def test_lease_loss_wakes_all_threads_in_lost_wait(lock, monkeypatch):
+    waiters = [start_loss_waiter(lock.lease, monkeypatch) for _ in range(3)]
 
-    lock.lease.renewal.lose(GONE)  # as the watchdog does, which does not know the lease
+    lock.lease.renewal.lose(GONE)  # like the watchdog, which has no reference to the lease
 
     assert [waiter.result() for waiter in waiters] == [True] * 3
 
 
-def test_a_callback_that_blocks_delays_no_thread(valkey, options, monkeypatch):
+def test_blocking_on_lost_callback_does_not_delay_lost_wait(valkey, options, monkeypatch):
     may_end = threading.Event()
     lock = redbolt.Lock(valkey.url, "name", on_lost=lambda lease, reason: may_end.wait(60 * SLACK), **options)
     lock.acquire()
-    waiter = waiting_for_loss(lock.lease, monkeypatch)
+    waiter = start_loss_waiter(lock.lease, monkeypatch)
 
     lock.lease.renewal.lose(GONE)
 
@@ -74,18 +74,18 @@ def test_a_callback_that_blocks_delays_no_thread(valkey, options, monkeypatch):
         may_end.set()
 
 
-def test_a_release_wakes_a_thread(lock, monkeypatch):
-    waiter = waiting_for_loss(lock.lease, monkeypatch)
+def test_release_wakes_a_thread_in_lost_wait(lock, monkeypatch):
+    waiter = start_loss_waiter(lock.lease, monkeypatch)
 
     lock.release()
 
     assert waiter.result() is False
 
 
-def test_a_thread_is_woken_when_the_renewal_goes_to_a_successor(lock, monkeypatch):
+def test_lost_wait_returns_when_the_renewal_passes_to_a_successor(lock, monkeypatch):
     lease = lock.lease
     successor = lease.successor(lease.owner)
-    waiter = waiting_for_loss(lease, monkeypatch)
+    waiter = start_loss_waiter(lease, monkeypatch)
 
     lease.pass_on()
 
@@ -94,7 +94,7 @@ def test_a_thread_is_woken_when_the_renewal_goes_to_a_successor(lock, monkeypatc
     successor.end()
 
 
-def test_a_moved_clock_ends_a_wait_with_a_timeout(lock, clock):
+def test_lost_wait_times_out_when_the_clock_is_advanced(lock, clock):
     waiter = InBackground(partial(lock.lost.wait, 60))
 
     eventually(lambda: clock(10) or not waiter.is_alive())
@@ -102,7 +102,7 @@ def test_a_moved_clock_ends_a_wait_with_a_timeout(lock, clock):
     assert waiter.result() is False
 
 
-def test_a_stopped_renewal_does_not_let_a_thread_sleep(lock):
+def test_waiting_on_a_stopped_renewal_returns_immediately(lock):
     renewal = lock.lease.renewal
     assert renewal.wait(NEVER, lambda: True) is True
 
@@ -112,7 +112,7 @@ def test_a_stopped_renewal_does_not_let_a_thread_sleep(lock):
 
 
 @pytest.mark.parametrize("is_adopted", [False, True])
-def test_a_loss_wakes_a_task(valkey, options, is_adopted):
+def test_lease_loss_wakes_a_task_in_lost_wait(valkey, options, is_adopted):
     async def main():
         lock = redbolt.asyncio.Lock(valkey.url, "name", **options)
         other = redbolt.asyncio.Lock(valkey.url, "name", **options)

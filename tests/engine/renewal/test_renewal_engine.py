@@ -29,260 +29,278 @@ from tests.support.steps import Argv
 from tests.support.time_checks import check_of_time
 
 Clock = Callable[[float], None]
-S = 1_000_000_000
-FULL = LEASE - 3  # seconds: the least TTL of a key that was renewed a moment ago
-DRIFT = drift_ns(round(LEASE * 1000), 0.01)
+SECOND_NS = 1_000_000_000
+MIN_RENEWED_TTL = LEASE - 3  # seconds: the minimum TTL of a key that was just renewed
+DRIFT_NS = drift_ns(round(LEASE * 1000), 0.01)
 
 
 @pytest.fixture
-def five(engine_of, nodes: LocalNodes) -> Engine:
-    """An engine for five servers, of each kind in turn."""
+def five_node_engine(engine_of, nodes: LocalNodes) -> Engine:
+    """An engine for five servers, parametrized by server type."""
     return engine_of(*[node.url for node in nodes])
 
 
-# ---- when, and for how long ----
+# ---- renewal schedule and TTL ----
 
 
-def test_a_lease_is_renewed_when_a_third_of_it_is_over(five: Engine, nodes: LocalNodes, clock: Clock) -> None:
-    kept = keep(five)
-    renewal, started_ns = kept.renewal, kept.votes.started_ns
+def test_a_lease_is_renewed_when_a_third_of_it_is_over(
+    five_node_engine: Engine, nodes: LocalNodes, clock: Clock
+) -> None:
+    lease = keep(five_node_engine)
+    renewal, started_ns = lease.renewal, lease.votes.started_ns
     assert (renewal.started_ns, renewal.length_ms) == (started_ns, 30_000)
-    assert renewal.valid_until_ns == kept.votes.valid_until_ns
+    assert renewal.valid_until_ns == lease.votes.valid_until_ns
     assert (renewal.maybe_written, renewal.lost, renewal.renewed, renewal.failed) == (0b11111, 0, 0, 0)
     for node in nodes:
         raw(node, "PEXPIRE", KEY, 5000)  # as if the time had passed on the servers, too
     clock(9)
-    looked(five)
+    looked(five_node_engine)
     assert (renewal.renewed, renewal.started_ns) == (0, started_ns)
     clock(1.2)
-    kept.renewed(1)
-    assert renewal.started_ns >= started_ns + 10 * S
+    lease.renewed(1)
+    assert renewal.started_ns >= started_ns + 10 * SECOND_NS
     assert renewal.length_ms == 30_000
-    assert renewal.valid_until_ns == renewal.started_ns + 30 * S - DRIFT
-    assert [life(node) > FULL for node in nodes] == [True] * 5
+    assert renewal.valid_until_ns == renewal.started_ns + 30 * SECOND_NS - DRIFT_NS
+    assert [life(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
     renewed_ns = renewal.started_ns
     clock(9)
-    looked(five)
+    looked(five_node_engine)
     clock(1.2)
-    kept.renewed(2)
-    assert renewal.started_ns >= renewed_ns + 9.5 * S  # after a stall it may have gone with an earlier batch
+    lease.renewed(2)
+    assert renewal.started_ns >= renewed_ns + 9.5 * SECOND_NS  # a stall may put it in an earlier batch
     assert (renewal.lost, renewal.failed, renewal.maybe_written) == (0, 0, 0b11111)
-    assert not kept.is_told()
+    assert not lease.is_told()
 
 
 def test_a_late_renewal_gives_a_full_lease_and_is_sent_only_once(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     """A late renewal gives a whole lease from then on. Renewals that were missed are not made up for."""
-    kept = keep(engine)
+    lease = keep(engine)
     clock(25)
-    kept.renewed(1)
-    assert kept.left() > LEASE - 3
-    assert [life(node) > FULL for node in valkeys] == [True] * 5
+    lease.renewed(1)
+    assert lease.left() > LEASE - 3
+    assert [life(node) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
     clock(9)
     looked(engine)
-    assert kept.renewal.renewed == 1
+    assert lease.renewal.renewed == 1
     clock(1.2)
-    kept.renewed(2)
+    lease.renewed(2)
 
 
-def test_a_lease_is_renewed_for_ever(engine: Engine, clock: Clock) -> None:
-    kept = keep(engine)
+def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
+    lease = keep(engine)
     for times in range(1, 30):
         clock(DUE)
-        kept.renewed(times)
-    assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
-    assert kept.left() > LEASE - 3
+        lease.renewed(times)
+    assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
+    assert lease.left() > LEASE - 3
 
 
-def test_what_is_due_soon_goes_along(engine: Engine, clock: Clock) -> None:
+def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock: Clock) -> None:
     """Leases that are due within a twentieth of their length, at most half a second, are renewed too."""
     first, soon, later = [keep(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)]
     now = _clock.now_ns()
-    clock((first.votes.started_ns + 10 * S - now) / 1e9)
+    clock((first.votes.started_ns + 10 * SECOND_NS - now) / 1e9)
     first.renewed(1)
     soon.renewed(1)
-    assert soon.renewal.started_ns < soon.votes.started_ns + 10 * S + 3 * S // 10, "it did not wait"
+    assert soon.renewal.started_ns < soon.votes.started_ns + 10 * SECOND_NS + 3 * SECOND_NS // 10, (
+        "it did not wait"
+    )
     looked(engine)
     assert later.renewal.renewed == 0
 
 
-def test_another_holder_may_have_more_time(engine: Engine, clock: Clock) -> None:
-    kept = keep(engine, held=LEASE - 1)
+def test_raising_the_hold_limit_resumes_renewal(engine: Engine, clock: Clock) -> None:
+    lease = keep(engine, held=LEASE - 1)
     clock(DUE)
     looked(engine)
-    assert kept.renewal.renewed == 0  # a renewal could not make the lease last longer
-    kept.renewal.bound(_clock.now_ns() + 100 * S)
-    kept.renewed(1)
-    assert kept.left() > LEASE - 3
+    assert lease.renewal.renewed == 0  # a renewal could not make the lease last longer
+    lease.renewal.bound(_clock.now_ns() + 100 * SECOND_NS)
+    lease.renewed(1)
+    assert lease.left() > LEASE - 3
 
 
-def test_a_short_lease_is_given_up_at_most_an_eighth_before_its_end(engine: Engine, clock: Clock) -> None:
-    kept = keep(engine, lease=8.0, limit=60.0, held=8.0)
+def test_short_lease_is_declared_lost_at_most_an_eighth_before_it_expires(
+    engine: Engine, clock: Clock
+) -> None:
+    lease = keep(engine, lease=8.0, limit=60.0, held=8.0)
     clock(6.7)
     looked(engine)
-    assert kept.renewal.lost == 0
+    assert lease.renewal.lost == 0
     clock(0.4)
-    assert kept.lost() == HELD_TOO_LONG
+    assert lease.lost() == HELD_TOO_LONG
 
 
 @pytest.mark.parametrize("restore", [ACQUIRE, None])
-def test_what_is_only_watched_runs_out(one: Engine, valkey: LocalNode, clock: Clock, restore) -> None:
-    kept = keep(one, command=None, restore=restore)
+def test_lease_without_a_renewal_command_expires_and_sends_nothing(
+    one_node_engine: Engine, valkey: LocalNode, clock: Clock, restore
+) -> None:
+    lease = keep(one_node_engine, command=None, restore=restore)
     with Monitor(valkey) as monitor:
         clock(LEASE - 3)
-        looked(one)
-        assert kept.renewal.lost == 0
+        looked(one_node_engine)
+        assert lease.renewal.lost == 0
         clock(3)
-        assert kept.lost() == RAN_OUT
+        assert lease.lost() == RAN_OUT
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-    assert (kept.renewal.valid_until_ns, kept.renewal.renewed, kept.renewal.failed) == (0, 0, 0)
-    assert kept.is_told()
+    assert (lease.renewal.valid_until_ns, lease.renewal.renewed, lease.renewal.failed) == (0, 0, 0)
+    assert lease.is_told()
 
 
-def test_scripts_that_the_servers_have_forgotten(five: Engine, nodes: LocalNodes, clock: Clock) -> None:
-    kept = keep(five, command=SET_TTL)
+def test_renewal_succeeds_after_script_flush(
+    five_node_engine: Engine, nodes: LocalNodes, clock: Clock
+) -> None:
+    lease = keep(five_node_engine, command=SET_TTL)
     for times in range(1, 4):
         for node in nodes:
             raw(node, "SCRIPT", "FLUSH")
             raw(node, "PEXPIRE", KEY, 5000)
         clock(DUE)
-        kept.renewed(times)
-        assert [life(node) > FULL for node in nodes] == [True] * 5
-    assert kept.renewal.failed == 0
+        lease.renewed(times)
+        assert [life(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
+    assert lease.renewal.failed == 0
 
 
 # ---- what the holder can do ----
 
 
-def test_a_stopped_lease_is_not_renewed_and_not_lost(one: Engine, valkey: LocalNode, clock: Clock) -> None:
-    kept = keep(one)
-    kept.renewal.stop()
-    kept.renewal.stop()
+def test_a_stopped_lease_is_not_renewed_and_not_lost(
+    one_node_engine: Engine, valkey: LocalNode, clock: Clock
+) -> None:
+    lease = keep(one_node_engine)
+    lease.renewal.stop()
+    lease.renewal.stop()
     with Monitor(valkey) as monitor:
         clock(DUE)
-        looked(one)
+        looked(one_node_engine)
         clock(LEASE)
-        looked(one)
+        looked(one_node_engine)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-    assert (kept.renewal.renewed, kept.renewal.lost) == (0, 0)
-    assert not kept.is_told()
+    assert (lease.renewal.renewed, lease.renewal.lost) == (0, 0)
+    assert not lease.is_told()
 
 
-def test_a_paused_lease_is_not_renewed(one: Engine, clock: Clock) -> None:
-    kept = keep(one)
-    renewal = kept.renewal
+def test_a_paused_lease_is_not_renewed(one_node_engine: Engine, clock: Clock) -> None:
+    lease = keep(one_node_engine)
+    renewal = lease.renewal
     renewal.pause()
     clock(DUE)
-    looked(one)
+    looked(one_node_engine)
     assert (renewal.renewed, renewal.busy) == (0, False)
     renewal.resume()
-    kept.renewed(1)
+    lease.renewed(1)
     clock(DUE)
-    kept.renewed(2)
+    lease.renewed(2)
     renewal.pause()
     clock(LEASE - 1)
-    assert kept.lost() == RAN_OUT
-    assert kept.is_told()
+    assert lease.lost() == RAN_OUT
+    assert lease.is_told()
 
 
-def test_validity_can_be_shortened(one: Engine, clock: Clock) -> None:
-    kept = keep(one)
-    renewal = kept.renewal
+def test_shorten_reduces_the_validity_and_never_increases_it(one_node_engine: Engine, clock: Clock) -> None:
+    lease = keep(one_node_engine)
+    renewal = lease.renewal
     renewal.pause()
     end_ns = renewal.valid_until_ns
-    renewal.shorten(end_ns + S)
+    renewal.shorten(end_ns + SECOND_NS)
     assert renewal.valid_until_ns == end_ns
-    renewal.shorten(end_ns - 10 * S)
-    assert renewal.valid_until_ns == end_ns - 10 * S
+    renewal.shorten(end_ns - 10 * SECOND_NS)
+    assert renewal.valid_until_ns == end_ns - 10 * SECOND_NS
     clock(LEASE - 11)
-    assert kept.lost() == RAN_OUT
+    assert lease.lost() == RAN_OUT
 
 
 @pytest.mark.slow
-def test_no_later_renewal_is_good_for_longer_than_the_least_doubt(one: Engine, clock: Clock) -> None:
-    kept = keep(one)
-    renewal = kept.renewal
+def test_shortest_unanswered_ttl_caps_the_validity_of_later_renewals(
+    one_node_engine: Engine, clock: Clock
+) -> None:
+    lease = keep(one_node_engine)
+    renewal = lease.renewal
     end_ns = renewal.valid_until_ns
-    renewal.note_unanswered(15 * S)
-    renewal.note_unanswered(25 * S)
+    renewal.note_unanswered(15 * SECOND_NS)
+    renewal.note_unanswered(25 * SECOND_NS)
     assert renewal.valid_until_ns == end_ns
     clock(20)
-    kept.renewed(1)
-    assert renewal.valid_until_ns == renewal.started_ns + 15 * S
+    lease.renewed(1)
+    assert renewal.valid_until_ns == renewal.started_ns + 15 * SECOND_NS
     now = _clock.now_ns()
-    renewal.note(now, 30_000, now + 29 * S)
-    assert renewal.valid_until_ns == now + 15 * S
-    renewal.note_unanswered(9 * S)
+    renewal.note(now, 30_000, now + 29 * SECOND_NS)
+    assert renewal.valid_until_ns == now + 15 * SECOND_NS
+    renewal.note_unanswered(9 * SECOND_NS)
     for _ in range(5):  # the lease is not lost, although 9 s are less than a third of it
         before = renewal.renewed
         clock(4)
-        kept.granted(before + 1)
+        lease.granted(before + 1)
     assert renewal.lost == 0
-    assert kept.left() < 9
+    assert lease.left() < 9
 
 
-def test_the_holder_has_found_out_that_it_is_lost(one: Engine, valkey: LocalNode, clock: Clock) -> None:
-    kept = keep(one)
-    renewal = kept.renewal
+def test_lease_marked_lost_by_its_holder_stays_lost_and_is_not_renewed(
+    one_node_engine: Engine, valkey: LocalNode, clock: Clock
+) -> None:
+    lease = keep(one_node_engine)
+    renewal = lease.renewal
     renewal.lose(GONE)
-    assert (renewal.lost, renewal.valid_until_ns, kept.is_told()) == (GONE, 0, True)
-    renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * S)  # does not restore the validity
+    assert (renewal.lost, renewal.valid_until_ns, lease.is_told()) == (GONE, 0, True)
+    renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)  # does not restore the validity
     assert (renewal.lost, renewal.valid_until_ns) == (GONE, 0)
     with Monitor(valkey) as monitor:
         clock(DUE)
-        looked(one)
+        looked(one_node_engine)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
 
 
-def test_it_is_busy_until_the_nodes_have_answered(engine_of, clock: Clock) -> None:
-    go = threading.Event()
+def test_renewal_is_busy_until_the_nodes_have_replied(engine_of, clock: Clock) -> None:
+    proceed = threading.Event()
     arrived = threading.Event()
 
-    def set_(argv: Argv) -> bytes:
+    def reply_to_set(argv: Argv) -> bytes:
         if b"IFEQ" in argv:
             arrived.set()
-            assert go.wait(10 * SLACK)
+            assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=set_)) as node:
-        kept = keep(engine_of(node.url))
-        assert not kept.renewal.busy
+    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node:
+        lease = keep(engine_of(node.url))
+        assert not lease.renewal.busy
         clock(DUE)
         assert arrived.wait(5 * SLACK)
-        kept.renewal.pause()
-        assert kept.renewal.busy
-        go.set()
-        kept.renewed(1)
+        lease.renewal.pause()
+        assert lease.renewal.busy
+        proceed.set()
+        lease.renewed(1)
 
 
-# ---- stop, close, and what is left behind ----
+# ---- stopping, closing and cleanup ----
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
-    """Whenever the stop comes, no write of the token follows the delete of the release."""
+def test_stop_racing_with_a_renewal_allows_no_write_after_the_release(
+    engine: Engine, valkeys: LocalNodes
+) -> None:
+    """Regardless of when `stop` is called, no write of the token follows the release's delete."""
     seed = random.randrange(1 << 32)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with Client(valkeys[0]) as first, Monitor(valkeys[0]) as here, Monitor(valkeys[1]) as there:
         renewed = 0
-        for at in range(300):
-            key = b"name:%d" % at
-            kept = keep(engine, key, None, age=LEASE / 3)  # it is due at once
-            if at % 3:
+        for index in range(300):
+            key = b"name:%d" % index
+            lease = keep(engine, key, None, age=LEASE / 3)  # the renewal is due immediately
+            if index % 3:
                 assert first.ask("DEL", key) in (b":0\r\n", b":1\r\n")  # so the watchdog restores the token
-            time.sleep(chance.choice((0, 0, 1e-5, 1e-4, 3e-4, 1e-3, 2e-3)))
-            kept.renewal.stop()
-            ask(engine, RELEASE, kept.token, key=key)
-            renewed += kept.renewal.renewed
-            settled(engine, kept.token)
+            time.sleep(rng.choice((0, 0, 1e-5, 1e-4, 3e-4, 1e-3, 2e-3)))
+            lease.renewal.stop()
+            ask(engine, RELEASE, lease.token, key=key)
+            renewed += lease.renewal.renewed
+            settled(engine, lease.token)
         for monitor in (here, there):
             commands: dict[str, list[str]] = {}
             for argv in monitor.seen():
                 if len(argv) > 2 and argv[0] in ("SET", "DELIFEQ", "EVAL"):
-                    key_word = argv[3] if argv[0] == "EVAL" else argv[1]
-                    commands.setdefault(key_word, []).append(argv[0])
+                    key_argument = argv[3] if argv[0] == "EVAL" else argv[1]
+                    commands.setdefault(key_argument, []).append(argv[0])
             late = {
                 key: names
                 for key, names in commands.items()
@@ -296,18 +314,18 @@ def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
 
 
 @pytest.mark.timing
-def test_a_release_follows_a_renewal_that_a_stopped_node_has_not_answered(
+def test_release_is_queued_behind_an_unanswered_renewal_on_a_paused_node(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     with check_of_time():
-        kept = keep(engine, limit=0.2)
+        lease = keep(engine, limit=0.2)
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     valkeys[4].pause()
     try:
         clock(DUE)
-        kept.renewed(2)
-        kept.renewal.stop()
+        lease.renewed(2)
+        lease.renewal.stop()
         votes = ask(engine, RELEASE, TOKEN)
         with check_of_time():
             assert said(votes)[:4].count(YES) >= 3
@@ -322,51 +340,51 @@ def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, 
     """The holders are notified as if no node could be reached. The engine can be used again."""
     before = fd_count()
     for times in range(3):
-        kept = keep(engine, b"%d" % times)
+        lease = keep(engine, b"%d" % times)
         clock(DUE)
-        kept.renewed(1)
+        lease.renewed(1)
         engine.close()
-        assert kept.lost() == UNANSWERED
-        assert kept.renewal.valid_until_ns == 0
+        assert lease.lost() == UNANSWERED
+        assert lease.renewal.valid_until_ns == 0
         eventually(lambda: fd_count() <= before, what="all connections are closed")
         clock(DUE)
-        assert kept.renewal.renewed == 1
+        assert lease.renewal.renewed == 1
 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
 @pytest.mark.parametrize("step", ["_schedule", "_connect"])
-def test_a_close_in_the_middle_of_the_watchdogs_work(
-    one: Engine, monkeypatch, engine_kind: str, step: str
+def test_closing_the_engine_during_a_renewal_loses_the_lease_and_leaks_nothing(
+    one_node_engine: Engine, monkeypatch, engine_kind: str, step: str
 ) -> None:
-    scheduler = type(one._pool.scheduler)
+    scheduler = type(one_node_engine._pool.scheduler)
     original = getattr(scheduler, step)
-    reached, go, done = threading.Event(), threading.Event(), threading.Event()
+    reached, proceed, done = threading.Event(), threading.Event(), threading.Event()
 
-    def held_up(*arguments: object) -> None:
+    def blocked_step(*arguments: object) -> None:
         reached.set()
-        assert go.wait(10 * SLACK)
+        assert proceed.wait(10 * SLACK)
         original(*arguments)
         done.set()
 
-    monkeypatch.setattr(scheduler, step, held_up)
-    kept = keep(one, age=DUE)
+    monkeypatch.setattr(scheduler, step, blocked_step)
+    lease = keep(one_node_engine, age=DUE)
     assert reached.wait(5 * SLACK)
-    one.close()
-    go.set()
+    one_node_engine.close()
+    proceed.set()
     assert done.wait(5 * SLACK)
-    assert kept.lost() == UNANSWERED
-    assert not one.in_use
-    eventually(lambda: not one._pool.connections, what="all connections are closed")
-    eventually(lambda: not one._pool.scheduler.has_leases(), what="the watchdog may end")
+    assert lease.lost() == UNANSWERED
+    assert not one_node_engine.in_use
+    eventually(lambda: not one_node_engine._pool.connections, what="all connections are closed")
+    eventually(lambda: not one_node_engine._pool.scheduler.has_leases(), what="the watchdog may end")
 
 
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
     engine.close()
-    kept = keep(engine)
+    lease = keep(engine)
     before = fd_count()
     clock(DUE)
-    kept.renewed(1)
-    kept.renewal.stop()
+    lease.renewed(1)
+    lease.renewal.stop()
     clock(25)
     looked(engine)  # uses the renewal connections; requests use others
     clock(31)
@@ -374,27 +392,31 @@ def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
-def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch, engine_kind: str) -> None:
+def test_stop_and_pause_wait_for_a_renewal_that_is_about_to_be_sent(
+    one_node_engine: Engine, clock: Clock, monkeypatch, engine_kind: str
+) -> None:
     """The watchdog has checked that the lease is not stopped, but has not sent the renewal yet."""
-    in_hand, go = threading.Event(), threading.Event()
+    about_to_send, proceed = threading.Event(), threading.Event()
 
-    def look(*_: object) -> bool:
-        in_hand.set()
-        assert go.wait(10 * SLACK)
+    def block_watchdog(*_: object) -> bool:
+        about_to_send.set()
+        assert proceed.wait(10 * SLACK)
         return False
 
-    kept = keep(one)
-    monkeypatch.setattr("redbolt._pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", look)
+    lease = keep(one_node_engine)
+    monkeypatch.setattr(
+        "redbolt._pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", block_watchdog
+    )
     clock(DUE)
-    assert in_hand.wait(5 * SLACK)
-    calls = [InBackground(kept.renewal.stop), InBackground(kept.renewal.pause)]
+    assert about_to_send.wait(5 * SLACK)
+    calls = [InBackground(lease.renewal.stop), InBackground(lease.renewal.pause)]
     time.sleep(0.05)
     assert [call.is_alive() for call in calls] == [True, True]
-    go.set()
+    proceed.set()
     for call in calls:
         call.result()
-    assert kept.renewal.busy or not one.pending(TOKEN)
-    settled(one)
+    assert lease.renewal.busy or not one_node_engine.pending(TOKEN)
+    settled(one_node_engine)
 
 
 @pytest.mark.timing
@@ -407,14 +429,14 @@ def test_many_leases_share_connections_threads_and_packets(
     first = keep(engine, b"first", age=LEASE)
     first.renewed(1)
     before = fd_count(), thread_count()
-    kept = [keep(engine, b"name:%d" % at, None) for at in range(leases)]
+    held_leases = [keep(engine, b"name:%d" % index, None) for index in range(leases)]
     assert (fd_count(), thread_count()) <= before
     reads = [raw(node, "INFO", "stats")["total_reads_processed"] for node in valkeys]
     used = time.process_time()
     for times in range(1, 3):
         clock(DUE)
-        for a_lease in kept:
-            a_lease.granted(times)
+        for held_lease in held_leases:
+            held_lease.granted(times)
     used = time.process_time() - used
     print(f"{engine_kind}: {used / 2 / leases * 1e6:.0f} us per lease and renewal")
     assert (fd_count(), thread_count()) <= before
@@ -424,20 +446,20 @@ def test_many_leases_share_connections_threads_and_packets(
     ]
     with check_of_time():
         assert max(done) < 2 * leases / 4, done
-        assert sum(one.renewal.failed for one in kept) == 0
-        assert Counter(one.renewal.renewed for one in kept) == {2: leases}
-        assert not any(one.renewal.lost for one in kept)
+        assert sum(held.renewal.failed for held in held_leases) == 0
+        assert Counter(held.renewal.renewed for held in held_leases) == {2: leases}
+        assert not any(held.renewal.lost for held in held_leases)
     renewal_type = type(first.renewal)
-    del kept[:], first, a_lease
+    del held_leases[:], first, held_lease
 
-    def kept_ones() -> int:
+    def count_live_renewals() -> int:
         gc.collect()
-        return sum(type(one) is renewal_type for one in gc.get_objects())
+        return sum(type(obj) is renewal_type for obj in gc.get_objects())
 
-    eventually(lambda: kept_ones() == 0)
+    eventually(lambda: count_live_renewals() == 0)
     if engine_kind == "pure":
-        keeper = engine._pool.scheduler  # type: ignore[attr-defined]
-        eventually(lambda: len(keeper._heap) + len(keeper._requests) + len(keeper._leases) < 100)
+        scheduler = engine._pool.scheduler  # type: ignore[attr-defined]
+        eventually(lambda: len(scheduler._heap) + len(scheduler._requests) + len(scheduler._leases) < 100)
 
 
 class Interrupt(Exception):
@@ -457,10 +479,10 @@ def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNod
                 armed.clear()
                 raise Interrupt
             return
-        for one in current[:]:
-            one.renewal.pause()
-            one.renewal.resume()
-            one.renewal.stop()
+        for held in current[:]:
+            held.renewal.pause()
+            held.renewal.resume()
+            held.renewal.stop()
         current.clear()
 
     armed: list[bool] = []
@@ -483,14 +505,14 @@ def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNod
             try:
                 try:
                     armed.append(True)
-                    kept = keep(engine, key, None, age=LEASE / 3)
-                    current.append(kept)
-                    kept.renewal.pause()
-                    kept.renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * S)
-                    kept.renewal.resume()
-                    kept.gate.wait(_clock.now_ns() + S // 1000)
-                    kept.renewal.stop()
-                    ask(engine, RELEASE, kept.token, key=key)
+                    lease = keep(engine, key, None, age=LEASE / 3)
+                    current.append(lease)
+                    lease.renewal.pause()
+                    lease.renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)
+                    lease.renewal.resume()
+                    lease.gate.wait(_clock.now_ns() + SECOND_NS // 1000)
+                    lease.renewal.stop()
+                    ask(engine, RELEASE, lease.token, key=key)
                 finally:
                     armed.clear()
                     current.clear()
@@ -502,8 +524,8 @@ def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNod
         signal.signal(signal.SIGUSR1, before)
     with check_of_time():
         assert (interrupts > 20) == (how == "interrupted")
-    kept = keep(engine, age=LEASE / 3)
-    kept.renewed(1)
+    lease = keep(engine, age=LEASE / 3)
+    lease.renewed(1)
     assert tokens(valkeys) == [TOKEN] * 5
 
 

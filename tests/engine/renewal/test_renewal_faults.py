@@ -28,8 +28,8 @@ from tests.support.steps import Argv, Step, hang_up
 from tests.support.time_checks import check_of_time
 
 Clock = Callable[[float], None]
-S = 1_000_000_000
-FULL = LEASE - 3
+SECOND_NS = 1_000_000_000
+MIN_RENEWED_TTL = LEASE - 3
 
 
 @pytest.fixture
@@ -39,13 +39,13 @@ def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
         yield [stack.enter_context(FaultProxy(node)) for node in valkeys]
 
 
-def whole(valkeys: LocalNodes, token: bytes = TOKEN, key: bytes = KEY) -> None:
+def assert_renewed_everywhere(valkeys: LocalNodes, token: bytes = TOKEN, key: bytes = KEY) -> None:
     """Wait until all servers have the token, and check that its TTL is about a whole lease."""
     eventually(lambda: tokens(valkeys, key) == [token] * 5, what="the token is everywhere")
-    assert [life(node, key) > FULL for node in valkeys] == [True] * 5
+    assert [life(node, key) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
 
 
-# ---- a minority ----
+# ---- a minority of the nodes fails ----
 
 
 @pytest.mark.parametrize("how", ["deleted", "emptied"])
@@ -53,9 +53,9 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
     """One node after the other loses the token: more than a quorum in total, but only one at a time."""
-    kept = keep(engine)
+    lease = keep(engine)
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     for index, node in enumerate(valkeys):
         if how == "deleted":
             raw(node, "DEL", KEY)
@@ -63,42 +63,46 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
             node.kill()
             node.start(empty=True)
         clock(DUE)
-        kept.renewed(2 + index)
-        whole(valkeys)
-    assert (kept.renewal.lost, kept.renewal.failed, kept.renewal.maybe_written) == (0, 0, 0b11111)
-    kept.renewal.stop()
+        lease.renewed(2 + index)
+        assert_renewed_everywhere(valkeys)
+    assert (lease.renewal.lost, lease.renewal.failed, lease.renewal.maybe_written) == (0, 0, 0b11111)
+    lease.renewal.stop()
     assert ask(engine, RELEASE, TOKEN).deleted >= 3
     assert tokens(valkeys) == [None] * 5
 
 
-def test_nodes_that_did_not_get_it_get_it_soon(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    """Else one failure could end a lease that only a quorum has, long before its first usual renewal."""
+def test_nodes_that_refused_the_acquire_get_the_token_in_an_early_renewal(
+    engine: Engine, valkeys: LocalNodes, clock: Clock
+) -> None:
+    """Otherwise one node failure could end a lease with a bare quorum, long before its first
+    regular renewal.
+    """
     for node in valkeys[0], valkeys[1]:
         raw(node, "SET", KEY, "foreign", "PX", 60_000)
-    while (kept := keep(engine)).votes.maybe_written != 0b11100:  # the quorum was faster than a refusal
-        kept.renewal.stop()
+    while (lease := keep(engine)).votes.maybe_written != 0b11100:  # the quorum was faster than a refusal
+        lease.renewal.stop()
         ask(engine, RELEASE, TOKEN)
         settled(engine)
     for node in valkeys[0], valkeys[1]:
         raw(node, "DEL", KEY)
     clock(LEASE / 20)
-    kept.renewed(1)
-    whole(valkeys)
+    lease.renewed(1)
+    assert_renewed_everywhere(valkeys)
     clock(LEASE / 20)
     looked(engine)
-    assert kept.renewal.renewed == 1
+    assert lease.renewal.renewed == 1
 
 
 def test_a_foreign_token_is_never_overwritten(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    kept = keep(engine)
+    lease = keep(engine)
     for node in valkeys[1], valkeys[3]:
         raw(node, "SET", KEY, "foreign", "PX", 600_000)
     for times in range(1, 3):
         clock(DUE)
-        kept.renewed(times)
+        lease.renewed(times)
     assert tokens(valkeys) == [TOKEN, b"foreign", TOKEN, b"foreign", TOKEN]
     assert life(valkeys[1]) > 500
-    kept.renewal.stop()
+    lease.renewal.stop()
     ask(engine, RELEASE, TOKEN)
     assert tokens(valkeys) == [None, b"foreign", None, b"foreign", None]
 
@@ -106,39 +110,41 @@ def test_a_foreign_token_is_never_overwritten(engine: Engine, valkeys: LocalNode
 def test_a_missing_token_is_not_restored_without_a_restore_command(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    kept = keep(engine, restore=None)
+    lease = keep(engine, restore=None)
     raw(valkeys[2], "DEL", KEY)
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     looked(engine)
     assert tokens(valkeys) == [TOKEN, TOKEN, None, TOKEN, TOKEN]
 
 
 @pytest.mark.parametrize("how", ["killed", "paused"])
-def test_a_minority_that_fails_costs_nothing(
+def test_renewals_succeed_while_a_minority_of_nodes_is_down(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
-    kept = keep(engine)
+    lease = keep(engine)
     clock(DUE)
-    kept.renewed(1)
-    bad = valkeys[1], valkeys[4]
-    for node in bad:
+    lease.renewed(1)
+    failing_nodes = valkeys[1], valkeys[4]
+    for node in failing_nodes:
         node.kill() if how == "killed" else node.pause()
     for times in range(2, 6):
         clock(DUE)
-        kept.granted(times)
-    assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
-    for node in bad:
+        lease.granted(times)
+    assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
+    for node in failing_nodes:
         node.start(empty=True) if how == "killed" else node.resume()
     eventually(lambda: engine.unavailable() == 0, what="they are looked for while leases are kept")
     clock(DUE)
-    kept.renewed(6)
-    whole(valkeys)
+    lease.renewed(6)
+    assert_renewed_everywhere(valkeys)
 
 
 @pytest.mark.slow
-def test_replies_behind_the_quorum_count_for_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
-    """Nobody waits for the last replies to an acquire. Once they are there, their nodes renew the lease."""
+def test_nodes_that_grant_after_the_quorum_take_part_in_renewals(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    """An acquire does not wait for the last replies. Once they arrive, their nodes renew the lease too."""
     lock = redbolt.RedLock(
         [node.url for node in valkeys], "name", timeout=SLACK, renew=True, node_timeout=30, engine=engine_kind
     )
@@ -152,8 +158,10 @@ def test_replies_behind_the_quorum_count_for_renewals(engine_kind: str, valkeys:
 
 
 @pytest.mark.slow
-def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(engine_kind: str, valkeys: LocalNodes) -> None:
-    """A silent node keeps that renewal open, so there is no other one in time."""
+def test_node_that_grants_after_the_quorum_takes_part_in_the_first_renewal(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    """A paused node keeps the first renewal pending, so no second renewal could save the lease."""
     first, second, third = valkeys[0], valkeys[1], valkeys[2]
     lock = redbolt.RedLock(
         [first.url, second.url, third.url],
@@ -174,7 +182,7 @@ def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(engine_kind: str,
 
 @pytest.mark.slow
 def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: LocalNodes) -> None:
-    """If its delete is queued behind the renewal, nobody waits for the replies of the nodes that work."""
+    """A delete that is queued behind the renewal would not wait for the replies of the healthy nodes."""
     lock = redbolt.RedLock(
         [node.url for node in valkeys], "name", timeout=3 * SLACK, renew=True, thread_local=False,
         node_timeout=LIMIT * SLACK, engine=engine_kind,
@@ -195,38 +203,38 @@ def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: Loca
 def test_a_recovered_node_is_detected_without_new_requests(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    """The watchdog checks it because there is a lease to renew, however long ago the last request was."""
-    kept = keep(engine, limit=0.3)
+    """While there is a lease to renew, the watchdog probes the node, however old the last request is."""
+    lease = keep(engine, limit=0.3)
     valkeys[2].pause()
     clock(DUE)
-    eventually(lambda: kept.renewal.renewed == 1 and not kept.renewal.busy)
+    eventually(lambda: lease.renewal.renewed == 1 and not lease.renewal.busy)
     assert engine.unavailable() == 0b00100
-    clock(9)  # longer than an engine without leases checks its nodes after a request
+    clock(9)  # an engine without leases would have stopped probing by now
     looked(engine)
     valkeys[2].resume()
-    eventually(lambda: engine.unavailable() == 0 and not kept.renewal.busy)
-    before = kept.renewal.renewed  # on a slow machine, the second renewal has become due meanwhile
+    eventually(lambda: engine.unavailable() == 0 and not lease.renewal.busy)
+    before = lease.renewal.renewed  # on a slow machine, the second renewal has become due meanwhile
     clock(DUE)
-    eventually(lambda: kept.renewal.renewed > before)
-    whole(valkeys)
+    eventually(lambda: lease.renewal.renewed > before)
+    assert_renewed_everywhere(valkeys)
 
 
-# ---- a quorum ----
+# ---- a quorum of the nodes fails ----
 
 
 @pytest.mark.parametrize("how", ["deleted", "foreign"])
-def test_it_is_lost_when_a_quorum_does_not_have_it(
+def test_lease_is_lost_when_a_quorum_of_nodes_lacks_the_token(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
-    kept = keep(engine)
+    lease = keep(engine)
     for node in valkeys[0], valkeys[2], valkeys[4]:
         raw(node, "DEL", KEY)
         if how == "foreign":
             raw(node, "SET", KEY, "foreign", "PX", 600_000)
     clock(DUE)
-    assert kept.lost() == GONE
-    eventually(kept.is_told)
-    assert (kept.renewal.valid_until_ns, kept.renewal.renewed) == (0, 0)
+    assert lease.lost() == GONE
+    eventually(lease.is_told)
+    assert (lease.renewal.valid_until_ns, lease.renewal.renewed) == (0, 0)
     rest = b"foreign" if how == "foreign" else None
     eventually(lambda: tokens(valkeys) == [rest, None, rest, None, rest], what="what was left is deleted")
     settled(engine)
@@ -240,11 +248,11 @@ def test_it_is_lost_when_a_quorum_does_not_have_it(
 def test_a_lost_lease_is_left_unchanged_without_a_restore_command(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    kept = keep(engine, restore=None)
+    lease = keep(engine, restore=None)
     for node in valkeys[0], valkeys[2], valkeys[4]:
         raw(node, "DEL", KEY)
     clock(DUE)
-    assert kept.lost() == GONE
+    assert lease.lost() == GONE
     looked(engine)
     assert tokens(valkeys) == [None, TOKEN, None, TOKEN, None]
 
@@ -254,45 +262,46 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
 ) -> None:
     """Two of five nodes have the token, two are unreachable: that is no quorum, and nothing is restored."""
     engine = engine_of(*[proxy.url for proxy in proxies])
-    kept = keep(engine)
+    lease = keep(engine)
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     raw(valkeys[0], "DEL", KEY)
     for proxy in proxies[1:3]:
         proxy.refuse()
         proxy.reset_connections()
     with Monitor(valkeys[0]) as monitor:
         clock(DUE)
-        eventually(lambda: kept.renewal.failed >= 2)
+        eventually(lambda: lease.renewal.failed >= 2)
         assert "NX" not in [word for argv in monitor.seen() for word in argv]
-    assert kept.renewal.renewed == 1
+    assert lease.renewal.renewed == 1
     for proxy in proxies[1:3]:
         proxy.accept()
-    kept.renewed(2)
-    whole(valkeys)  # no jump of the clock before this: a write whose reply is overdue would be undone
-    assert kept.renewal.lost == 0
+    lease.renewed(2)
+    # Advancing the clock first would make the restore overdue, and it would be undone.
+    assert_renewed_everywhere(valkeys)
+    assert lease.renewal.lost == 0
 
 
 # ---- no node replies ----
 
 
-def test_it_is_lost_in_time_when_all_nodes_are_cut(
+def test_loss_is_reported_before_expiry_when_all_nodes_are_unreachable(
     engine_of, proxies: list[FaultProxy], valkeys: LocalNodes, clock: Clock
 ) -> None:
     engine = engine_of(*[proxy.url for proxy in proxies])
-    kept = keep(engine)
-    renewal, end_ns = kept.renewal, kept.votes.valid_until_ns
+    lease = keep(engine)
+    renewal, end_ns = lease.renewal, lease.votes.valid_until_ns
     for proxy in proxies:
         proxy.refuse()
         proxy.reset_connections()
     clock(DUE)
     eventually(lambda: renewal.failed >= 3)
     assert (renewal.lost, renewal.renewed, renewal.valid_until_ns) == (0, 0, end_ns)
-    too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * S))
+    too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * SECOND_NS))
     clock((too_late_ns - _clock.now_ns()) / 1e9)
-    assert kept.lost() == UNANSWERED
+    assert lease.lost() == UNANSWERED
     assert _clock.now_ns() < end_ns, "it is told before validity ends"
-    eventually(kept.is_told)
+    eventually(lease.is_told)
     assert renewal.valid_until_ns == 0
     failed = renewal.failed
     for proxy in proxies:
@@ -301,11 +310,13 @@ def test_it_is_lost_in_time_when_all_nodes_are_cut(
     assert (renewal.lost, renewal.renewed, renewal.failed) == (UNANSWERED, 0, failed)
 
 
-def test_renewals_go_on_after_a_cut(engine_of, proxies: list[FaultProxy], valkeys, clock: Clock) -> None:
+def test_renewals_resume_after_a_network_outage(
+    engine_of, proxies: list[FaultProxy], valkeys, clock: Clock
+) -> None:
     engine = engine_of(*[proxy.url for proxy in proxies])
-    kept = keep(engine)
+    lease = keep(engine)
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     for proxy in proxies:
         proxy.refuse()
         proxy.reset_connections()
@@ -313,13 +324,13 @@ def test_renewals_go_on_after_a_cut(engine_of, proxies: list[FaultProxy], valkey
     time.sleep(0.5)
     for proxy in proxies:
         proxy.accept()
-    eventually(lambda: kept.renewal.renewed == 2)
-    assert kept.renewal.failed >= 1
+    eventually(lambda: lease.renewal.renewed == 2)
+    assert lease.renewal.failed >= 1
     eventually(lambda: engine.unavailable() == 0)
     for times in range(3, 5):
         clock(DUE)
-        kept.renewed(times)
-    whole(valkeys)
+        lease.renewed(times)
+    assert_renewed_everywhere(valkeys)
 
 
 ERRORS: dict[str, bytes | Step] = {
@@ -330,31 +341,33 @@ ERRORS: dict[str, bytes | Step] = {
 }
 
 
-@pytest.mark.parametrize("what", ERRORS)
-def test_errors_are_retried_and_counted(engine_of, clock: Clock, what: str) -> None:
+@pytest.mark.parametrize("error_name", ERRORS)
+def test_failed_renewals_are_retried_and_counted(engine_of, clock: Clock, error_name: str) -> None:
     """Each error is a failed renewal. After READONLY, the renewal may first be sent again on another
     connection, because the address may lead to another server by then.
     """
-    bad = 3
+    errors_left = 3
 
-    def set_(argv: Argv) -> bytes | Step:
-        nonlocal bad
-        if b"IFEQ" in argv and bad:
-            bad -= 1
-            return ERRORS[what]
+    def reply_to_set(argv: Argv) -> bytes | Step:
+        nonlocal errors_left
+        if b"IFEQ" in argv and errors_left:
+            errors_left -= 1
+            return ERRORS[error_name]
         return OK
 
-    replies = by_name(SET=set_, EVALSHA=lambda _: set_((b"IFEQ",)), EVAL=lambda _: set_((b"IFEQ",)))
+    replies = by_name(
+        SET=reply_to_set, EVALSHA=lambda _: reply_to_set((b"IFEQ",)), EVAL=lambda _: reply_to_set((b"IFEQ",))
+    )
     with ScriptedNode(answer=replies) as node:
-        kept = keep(engine_of(node.url))
+        lease = keep(engine_of(node.url))
         clock(DUE)
-        kept.renewed(1)
-        failed = kept.renewal.failed
-        assert (bad, kept.renewal.lost) == (0, 0)
-        assert failed == 3 or (what == "readonly" and failed > 0)
+        lease.renewed(1)
+        failed = lease.renewal.failed
+        assert (errors_left, lease.renewal.lost) == (0, 0)
+        assert failed == 3 or (error_name == "readonly" and failed > 0)
         clock(DUE)
-        kept.renewed(2)
-        assert kept.renewal.failed == failed
+        lease.renewed(2)
+        assert lease.renewal.failed == failed
 
 
 @pytest.mark.timing
@@ -362,101 +375,104 @@ def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, 
     """A renewal without a reply may be executed after any later one."""
     silent = True
 
-    def set_(argv: Argv) -> bytes | None:
+    def reply_to_set(argv: Argv) -> bytes | None:
         return None if b"IFEQ" in argv and silent else OK
 
-    with ScriptedNode(answer=by_name(SET=set_, EVALSHA=OK, EVAL=OK)) as node:
+    with ScriptedNode(answer=by_name(SET=reply_to_set, EVALSHA=OK, EVAL=OK)) as node:
         with check_of_time():
-            kept = keep(engine_of(node.url), limit=0.2, held=32)
+            lease = keep(engine_of(node.url), limit=0.2, held=32)
         clock(15)  # 17 s are left
-        eventually(lambda: kept.renewal.failed >= 1)
+        eventually(lambda: lease.renewal.failed >= 1)
         silent = False
         node.peers[-1].hang_up()
-        kept.renewal.bound(_clock.now_ns() + 3600 * S)
-        eventually(lambda: kept.renewal.renewed >= 1)
+        lease.renewal.bound(_clock.now_ns() + 3600 * SECOND_NS)
+        eventually(lambda: lease.renewal.renewed >= 1)
         now = _clock.now_ns()
-        assert now + 10 * S < kept.renewal.valid_until_ns < now + 18 * S
+        assert now + 10 * SECOND_NS < lease.renewal.valid_until_ns < now + 18 * SECOND_NS
 
 
 @pytest.mark.timing
 def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) -> None:
     """The node is unresponsive until it replies to something. Until then it gets no further renewals."""
 
-    def set_(argv: Argv) -> bytes | None:
+    def reply_to_set(argv: Argv) -> bytes | None:
         return None if b"IFEQ" in argv else OK
 
-    with ScriptedNode(answer=by_name(SET=set_, EXISTS=None, PING=None)) as silent, ExitStack() as stack:
+    with (
+        ScriptedNode(answer=by_name(SET=reply_to_set, EXISTS=None, PING=None)) as silent,
+        ExitStack() as stack,
+    ):
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], silent.url)
         with check_of_time():
-            kept = keep(engine, limit=0.2)
+            lease = keep(engine, limit=0.2)
         clock(DUE)
-        kept.granted(1)
+        lease.granted(1)
         eventually(lambda: engine.unavailable() == 0b100)
         for times in range(2, 6):
             now = _clock.now_ns()
-            kept.renewal.note(now - 10 * S, 30_000, now + 19 * S)  # so it is due
-            kept.granted(times)
+            lease.renewal.note(now - 10 * SECOND_NS, 30_000, now + 19 * SECOND_NS)  # makes the renewal due
+            lease.granted(times)
         with check_of_time():
-            assert len([one for one in silent.received("SET") if b"IFEQ" in one.argv]) == 1
-            assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
+            assert len([command for command in silent.received("SET") if b"IFEQ" in command.argv]) == 1
+            assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
 
 
 def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -> None:
     """One node votes no after the others voted yes: first in time, then after the node timeout."""
-    go = threading.Event()
+    proceed = threading.Event()
 
-    def set_(argv: Argv) -> bytes | Step:
+    def reply_to_set(argv: Argv) -> bytes | Step:
         if b"IFEQ" not in argv:
             return OK
-        assert go.wait(10 * SLACK)
+        assert proceed.wait(10 * SLACK)
         return NIL
 
-    with ScriptedNode(answer=by_name(SET=set_)) as late, ExitStack() as stack:
+    with ScriptedNode(answer=by_name(SET=reply_to_set)) as late, ExitStack() as stack:
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], late.url)
-        kept = keep(engine, limit=3.0)
+        lease = keep(engine, limit=3.0)
         clock(DUE)
-        kept.granted(1)
-        assert kept.renewal.busy
+        lease.granted(1)
+        assert lease.renewal.busy
         clock(2)
-        go.set()
-        kept.renewed(1)
+        proceed.set()
+        lease.renewed(1)
         eventually(lambda: len(late.received("SET")) == 3)
         assert late.received("SET")[2].argv[3] == b"NX"
         assert 20_000 < int(late.received("SET")[2].argv[5]) <= 28_000
         settled(engine)
-        go.clear()
+        proceed.clear()
         clock(DUE)
-        kept.granted(2)
+        lease.granted(2)
         eventually(lambda: len(late.received("SET")) == 4, what="the late node has the renewal")
         clock(3.5 * SLACK)
-        eventually(lambda: not kept.renewal.busy, what="its time is over")
-        go.set()
+        eventually(lambda: not lease.renewal.busy, what="its time is over")
+        proceed.set()
         settled(engine)
         assert len(late.received("SET")) == 4
 
 
-def test_a_renewal_does_not_overtake_the_try(engine_of) -> None:
+def test_renewal_does_not_overtake_an_unanswered_attempt(engine_of) -> None:
     """A node that has not answered the attempt gets no renewal on another connection."""
-    go = threading.Event()
+    proceed = threading.Event()
 
-    def set_(argv: Argv) -> bytes:
+    def reply_to_set(argv: Argv) -> bytes:
         if b"NX" in argv:
-            assert go.wait(10 * SLACK)
+            assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=set_)) as slow, ExitStack() as stack:
+    with ScriptedNode(answer=by_name(SET=reply_to_set)) as slow, ExitStack() as stack:
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], slow.url)
-        kept = keep(engine, age=LEASE / 3, answered=False)
-        kept.granted(1)
+        lease = keep(engine, age=LEASE / 3, answered=False)
+        lease.granted(1)
         eventually(lambda: len(slow.peers) == 2, what="there is a connection for renewals")
-        renewals = [one.connection for one in slow.received("SET") if b"IFEQ" in one.argv]
+        renewals = [command.connection for command in slow.received("SET") if b"IFEQ" in command.argv]
         assert renewals in ([], [0])
-        go.set()
-        eventually(lambda: not engine.pending(TOKEN) and not kept.renewal.busy)
-        before = [one.connection for one in slow.received("SET") if b"IFEQ" in one.argv]
+        proceed.set()
+        eventually(lambda: not engine.pending(TOKEN) and not lease.renewal.busy)
+        before = [command.connection for command in slow.received("SET") if b"IFEQ" in command.argv]
         assert before in ([], [0])
 
 
@@ -464,34 +480,36 @@ def test_a_renewal_does_not_overtake_the_try(engine_of) -> None:
 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
-def test_a_grant_that_is_read_too_late_revives_nothing(engine_of, clock: Clock, engine_kind: str) -> None:
+def test_renewal_reply_read_after_expiry_does_not_revive_the_lease(
+    engine_of, clock: Clock, engine_kind: str
+) -> None:
     """The process stalls between the arrival of the reply and its evaluation."""
-    go, arrived = threading.Event(), threading.Event()
+    proceed, arrived = threading.Event(), threading.Event()
 
-    def set_(argv: Argv) -> bytes:
+    def reply_to_set(argv: Argv) -> bytes:
         if b"IFEQ" in argv:
             arrived.set()
-            assert go.wait(10 * SLACK)
+            assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=set_)) as node:
-        kept = keep(engine_of(node.url), limit=60.0)
+    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node:
+        lease = keep(engine_of(node.url), limit=60.0)
         clock(DUE)
         assert arrived.wait(5 * SLACK)
         _clock._offset_ns += int(LEASE * 1e9)  # does not wake any thread
-        go.set()
-        assert kept.lost() == UNANSWERED
-        assert (kept.renewal.renewed, kept.renewal.valid_until_ns) == (0, 0)
+        proceed.set()
+        assert lease.lost() == UNANSWERED
+        assert (lease.renewal.renewed, lease.renewal.valid_until_ns) == (0, 0)
 
 
-# ---- order ----
+# ---- command order ----
 
 
 def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kind: str) -> None:
     """The connection ends before the reply. The node gets a delete first, and after that the token again."""
     lost = True
 
-    def set_(argv: Argv) -> bytes | Step | None:
+    def reply_to_set(argv: Argv) -> bytes | Step | None:
         nonlocal lost
         if b"IFEQ" in argv:
             return NIL
@@ -500,42 +518,43 @@ def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kin
             return hang_up()
         return OK
 
-    with ScriptedNode(answer=by_name(SET=set_)) as node, ExitStack() as stack:
+    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node, ExitStack() as stack:
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(node.url, *[other.url for other in others])
-        kept = keep(engine)
+        lease = keep(engine)
         clock(DUE)
-        kept.renewed(1)
+        lease.renewed(1)
         eventually(lambda: not lost)
         times = 1
-        while len([one for one in node.received("SET") if b"NX" in one.argv]) < 3:  # once it is connected
+        # Until reconnected.
+        while len([command for command in node.received("SET") if b"NX" in command.argv]) < 3:
             times += 1
             assert times < 20
             clock(DUE)
-            kept.renewed(times)
+            lease.renewed(times)
             time.sleep(0.02)
-        names = [one.name for one in node.received() if TOKEN in one.argv]
+        names = [command.name for command in node.received() if TOKEN in command.argv]
         assert names[:4] == ["SET", "SET", "SET", "EVAL"]
         settled(engine)
-        assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
+        assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
 
 
 def test_a_stopped_renewal_sends_no_further_commands(engine_of, clock: Clock) -> None:
-    """Nor is the renewal sent in another variant, if the node rejects the first one only then."""
+    """Not even a fallback variant is sent if the node rejects the first variant after the stop."""
     answered: list[Argv] = []
 
-    def set_(argv: Argv) -> bytes | Step:
+    def reply_to_set(argv: Argv) -> bytes | Step:
         if b"IFEQ" not in argv:
             return OK
-        eventually(lambda: kept.renewal.busy)
-        kept.renewal.stop()
+        eventually(lambda: lease.renewal.busy)
+        lease.renewal.stop()
         answered.append(argv)
         return error("ERR syntax error")
 
-    with ScriptedNode(answer=by_name(SET=set_, EVAL=b":1\r\n", EVALSHA=b":1\r\n")) as node:
-        kept = keep(engine_of(node.url))
+    with ScriptedNode(answer=by_name(SET=reply_to_set, EVAL=b":1\r\n", EVALSHA=b":1\r\n")) as node:
+        lease = keep(engine_of(node.url))
         clock(DUE)
         eventually(lambda: answered)
-        settled(kept.engine)
-        assert [one.name for one in node.received() if TOKEN in one.argv] == ["SET", "SET"]
-        assert (kept.renewal.renewed, kept.renewal.lost) == (0, 0)
+        settled(lease.engine)
+        assert [command.name for command in node.received() if TOKEN in command.argv] == ["SET", "SET"]
+        assert (lease.renewal.renewed, lease.renewal.lost) == (0, 0)

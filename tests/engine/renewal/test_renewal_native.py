@@ -40,7 +40,7 @@ from tests.support.steps import Argv, handshake
 
 _core: Any = importlib.import_module("redbolt._core")
 Clock = Callable[[float], None]
-S = 1_000_000_000
+SECOND_NS = 1_000_000_000
 
 
 def engine_of(*targets: Any) -> Engine:
@@ -48,7 +48,7 @@ def engine_of(*targets: Any) -> Engine:
 
 
 @contextmanager
-def command(text: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
+def python_process(text: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
     """Run a Python program, with these arguments in ``given``. It is killed at the end of the block."""
     head = "import json, sys\ngiven = json.loads(sys.argv[1])\n"
     command = [sys.executable, "-c", head + text, json.dumps(arguments)]
@@ -61,7 +61,7 @@ def command(text: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def told(process: subprocess.Popen[str]) -> Any:
+def json_output(process: subprocess.Popen[str]) -> Any:
     """Wait until the process ends without errors, and return its output, parsed as JSON."""
     output, errors = process.communicate(timeout=60 * SLACK)
     assert (process.returncode, errors) == (0, ""), errors
@@ -70,7 +70,7 @@ def told(process: subprocess.Popen[str]) -> Any:
 
 # ---- without the GIL ----
 
-HOLDS_THE_GIL = """
+GIL_HOLDER_PROGRAM = """
 import ctypes, time
 import redbolt
 from redbolt._engine import engine_for
@@ -93,23 +93,23 @@ print(json.dumps([over, renewal.lost, renewal.renewed, kept.left() > 0]))
 @pytest.mark.slow
 def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> None:
     lease, seconds = 0.8 * SLACK, 2.8 * SLACK
-    rival = engine_of(*valkeys)
-    votes = rival.votes()
-    with command(HOLDS_THE_GIL, [node.url for node in valkeys], lease, seconds) as process:
+    contender = engine_of(*valkeys)
+    votes = contender.votes()
+    with python_process(GIL_HOLDER_PROGRAM, [node.url for node in valkeys], lease, seconds) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "holding\n"
         tries = 0
         while not select.select([process.stdout], [], [], 0.01)[0]:
-            assert not rival.attempt(votes, KEY, None, Settings(1000, 3, 0, int(2 * SLACK * S)))
+            assert not contender.attempt(votes, KEY, None, Settings(1000, 3, 0, int(2 * SLACK * SECOND_NS)))
             tries += 1
-        over, lost, renewed, is_valid = told(process)
+        elapsed, lost, renewed, is_valid = json_output(process)
     assert tries > 20
-    assert over >= 3 * lease
+    assert elapsed >= 3 * lease
     assert (lost, is_valid) == (0, True)
     assert renewed >= 6
 
 
-ONE_THREAD = """
+THREAD_COUNT_PROGRAM = """
 import redbolt
 from redbolt._base import clock
 from tests.support.clients import eventually
@@ -121,50 +121,50 @@ with redbolt.Lock(given[0], "name", engine="native", node_timeout=5) as lock:
 
 
 @pytest.mark.slow
-def test_no_thread_of_python_renews(valkey: LocalNode) -> None:
-    """In a process of its own: here, the pure engine's watchdog may start for what an earlier test
-    has left.
+def test_renewal_needs_no_python_thread(valkey: LocalNode) -> None:
+    """This runs in a subprocess, because leftovers of an earlier test may start the pure engine's watchdog in
+    the test process.
     """
-    with command(ONE_THREAD, valkey.url) as process:
+    with python_process(THREAD_COUNT_PROGRAM, valkey.url) as process:
         assert process.communicate(timeout=60) == ("1\n", "")
 
 
 # ---- when the watchdog wakes ----
 
 
-def watchdogs() -> list[str]:
+def non_python_threads() -> list[str]:
     """The ids of the threads that Python does not know."""
     known = {str(thread.native_id) for thread in threading.enumerate()}
     return [thread for thread in os.listdir("/proc/self/task") if thread not in known]
 
 
-def switches(thread: str) -> int:
+def voluntary_switches(thread: str) -> int:
     """How often a thread has gone to sleep."""
     with open(f"/proc/self/task/{thread}/status") as status:
         return next(int(line.split()[1]) for line in status if line.startswith("voluntary"))
 
 
 @needs_proc
-def test_the_watchdog_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> None:
+def test_watchdog_is_woken_only_if_a_renewal_becomes_the_earliest_due(valkeys: LocalNodes) -> None:
     engine = engine_of(*valkeys)
     first = keep(engine)
     last = keep(engine, b"another")
-    threads = watchdogs()  # the watchdog is one of them
-    started = sum(map(switches, threads))
-    now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, S))
+    threads = non_python_threads()  # the watchdog is one of them
+    started = sum(map(voluntary_switches, threads))
+    now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, SECOND_NS))
     for _ in range(30_000):
-        engine.renew(*arguments, Grant(31, now, now + 30 * S), NEVER).stop()
+        engine.renew(*arguments, Grant(31, now, now + 30 * SECOND_NS), NEVER).stop()
         last.renewal.pause()
         last.renewal.resume()
-    # Not even once in a hundred turns. The watchdog has other work meanwhile, more of it on a slow machine.
-    assert sum(map(switches, threads)) - started < 300
-    hurry = engine.renew(*arguments, Grant(31, now - 29 * S, now + S), NEVER)
-    eventually(lambda: hurry.failed or hurry.lost, what="one that is due now is seen to at once")
+    # Fewer than one wake-up per 100 iterations. The watchdog has other work too, more on a slow machine.
+    assert sum(map(voluntary_switches, threads)) - started < 300
+    overdue = engine.renew(*arguments, Grant(31, now - 29 * SECOND_NS, now + SECOND_NS), NEVER)
+    eventually(lambda: overdue.failed or overdue.lost, what="one that is due now is seen to at once")
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
 
-def timers() -> dict[int, int]:
-    """The clock of each timer descriptor of this process that is set."""
+def armed_timers() -> dict[int, int]:
+    """Map each armed timerfd of this process to its clock ID."""
     found = {}
     for fd in os.listdir("/proc/self/fdinfo"):
         with suppress(FileNotFoundError), open(f"/proc/self/fdinfo/{fd}") as info:
@@ -176,27 +176,27 @@ def timers() -> dict[int, int]:
 
 @needs_proc
 def test_the_watchdog_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
-    """Its timer expires then, while the timeout of its poll goes on. Each run sets the timer again."""
-    kept = keep(engine_of(valkey))
-    [(timer, clock_id)] = eventually(timers).items()
+    """After a suspend, the timerfd expires, but a poll timeout would not. Each run rearms the timer."""
+    lease = keep(engine_of(valkey))
+    [(timer, clock_id)] = eventually(armed_timers).items()
     assert clock_id == time.CLOCK_BOOTTIME
     in_a_nanosecond = (ctypes.c_long * 4)(0, 0, 0, 1)
 
-    def expire_again_and_again() -> None:
-        for _ in range(100):  # would take as many seconds without the timer
+    def expire_repeatedly() -> None:
+        for _ in range(100):  # without the timer, each iteration would take a second
             assert ctypes.CDLL(None).timerfd_settime(timer, 0, in_a_nanosecond, None) == 0
-            eventually(timers)
+            eventually(armed_timers)
 
-    InBackground(expire_again_and_again).result()
+    InBackground(expire_repeatedly).result()
 
-    kept.renewal.stop()
+    lease.renewal.stop()
     redbolt.close()
-    eventually(lambda: not timers(), what="the watchdog has ended, and its timer with it")
+    eventually(lambda: not armed_timers(), what="the watchdog has ended, and its timer with it")
 
 
 # ---- forks ----
 
-FORKS = """
+FORK_PROGRAM = """
 import os, subprocess
 import redbolt
 from redbolt._engine import engine_for
@@ -235,7 +235,7 @@ before = kept.renewal.renewed
 eventually(lambda: kept.renewal.renewed > before)
 print(json.dumps([parents, childs, executed, kept.renewal.failed]))
 """
-LOOK = """
+LIST_FDS_PROGRAM = """
 import os
 fds = os.listdir("/proc/self/fd")
 print(sum(os.path.exists(f"/proc/self/fd/{fd}") for fd in fds if int(fd) > 2))
@@ -246,80 +246,81 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
 @pytest.mark.slow
 @needs_proc
 @no_asan
-def test_a_child_has_no_connections(valkey: LocalNode) -> None:
-    with command(FORKS, valkey.url, LOOK) as process:
-        parents, (childs, state), executed, failed = told(process)
-    assert parents >= 2  # the connection of the holder, and that of the watchdog
-    assert childs == 0
+def test_forked_child_inherits_no_connections_and_cannot_affect_renewals(valkey: LocalNode) -> None:
+    with python_process(FORK_PROGRAM, valkey.url, LIST_FDS_PROGRAM) as process:
+        parent_sockets, (child_sockets, state), fds_after_exec, failed = json_output(process)
+    assert parent_sockets >= 2  # the connection of the holder, and that of the watchdog
+    assert child_sockets == 0
     assert state == [0, False, False, 0]
-    assert "socket" not in executed
-    assert "timerfd" not in executed
+    assert "socket" not in fds_after_exec
+    assert "timerfd" not in fds_after_exec
     assert failed == 0
 
 
 # ---- memory ----
 
 
-def resident() -> int:
+def resident_bytes() -> int:
     with open("/proc/self/statm") as statm:
         return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.slow
 @needs_proc
-def test_the_memory_of_many_leases(valkey: LocalNode) -> None:
+def test_ten_thousand_leases_use_little_memory_and_leak_none(valkey: LocalNode) -> None:
     engine = engine_of(valkey)
-    many = 10_000
+    lease_count = 10_000
 
-    def fill() -> list[object]:
+    def create_leases() -> list[object]:
         now = _clock.now_ns()
-        order = list(range(many))
+        order = list(range(lease_count))
         random.shuffle(order)  # so that the heap has to reorder its entries
         return [
             engine.renew(
-                b"key:%d" % at,
+                b"key:%d" % index,
                 TOKEN,
-                Settings(30_000, 1, 0, S),
-                Grant(1, now + at * 1000, now + 30 * S),
+                Settings(30_000, 1, 0, SECOND_NS),
+                Grant(1, now + index * 1000, now + 30 * SECOND_NS),
                 NEVER,
             )
-            for at in order
+            for index in order
         ]
 
-    def turn() -> None:
-        leases = fill()
+    def create_and_drop() -> None:
+        leases = create_leases()
         random.shuffle(leases)
         leases.clear()
         gc.collect()
 
-    start = resident()
-    leases = fill()
-    assert (resident() - start) / many < 1500 * SLACK
+    start = resident_bytes()
+    leases = create_leases()
+    assert (resident_bytes() - start) / lease_count < 1500 * SLACK
     leases.clear()
     gc.collect()
-    turn()
-    before = resident()
+    create_and_drop()
+    before = resident_bytes()
     for _ in range(10):
-        turn()
-    assert resident() - before < 10 * many * 100  # a quarter of the memory that the leases have used
+        create_and_drop()
+    # A quarter of the memory that the leases have used.
+    assert resident_bytes() - before < 10 * lease_count * 100
 
 
 def test_the_wake_event_lives_as_long_as_the_renewal(valkey: LocalNode, clock: Clock) -> None:
     engine = engine_of(valkey)
-    kept = keep(engine, command=None)
-    renewal = kept.renewal
-    del kept
+    lease = keep(engine, command=None)
+    renewal = lease.renewal
+    del lease
     gc.collect()
     clock(LEASE)
     assert eventually(lambda: renewal.lost) == RAN_OUT
 
 
-def test_an_engine_that_only_its_lease_refers_to(valkeys: LocalNodes, clock: Clock) -> None:
+def test_engine_referenced_only_by_its_renewal_keeps_renewing(valkeys: LocalNodes, clock: Clock) -> None:
     """The engine renews, and closes its connections when it is freed, as `tests.conftest` checks."""
     engine = _core.Engine(tuple(redbolt.Node.from_url(node.url) for node in valkeys))
-    kept = keep(engine)
-    renewal = kept.renewal
-    del engine, kept
+    lease = keep(engine)
+    renewal = lease.renewal
+    del engine, lease
     gc.collect()
     clock(DUE)
     eventually(lambda: renewal.renewed == 1 and not renewal.busy)
@@ -335,36 +336,36 @@ def renewals(node: ScriptedNode) -> list[Received]:
 
 
 @pytest.mark.parametrize("how", ["answers", "hangs up"])
-def test_an_answer_for_a_lease_that_is_no_more(clock: Clock, how: str) -> None:
+def test_reply_for_a_freed_lease_is_not_counted_for_another_lease(clock: Clock, how: str) -> None:
     """The request is not freed before its reply, and the reply is not counted for another request."""
     silent = threading.Event()
 
-    def set_(argv: Argv) -> bytes | None:
+    def reply_to_set(argv: Argv) -> bytes | None:
         return None if is_renewal(argv) and silent.is_set() else OK
 
-    with ScriptedNode(answer=by_name(SET=set_), background=handshake) as node:
+    with ScriptedNode(answer=by_name(SET=reply_to_set), background=handshake) as node:
         engine = engine_of(node)
-        kept = [keep(engine, b"key:%d" % at, b"token:%d" % at, limit=5.0) for at in range(50)]
+        leases = [keep(engine, b"key:%d" % index, b"token:%d" % index, limit=5.0) for index in range(50)]
         clock(DUE)
-        for one in kept:
-            one.renewed(1)
+        for lease in leases:
+            lease.renewed(1)
         silent.set()
         clock(DUE)
         eventually(lambda: len(renewals(node)) == 100)
         number = renewals(node)[-1].connection
-        stays = kept[7]
-        del kept, one
+        survivor = leases[7]
+        del leases, lease
         gc.collect()
         silent.clear()
         if how == "answers":
             node.peers[number].send(OK * 50)
-            stays.renewed(2)
+            survivor.renewed(2)
         else:
             node.peers[number].hang_up()
-            eventually(lambda: stays.renewal.failed == 1)
+            eventually(lambda: survivor.renewal.failed == 1)
             clock(1)
-            stays.renewed(2)
-        assert stays.renewal.lost == 0
+            survivor.renewed(2)
+        assert survivor.renewal.lost == 0
         after = [received.argv[1] for received in renewals(node)[100:]]
         assert after == ([] if how == "answers" else [b"key:7"])
 
@@ -373,128 +374,132 @@ def test_an_answer_for_a_lease_that_is_no_more(clock: Clock, how: str) -> None:
 
 
 @pytest.mark.slow
-def test_stops_while_a_thousand_leases_are_renewed(valkeys: LocalNodes) -> None:
+def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: LocalNodes) -> None:
     """After a stop and a release, no write of the token reaches a server: neither a renewal nor a restore.
     There are many restores, because one server is flushed all the time.
     """
     nodes = [valkeys[0], valkeys[1], valkeys[2]]
     engine = engine_of(*nodes)
-    leases = [keep(engine, b"key:%d" % at, None, lease=3.0 * SLACK) for at in range(1000)]
+    leases = [keep(engine, b"key:%d" % index, None, lease=3.0 * SLACK) for index in range(1000)]
     random.shuffle(leases)
-    quarters = [leases[at * 70 : at * 70 + 70] for at in range(4)]
+    quarters = [leases[index * 70 : index * 70 + 70] for index in range(4)]
     others = leases[280:]
     ends = time.monotonic() + 3 * SLACK
 
-    def stop_some(mine: list[Kept]) -> list[bytes]:
-        for kept in mine:
+    def stop_some(batch: list[Kept]) -> list[bytes]:
+        for lease in batch:
             time.sleep(random.random() * max(0.0, ends - time.monotonic()) / 20)
-            kept.renewal.stop()
-            ask(engine, RELEASE, kept.token, key=kept.key)  # may be queued behind a renewal, without a vote
-        return [kept.token for kept in mine]
+            lease.renewal.stop()
+            ask(engine, RELEASE, lease.token, key=lease.key)  # may be queued behind a renewal, without a vote
+        return [lease.token for lease in batch]
 
     with Monitor(nodes[2]) as monitor:
-        threads = [InBackground(partial(stop_some, mine)) for mine in quarters]
+        threads = [InBackground(partial(stop_some, batch)) for batch in quarters]
         seen = []
         while any(thread.is_alive() for thread in threads):
             raw(nodes[2], "FLUSHALL")
             seen += monitor.seen()
             time.sleep(0.02)
         stopped = {token.decode() for thread in threads for token in thread.result(60)}
-        more = max(kept.renewal.renewed for kept in others) + 1
-        eventually(lambda: max(kept.renewal.renewed for kept in others) >= more, 10)
-        keys = [kept.key for mine in quarters for kept in mine]
+        more = max(lease.renewal.renewed for lease in others) + 1
+        eventually(lambda: max(lease.renewal.renewed for lease in others) >= more, 10)
+        keys = [lease.key for batch in quarters for lease in batch]
         eventually(lambda: not any(any(raw(node, "MGET", *keys)) for node in nodes))
         seen += monitor.seen()
     dropped: set[str] = set()
-    backs = renewals = 0
-    for name, *words in seen:
-        token = words[1] if len(words) > 1 else ""
+    restores = renewals = 0
+    for name, *arguments in seen:
+        token = arguments[1] if len(arguments) > 1 else ""
         if name == "DELIFEQ":
             dropped.add(token)
         elif name == "EVAL":  # a delete that follows a renewal
-            dropped.add(words[-1])
+            dropped.add(arguments[-1])
         elif name == "SET":
             assert token not in dropped, "a write of the token behind its release"
-            backs += "NX" in words
-            renewals += "IFEQ" in words
+            restores += "NX" in arguments
+            renewals += "IFEQ" in arguments
     assert dropped >= stopped
-    assert backs > 1000 < renewals  # the first is more than the attempts
-    assert [kept.renewal.lost for kept in others] == [0] * len(others)
-    for kept in others:
-        kept.renewal.stop()
+    assert restores > 1000 < renewals  # the 1000 attempts also use NX
+    assert [lease.renewal.lost for lease in others] == [0] * len(others)
+    for lease in others:
+        lease.renewal.stop()
 
 
-def test_more_than_may_be_unanswered_at_once(valkeys: LocalNodes, clock: Clock) -> None:
+def test_renewals_beyond_the_backlog_limit_wait_instead_of_failing(valkeys: LocalNodes, clock: Clock) -> None:
     """Too many renewals are due at once for one connection: the rest waits, and does not fail."""
     engine = engine_of(valkeys[0], valkeys[1], valkeys[2])
-    leases = [keep(engine, b"%04d" % at + bytes(4000), None) for at in range(250)]  # a megabyte
+    leases = [keep(engine, b"%04d" % index + bytes(4000), None) for index in range(250)]  # a megabyte
     clock(DUE)
-    for kept in leases:
-        kept.renewed(1)
-    assert [kept.renewal.failed for kept in leases] == [0] * 250
+    for lease in leases:
+        lease.renewed(1)
+    assert [lease.renewal.failed for lease in leases] == [0] * 250
 
 
 @pytest.mark.slow
-def test_methods_from_many_threads(valkeys: LocalNodes) -> None:
+def test_renewal_methods_do_not_deadlock_when_called_from_many_threads(valkeys: LocalNodes) -> None:
     """No thread holds a mutex that the watchdog needs while it waits for the GIL, or the other way round."""
     engine = engine_of(*valkeys)
-    leases = [keep(engine, b"key:%d" % at, None, lease=2.0 * SLACK) for at in range(200)]
-    until_ns = _clock.now_ns() + int(1.5 * SLACK * S)
+    leases = [keep(engine, b"key:%d" % index, None, lease=2.0 * SLACK) for index in range(200)]
+    until_ns = _clock.now_ns() + int(1.5 * SLACK * SECOND_NS)
 
     def use() -> int:
         calls = 0
         while (now := _clock.now_ns()) < until_ns:
             renewal = random.choice(leases).renewal
             renewal.pause()
-            renewal.bound(now + 1000 * S)
-            renewal.note_unanswered(1000 * S)
+            renewal.bound(now + 1000 * SECOND_NS)
+            renewal.note_unanswered(1000 * SECOND_NS)
             renewal.resume()
             time.sleep(0.0001)
             assert (renewal.lost, renewal.valid_until_ns > now) == (0, True)
-            engine.renew(b"key", TOKEN, Settings(30_000, 3, 0, S), Grant(0, now, now + 30 * S), NEVER)
+            engine.renew(
+                b"key", TOKEN, Settings(30_000, 3, 0, SECOND_NS), Grant(0, now, now + 30 * SECOND_NS), NEVER
+            )
             calls += 1
         return calls
 
     threads = [InBackground(use) for _ in range(6)]
     assert min(thread.result(20) for thread in threads) > 10
-    assert min(kept.renewal.renewed for kept in leases) >= 1
+    assert min(lease.renewal.renewed for lease in leases) >= 1
 
 
 # ---- connections ----
 
 
-def test_a_connection_that_has_ended_between_two_renewals(valkeys: LocalNodes, clock: Clock) -> None:
+def test_connection_closed_between_renewals_causes_no_failed_renewal(
+    valkeys: LocalNodes, clock: Clock
+) -> None:
     engine = engine_of(*valkeys)
-    kept = keep(engine)
+    lease = keep(engine)
     for times in range(1, 4):
         clock(DUE)
-        kept.renewed(times)
+        lease.renewed(times)
         for node in valkeys:
             raw(node, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-    assert (kept.renewal.failed, kept.renewal.lost) == (0, 0)
+    assert (lease.renewal.failed, lease.renewal.lost) == (0, 0)
 
 
 def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalNodes, clock: Clock) -> None:
-    """Also if there is no other connection, and the engine has not been used for long."""
+    """The node is probed even if there is no other connection and the engine has long been idle."""
     engine = engine_of(*valkeys)
-    kept = keep(engine, limit=0.3)
+    lease = keep(engine, limit=0.3)
     for node in valkeys:
         raw(node, "CLIENT", "KILL", "TYPE", "normal")
     valkeys[1].pause()
     clock(DUE)
-    kept.renewed(1)
+    lease.renewed(1)
     eventually(lambda: engine.unavailable() == 0b10, what="it is suspect")
     clock(8)
     valkeys[1].resume()
     eventually(lambda: engine.unavailable() == 0, what="it is back")
-    assert kept.renewal.lost == 0
+    assert lease.renewal.lost == 0
 
 
 # ---- arguments, and signals ----
 
 
 @pytest.mark.parametrize(
-    ("what", "arguments"),
+    ("error_type", "arguments"),
     [
         (ValueError, {"key": b"x" * 65537}),
         (ValueError, {"token": b"x" * 65537}),
@@ -508,17 +513,19 @@ def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalN
         (OverflowError, {"until_ns": 1 << 63}),
     ],
 )
-def test_arguments(valkey: LocalNode, what: type[Exception], arguments: dict[str, Any]) -> None:
+def test_renew_rejects_invalid_arguments(
+    valkey: LocalNode, error_type: type[Exception], arguments: dict[str, Any]
+) -> None:
     now = _clock.now_ns()
     given: dict[str, Any] = {
-        "key": KEY, "token": TOKEN, "settings": Settings(30_000, 1, 0, S),
-        "grant": Grant(1, now, now + 30 * S), "until_ns": NEVER,
+        "key": KEY, "token": TOKEN, "settings": Settings(30_000, 1, 0, SECOND_NS),
+        "grant": Grant(1, now, now + 30 * SECOND_NS), "until_ns": NEVER,
     }  # fmt: skip
     engine = engine_of(valkey)
     engine.renew(**given).stop()
     if arguments.keys() <= set(Settings._fields):
         arguments = {"settings": given["settings"]._replace(**arguments)}
-    with pytest.raises(what):
+    with pytest.raises(error_type):
         engine.renew(**(given | arguments))
 
 
@@ -526,18 +533,18 @@ def test_a_signal_ends_the_wait_for_a_loss(valkey: LocalNode) -> None:
     class Alarm(Exception):
         pass
 
-    def ring(*_: object) -> None:
+    def raise_alarm(*_: object) -> None:
         raise Alarm
 
-    kept = keep(engine_of(valkey))
-    before = signal.signal(signal.SIGALRM, ring)
+    lease = keep(engine_of(valkey))
+    before = signal.signal(signal.SIGALRM, raise_alarm)
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         started = time.monotonic()
         with pytest.raises(Alarm):
-            kept.gate.wait(_clock.now_ns() + 20 * S)
+            lease.gate.wait(_clock.now_ns() + 20 * SECOND_NS)
         assert time.monotonic() - started < 5 * SLACK
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-    assert kept.renewal.lost == 0
+    assert lease.renewal.lost == 0

@@ -25,8 +25,8 @@ class FailingProxy(Proxy):
     def __init__(self, server):
         super().__init__(server, {"HELLO": "ERR unknown command"})
 
-    def _pass_on(self, argv):
-        reply = super()._pass_on(argv)
+    def _forward(self, argv):
+        reply = super()._forward(argv)
         if self.has_failed or not argv[0].startswith(b"EVAL") or reply.startswith(b"-"):
             return reply
         self.has_failed = True

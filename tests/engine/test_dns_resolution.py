@@ -1,4 +1,4 @@
-"""A host name with several addresses: they are tried in turn, and looked up for each connection."""
+"""A host name is resolved for each connection, and its addresses are tried in order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.time_checks import check_of_time
 
 pytestmark = needs_preload
 
-RESOLVER = r"""
+RESOLVER_SOURCE = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <netdb.h>
@@ -58,7 +58,7 @@ int getaddrinfo(const char *host, const char *port, const struct addrinfo *wante
 The line "hang" stands for a name server that does not answer.
 """
 
-Run = Callable[..., Any]
+RunScenario = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if compiler is None:
         pytest.skip("building the fake DNS resolver needs a C compiler")
     folder = tmp_path_factory.mktemp("resolver")
-    (folder / "resolver.c").write_text(RESOLVER)
+    (folder / "resolver.c").write_text(RESOLVER_SOURCE)
     library = folder / "resolver.so"
     subprocess.run(
         [compiler, "-shared", "-fPIC", "-o", library, folder / "resolver.c", "-ldl"],
@@ -78,7 +78,7 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def run(resolver: Path, tmp_path: Path, engine_kind: str) -> Run:
+def run_scenario(resolver: Path, tmp_path: Path, engine_kind: str) -> RunScenario:
     """Run a scenario of `tests.support.programs.names`."""
     path = str(tmp_path / "ports")
     environment = {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}", "SEVERAL_PORTS": path}
@@ -105,7 +105,7 @@ def silent_port() -> Iterator[int]:
 
 
 @pytest.fixture
-def pair(valkeys: LocalNodes) -> Iterator[list[str]]:
+def two_urls(valkeys: LocalNodes) -> Iterator[list[str]]:
     """The URLs of two servers. A scenario makes the first one a replica."""
     first, second = list(valkeys)[:2]
     yield [first.url, second.url]
@@ -116,10 +116,10 @@ def pair(valkeys: LocalNodes) -> Iterator[list[str]]:
 @pytest.mark.timing
 @pytest.mark.parametrize("api", WAYS)
 def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
-    run: Run, silent_port: int, valkeys: LocalNodes, api: str
+    run_scenario: RunScenario, silent_port: int, valkeys: LocalNodes, api: str
 ) -> None:
     """The next attempt starts with the next address. An address that worked is tried first from then on."""
-    first, second = run("silent", api=api, dead=silent_port, good=valkeys[0].port)
+    first, second = run_scenario("silent", api=api, dead=silent_port, good=valkeys[0].port)
     with check_of_time():
         assert first < 3 * SLACK
         assert second < 0.2 * SLACK
@@ -127,53 +127,58 @@ def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
 
 @pytest.mark.parametrize("api", WAYS)
 def test_the_next_address_is_tried_if_the_first_refuses_the_connection(
-    run: Run, valkeys: LocalNodes, api: str
+    run_scenario: RunScenario, valkeys: LocalNodes, api: str
 ) -> None:
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))
-        run("refusing", api=api, dead=nobody.getsockname()[1], good=valkeys[0].port)
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        run_scenario("refusing", api=api, dead=not_listening.getsockname()[1], good=valkeys[0].port)
 
 
 @pytest.mark.parametrize("api", WAYS)
-def test_the_name_leads_to_another_server_after_a_failover(run: Run, pair: list[str], api: str) -> None:
-    run("moving", api=api, old=pair[0], new=pair[1])
+def test_lock_follows_a_dns_change_after_a_failover(
+    run_scenario: RunScenario, two_urls: list[str], api: str
+) -> None:
+    run_scenario("moving", api=api, old=two_urls[0], new=two_urls[1])
 
 
 @pytest.mark.parametrize("api", WAYS)
-def test_the_first_address_is_that_of_a_replica(run: Run, pair: list[str], api: str) -> None:
-    run("replica_first", api=api, old=pair[0], new=pair[1])
+def test_next_address_is_used_if_the_first_belongs_to_a_replica(
+    run_scenario: RunScenario, two_urls: list[str], api: str
+) -> None:
+    run_scenario("replica_first", api=api, old=two_urls[0], new=two_urls[1])
 
 
 @pytest.mark.parametrize("api", WAYS)
 @pytest.mark.parametrize("cause", ["the server hangs up", "close", "fork", "a new event loop"])
-def test_a_new_connection_goes_where_the_name_leads_now(
-    run: Run, pair: list[str], api: str, cause: str
+def test_new_connection_uses_the_current_dns_address(
+    run_scenario: RunScenario, two_urls: list[str], api: str, cause: str
 ) -> None:
-    run("replaced", api=api, old=pair[0], new=pair[1], cause=cause)
+    run_scenario("replaced", api=api, old=two_urls[0], new=two_urls[1], cause=cause)
 
 
 @pytest.mark.parametrize("event", ["moves", "gains an address", "gains an address, hangs up"])
-def test_additional_connection_stays_on_healthy_server_after_dns_change(run, pair, event):
-    assert run("additional", old=pair[0], new=pair[1], event=event) == [True, True]
+def test_additional_connection_stays_on_healthy_server_after_dns_change(run_scenario, two_urls, event):
+    assert run_scenario("additional", old=two_urls[0], new=two_urls[1], event=event) == [True, True]
 
 
-def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run, pair):
-    assert run("additional", old=pair[0], new=pair[1], event="moves, hangs up") == [False, False]
+def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run_scenario, two_urls):
+    assert run_scenario("additional", old=two_urls[0], new=two_urls[1], event="moves, hangs up") == [
+        False,
+        False,
+    ]
 
 
-def test_a_name_that_alternates_between_addresses_causes_no_further_connections(
-    run: Run, pair: list[str]
-) -> None:
-    assert run("alternating", url=pair[0]) <= 2
+def test_round_robin_dns_causes_no_extra_connections(run_scenario: RunScenario, two_urls: list[str]) -> None:
+    assert run_scenario("alternating", url=two_urls[0]) <= 2
 
 
 @pytest.mark.parametrize("api", WAYS)
 @pytest.mark.parametrize("answer", ["hang", "no such name"])
-def test_the_last_address_serves_while_the_name_server_fails(
-    run: Run, pair: list[str], api: str, answer: str
+def test_last_known_address_is_used_while_dns_fails(
+    run_scenario: RunScenario, two_urls: list[str], api: str, answer: str
 ) -> None:
-    run("unresolved", api=api, url=pair[0], answer=answer)
+    run_scenario("unresolved", api=api, url=two_urls[0], answer=answer)
 
 
-def test_readonly_on_a_new_connection_causes_a_lookup(run: Run, pair: list[str]) -> None:
-    run("new_loops", old=pair[0], new=pair[1])
+def test_readonly_on_a_new_connection_causes_a_lookup(run_scenario: RunScenario, two_urls: list[str]) -> None:
+    run_scenario("new_loops", old=two_urls[0], new=two_urls[1])

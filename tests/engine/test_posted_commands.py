@@ -1,4 +1,4 @@
-"""A posted command is sent with the next command, or shortly after by itself. No result depends on it."""
+"""A posted command is fire-and-forget: it is sent with the next command, or alone after a short delay."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.scripted import Peer, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, wait
 from tests.support.time_checks import check_of_time
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 LATCH = b"latch"
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the packets of a connection")
@@ -47,7 +47,7 @@ def packets(peer: Peer) -> int:
 
 
 @on_linux
-def test_it_goes_along_with_the_next_command_in_one_packet(engine_of) -> None:
+def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -57,15 +57,15 @@ def test_it_goes_along_with_the_next_command_in_one_packet(engine_of) -> None:
             before = packets(peer)
             post(engine, b"latch %d" % number)
             assert said(attempt(engine)) == [YES]
-            together += packets(peer) == before + 1  # a slow machine may send it alone
+            together += packets(peer) == before + 1  # a slow machine may send the DEL separately
         assert together > 0
         assert names(node) == ["SET"] + ["DEL", "SET"] * 20
-        assert [one.argv[1] for one in node.received("DEL")] == [b"latch %d" % i for i in range(20)]
+        assert [command.argv[1] for command in node.received("DEL")] == [b"latch %d" % i for i in range(20)]
         assert len(node.peers) == 1
 
 
 @pytest.mark.timing
-def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
+def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -76,14 +76,14 @@ def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
             delay = node.received("DEL")[-1].at - started
             assert delay > 0.03
             with check_of_time():
-                assert delay < 0.05 + E
-        assert [one.argv for one in node.received("DEL")] == [(b"DEL", LATCH)] * 3
+                assert delay < 0.05 + TOLERANCE
+        assert [command.argv for command in node.received("DEL")] == [(b"DEL", LATCH)] * 3
         with check_of_time():
             assert said(attempt(engine)) == [YES]
             assert len(node.peers) == 1
 
 
-def test_without_a_connection_nothing_is_sent(engine_of) -> None:
+def test_posted_command_is_dropped_if_there_is_no_connection(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         post(engine)
@@ -96,7 +96,7 @@ def test_without_a_connection_nothing_is_sent(engine_of) -> None:
         assert set(names(node)) <= {"SET", "DEL"}
 
 
-def test_a_key_that_is_too_long_is_refused(engine_of) -> None:
+def test_post_rejects_a_key_that_is_too_long(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -106,22 +106,24 @@ def test_a_key_that_is_too_long_is_refused(engine_of) -> None:
         assert names(node) == ["SET", "SET"]
 
 
-# ---- its reply is not a vote ----
+# ---- replies to posted commands ----
 
 REPLIES = [b":1\r\n", b":0\r\n", error("LOADING server is loading"), error("NOPERM no DEL for you")]
 
 
-@pytest.mark.parametrize("told", REPLIES, ids=repr)
+@pytest.mark.parametrize("post_reply", REPLIES, ids=repr)
 @pytest.mark.parametrize(("vote", "answer"), [(YES, OK), (NO, NIL), (FAULT, error("OOM no room"))])
-def test_its_reply_is_not_a_vote(engine_of, told: bytes, vote: int, answer: bytes) -> None:
+def test_reply_to_a_posted_command_is_not_counted_as_a_vote(
+    engine_of, post_reply: bytes, vote: int, answer: bytes
+) -> None:
     held_back: list[Argv] = []
 
     def reply(argv: Argv) -> bytes | None:
         if argv[0] == b"DEL":
-            held_back.append(argv)  # its reply comes with the next one
+            held_back.append(argv)  # answered together with the next command
             return None
         if argv[0] == b"SET" and held_back:
-            return told * len(held_back) + answer
+            return post_reply * len(held_back) + answer
         return OK if argv[0] == b"SET" else b":0\r\n"
 
     with ScriptedNode(answer=reply) as node:
@@ -135,9 +137,9 @@ def test_its_reply_is_not_a_vote(engine_of, told: bytes, vote: int, answer: byte
         assert len(node.peers) == 1
 
 
-@pytest.mark.parametrize("told", [b":7\r\n", b"$2\r\nhi\r\n", b"*1\r\n:1\r\n"], ids=repr)
-def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, told: bytes) -> None:
-    script = [expect("SET"), send(OK), expect("DEL"), expect("SET"), send(told, OK), ignore_rest()]
+@pytest.mark.parametrize("post_reply", [b":7\r\n", b"$2\r\nhi\r\n", b"*1\r\n:1\r\n"], ids=repr)
+def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, post_reply: bytes) -> None:
+    script = [expect("SET"), send(OK), expect("DEL"), expect("SET"), send(post_reply, OK), ignore_rest()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -146,16 +148,16 @@ def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, told: bytes) -
         assert said(votes) == [FAULT]
         assert causes(votes) == ["the server's reply does not match the command"]
         eventually(lambda: not engine.pending(TOKEN), what="the try is undone")
-        assert said(eventually(lambda: _granted(engine))) == [YES]
+        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
 
 
-def _granted(engine: Engine):
+def _attempt_expecting_grant(engine: Engine):
     votes = attempt(engine)
     assert said(votes) == [YES], causes(votes)
     return votes
 
 
-def test_it_is_not_a_write_of_any_token(engine_of) -> None:
+def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DEL=None)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -170,27 +172,29 @@ def test_it_is_not_a_write_of_any_token(engine_of) -> None:
 
 
 @pytest.mark.parametrize("end", [hang_up, reset])
-def test_it_is_lost_with_its_connection(engine_of, end) -> None:
-    go = threading.Event()
-    script: list[Step] = [expect("SET"), send(OK), wait(go), end()]
+def test_posted_command_is_not_resent_after_a_disconnect(engine_of, end) -> None:
+    proceed = threading.Event()
+    script: list[Step] = [expect("SET"), send(OK), wait(proceed), end()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
-        go.set()
+        proceed.set()
         node.check()
-        assert said(eventually(lambda: _granted(engine))) == [YES]
-        assert [one.argv for one in node.received() if one.connection > 0 and LATCH in one.argv] == []
+        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
+        assert [
+            command.argv for command in node.received() if command.connection > 0 and LATCH in command.argv
+        ] == []
 
 
-def test_a_connection_that_ends_with_its_reply_missing(engine_of) -> None:
+def test_engine_reconnects_after_a_reset_with_a_posted_command_unanswered(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), reset()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
         node.check()
-        assert said(eventually(lambda: _granted(engine))) == [YES]
+        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
         post(engine)
         assert said(attempt(engine)) == [YES]
         assert len(node.peers) == 2
@@ -198,7 +202,7 @@ def test_a_connection_that_ends_with_its_reply_missing(engine_of) -> None:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_node_that_never_answers_it_is_connected_anew(engine_of) -> None:
+def test_connection_that_never_answers_a_posted_command_is_replaced(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), ignore_rest()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -207,12 +211,12 @@ def test_a_node_that_never_answers_it_is_connected_anew(engine_of) -> None:
         eventually(lambda: node.received("DEL"))
         votes = attempt(engine, limit=0.05)
         with check_of_time():
-            assert said(votes) == [FAULT]  # its own reply would come after the missing one
-        assert said(eventually(lambda: _granted(engine), 10)) == [YES]
-        assert [one for one in node.received("DEL") if one.connection] == []
+            assert said(votes) == [FAULT]  # the attempt's reply would come after the missing reply
+        assert said(eventually(lambda: _attempt_expecting_grant(engine), 10)) == [YES]
+        assert [command for command in node.received("DEL") if command.connection] == []
 
 
-def test_a_server_that_sleeps_cannot_make_it_pile_up(engine_of, valkey) -> None:
+def test_posted_commands_do_not_pile_up_for_a_paused_server(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     attempt(engine)
     raw(valkey, "CONFIG", "RESETSTAT")
@@ -225,7 +229,7 @@ def test_a_server_that_sleeps_cannot_make_it_pile_up(engine_of, valkey) -> None:
     assert ran < 20
 
 
-def test_posts_of_many_threads_go_all_right(engine_of) -> None:
+def test_posts_from_many_threads_disturb_no_request_and_are_not_duplicated(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n", DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
 
@@ -240,13 +244,13 @@ def test_posts_of_many_threads_go_all_right(engine_of) -> None:
 
         threads = [InBackground(lambda number=number: work(number)) for number in range(4)]  # type: ignore[misc]
         assert [thread.result(60) for thread in threads] == [100] * 4
-        posted = [one.argv[1] for one in node.received("DEL")]
+        posted = [command.argv[1] for command in node.received("DEL")]
         assert len(set(posted)) == len(posted)
         assert 0 < len(posted) <= 200
 
 
-def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, clock) -> None:
-    """The node has not answered it yet when the next command follows."""
+def test_delay_before_a_posted_command_is_sent_does_not_time_out_the_node(engine_of, clock) -> None:
+    """The posted command is still unanswered when the next command follows."""
     with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
         attempt(engine)
@@ -290,15 +294,15 @@ def test_a_delete_follows_a_posted_write(engine_of) -> None:
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         assert engine.pending(TOKEN)
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        sent = [one for one in node.received() if TOKEN in one.argv]
-        assert [one.name for one in sent] == ["SET", "DELIFEQ"]
+        sent = [command for command in node.received() if TOKEN in command.argv]
+        assert [command.name for command in sent] == ["SET", "DELIFEQ"]
         assert sent[0].argv == (b"SET", KEY, TOKEN, b"NX", b"PX", b"5000")
-        assert {one.connection for one in sent} == {0}
+        assert {command.connection for command in sent} == {0}
         eventually(lambda: not engine.pending(TOKEN))
 
 
 def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
-    """With several connection sets, the delete goes on that of the write, also if no thread waits for it."""
+    """With several connection sets, the delete uses the write's set, even if no thread awaits the write."""
     held_back = threading.Event()
 
     def answer_late(peer: Peer) -> None:
@@ -319,27 +323,27 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
         held_back.set()
         first.result()  # the first connection set is idle, and the next to be used
         assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        sent = [one for one in node.received() if TOKEN in one.argv]
+        sent = [command for command in node.received() if TOKEN in command.argv]
         assert sent[0].name == "SET"
-        assert len({one.connection for one in sent}) == 1
+        assert len({command.connection for command in sent}) == 1
         engine.undo(KEY, TOKEN)
         eventually(lambda: not engine.pending(TOKEN))
 
 
-def test_a_posted_write_follows_an_earlier_one_of_its_token(engine_of) -> None:
+def test_posted_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) -> None:
     """The earlier write is unanswered, on a connection that another thread uses."""
-    go = threading.Event()
-    script = [expect("SET"), wait(go), send(OK), expect("SET"), send(NIL), serve(by_name())]
+    proceed = threading.Event()
+    script = [expect("SET"), wait(proceed), send(OK), expect("SET"), send(NIL), serve(by_name())]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
         first = InBackground(lambda: attempt(engine))
         eventually(lambda: node.received("SET"))
         attempt(engine, b"second", b"second")  # on another connection set
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
-        go.set()
+        proceed.set()
         assert said(first.result()) == [YES]
         eventually(lambda: not engine.pending(TOKEN))
-        assert {one.connection for one in node.received("SET") if TOKEN in one.argv} == {0}
+        assert {command.connection for command in node.received("SET") if TOKEN in command.argv} == {0}
         engine.close()
 
 
@@ -350,7 +354,11 @@ def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
         attempt(engine, b"first", b"first", quorum=3)
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"), 0b101)
         attempt(engine, b"second", b"second", quorum=3)
-        assert [len([one for one in node.received() if TOKEN in one.argv]) for node in nodes] == [1, 0, 1]
+        assert [len([command for command in node.received() if TOKEN in command.argv]) for node in nodes] == [
+            1,
+            0,
+            1,
+        ]
 
 
 @pytest.mark.slow
@@ -361,9 +369,9 @@ def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(e
         attempt(engine, b"first", b"first")
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         node.check()
-        eventually(lambda: [one for one in node.received("EVAL") if TOKEN in one.argv])
+        eventually(lambda: [command for command in node.received("EVAL") if TOKEN in command.argv])
         eventually(lambda: not engine.pending(TOKEN))
-        (undo,) = [one for one in node.received("EVAL") if TOKEN in one.argv]
+        (undo,) = [command for command in node.received("EVAL") if TOKEN in command.argv]
         assert undo.argv[2:] == (b"1", KEY, TOKEN)
 
 
@@ -383,12 +391,12 @@ def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: L
 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
-def test_a_pause_does_not_count_against_the_node_if_an_undo_takes_it_along(engine_of, valkey, clock) -> None:
+def test_delayed_post_sent_with_an_undo_does_not_time_out_the_node(engine_of, valkey, clock) -> None:
     with FaultProxy(valkey) as proxy:
         engine = engine_of(proxy.url)
         attempt(engine)
         proxy.delay(down=0.1)
-        with engine._pool.lock:  # the watchdog finds both commands after the pause
+        with engine._pool.lock:  # the watchdog finds both commands after the clock jump
             post(engine)
             clock(1.1)
             engine.undo(KEY, TOKEN)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.optional  # openssl
 
 @pytest.fixture(autouse=True)
 def _tickets_come_first(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A client goes on only when the tickets have arrived, as it does beside a busy thread."""
+    """Make each client wait until the session tickets have arrived, as happens next to a busy thread."""
     wrap = ssl.SSLContext.wrap_socket
     arrivals: list[bool] = []
 
@@ -51,14 +51,14 @@ def sentinel(certificate: Certificate) -> Iterator[tuple[LocalSentinels, TlsFron
 
 
 @pytest.mark.gate
-def test_who_names_the_holder(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
+def test_admin_who_works_with_early_session_tickets(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
     raw(valkey, "SET", "order", "token", "EX", 60)
     [held] = admin.who(front.url, "order")
     assert not held.error
     assert held.token == "token"
 
 
-def test_the_doctor_finds_no_problem(front: TlsFront) -> None:  # noqa: F811
+def test_doctor_finds_no_problem_with_early_session_tickets(front: TlsFront) -> None:  # noqa: F811
     [found] = examine_nodes(front.url)
     assert found["problems"] == []
 
@@ -73,7 +73,9 @@ def test_a_connection_that_the_server_has_closed_is_replaced(valkey: LocalNode, 
 
 
 @pytest.mark.slow
-def test_a_first_lock_finds_the_primary(engine_kind: str, sentinel: tuple[LocalSentinels, TlsFront]) -> None:
+def test_sentinel_discovery_works_with_early_session_tickets(
+    engine_kind: str, sentinel: tuple[LocalSentinels, TlsFront]
+) -> None:
     group, tls = sentinel
     options = {"ssl": True, "ssl_ca_certs": tls.ca}
     client = redis.sentinel.Sentinel([(tls.host, tls.port)], sentinel_kwargs=options).master_for("main")
@@ -82,7 +84,9 @@ def test_a_first_lock_finds_the_primary(engine_kind: str, sentinel: tuple[LocalS
 
 
 @pytest.mark.slow
-def test_a_listener_without_a_handshake_subscribes(sentinel: tuple[LocalSentinels, TlsFront]) -> None:
+def test_sentinel_listener_subscribes_with_early_session_tickets(
+    sentinel: tuple[LocalSentinels, TlsFront],
+) -> None:
     group, tls = sentinel
     options = {"ssl": True, "ssl_ca_certs": tls.ca, **PLAIN_HANDSHAKE}
     has_subscribed = threading.Event()

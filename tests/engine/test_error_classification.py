@@ -1,4 +1,4 @@
-"""The meaning of the errors of servers, forks and proxies, each in its original text."""
+"""Classification of the verbatim error messages of Redis, its forks and proxies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from redbolt._redis.server_errors import (
 )
 
 M = ErrorCategory
-TEXTS = {
+ERROR_MEANINGS = {
     b"ERR unknown command 'DELIFEQ', with args beginning with: 'a' 't' ": M.UNSUPPORTED,
     b"ERR unknown command `DELEX`, with args beginning with: `WRONGTYPE` ` -READONLY `": M.UNSUPPORTED,
     b"ERR Unknown command 'X'": M.UNSUPPORTED,
@@ -61,26 +61,26 @@ TEXTS = {
 }
 
 
-@pytest.mark.parametrize("text", TEXTS)
-def test_what_an_error_is_about(text: bytes) -> None:
-    assert classify_error(text) is TEXTS[text]
+@pytest.mark.parametrize("text", ERROR_MEANINGS)
+def test_each_known_error_message_is_classified_correctly(text: bytes) -> None:
+    assert classify_error(text) is ERROR_MEANINGS[text]
 
 
-def test_any_error_to_a_variant_that_was_never_answered_leads_to_the_next_one() -> None:
-    for text, meaning in TEXTS.items():
+def test_unknown_error_causes_a_fallback_only_if_the_variant_never_succeeded() -> None:
+    for text, meaning in ERROR_MEANINGS.items():
         first, later = (should_try_next_variant(classify_error(text), answered) for answered in (False, True))
         assert later == (meaning in (M.UNSUPPORTED, M.FALL_BACK_ONCE)), text
         assert first == (later or meaning == M.UNKNOWN), text
 
 
 def test_temporary_errors_do_not_count_as_missing_support_or_permission() -> None:
-    for word in (b"BUSY x", b"LOADING x", b"NOSCRIPT x", b"READONLY x"):
-        assert is_transient(classify_error(word)), word
-    for word in (b"ERR unknown command 'CLIENT'", b"unsupported command 'CLIENT'", b"NOPERM x"):
-        assert not is_transient(classify_error(word)), word
+    for text in (b"BUSY x", b"LOADING x", b"NOSCRIPT x", b"READONLY x"):
+        assert is_transient(classify_error(text)), text
+    for text in (b"ERR unknown command 'CLIENT'", b"unsupported command 'CLIENT'", b"NOPERM x"):
+        assert not is_transient(classify_error(text)), text
 
 
-def test_which_answers_say_that_there_is_no_hello() -> None:
+def test_only_some_errors_mean_that_hello_is_unsupported() -> None:
     for text in (b"ERR unknown command 'HELLO'", b"unsupported command 'HELLO'", b"NOPROTO x", b"NOAUTH x"):
         assert lacks_hello(text), text
     for text in (b"ERR max number of clients reached", b"WRONGPASS x", b"DENIED x", b"LOADING x"):

@@ -7,8 +7,8 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, attempt
 
 
-def test_each_reply_still_answers_its_own_command(engine_of, valkey):
-    """A reply that nobody expects would be taken for that of the next command, or end the connection."""
+def test_replies_stay_matched_after_a_queued_request_with_pipelined_commands(engine_of, valkey):
+    """An unexpected reply would be matched to the next command, or would close the connection."""
 
     def connections():
         return {

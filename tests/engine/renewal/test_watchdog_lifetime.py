@@ -17,7 +17,7 @@ from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture(autouse=True)
-def _nothing_is_left(engine_kind: str) -> None:
+def _no_running_watchdog(engine_kind: str) -> None:
     """Wait until the background threads of earlier tests have ended."""
     redbolt.close()
     eventually(lambda: not watchdogs(engine_kind), 20)
@@ -26,18 +26,18 @@ def _nothing_is_left(engine_kind: str) -> None:
 @pytest.mark.every_case
 @pytest.mark.slow
 @needs_proc
-def test_it_ends_a_second_after_the_last_lease(engine_kind: str, valkey: LocalNode) -> None:
+def test_watchdog_exits_soon_after_the_last_lease_is_released(engine_kind: str, valkey: LocalNode) -> None:
     for _ in range(2):
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
             eventually(lambda: len(watchdogs(engine_kind)) == 1)
-            time.sleep(1.2)  # it stays as long as there is a lease to renew
+            time.sleep(1.2)  # the watchdog keeps running while there is a lease to renew
             assert len(watchdogs(engine_kind)) == 1
         eventually(lambda: not watchdogs(engine_kind), 3, "it ends")
 
 
 @pytest.mark.slow
 @needs_proc
-def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) -> None:
+def test_watchdog_is_not_restarted_for_each_lock(engine_kind: str, valkey: LocalNode) -> None:
     seen: set[int] = set()
     end = time.monotonic() + 1.5
     while time.monotonic() < end:
@@ -48,16 +48,16 @@ def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) ->
 
 @pytest.mark.timing
 @needs_proc
-def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: LocalNode) -> None:
-    told = threading.Event()
+def test_close_stops_renewals_and_then_the_watchdog_thread(engine_kind: str, valkey: LocalNode) -> None:
+    loss_reported = threading.Event()
     lock = redbolt.Lock(
-        valkey.url, "name", 5 * SLACK, renew=True, engine=engine_kind, on_lost=lambda *_: told.set()
+        valkey.url, "name", 5 * SLACK, renew=True, engine=engine_kind, on_lost=lambda *_: loss_reported.set()
     )
     assert lock.acquire()
     eventually(lambda: watchdogs(engine_kind))
     redbolt.close()
     with check_of_time():
-        assert told.wait(2 * SLACK)
+        assert loss_reported.wait(2 * SLACK)
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
     eventually(lambda: not watchdogs(engine_kind), 0.9, "it ends at once")

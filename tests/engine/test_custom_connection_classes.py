@@ -1,5 +1,5 @@
-"""Helper threads make the connections of a client's own class. If that is slow, fails or meets a fork, no
-lock waits longer than its limits, and no socket or thread is left.
+"""Helper threads open the connections of a custom connection class. If connecting is slow, fails or overlaps
+with a fork, no lock exceeds its timeouts, and no socket or thread leaks.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, hang_up
 from tests.support.time_checks import check_of_time
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 
 
-class Gate:
+class ConnectGate:
     """Blocks connections before they connect, until the test sets ``open``."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class Gate:
 
 
 class Gated(redis.connection.Connection):
-    def __init__(self, gate: Gate, **settings: Any) -> None:
+    def __init__(self, gate: ConnectGate, **settings: Any) -> None:
         self.gate = gate
         super().__init__(**settings)
 
@@ -72,19 +72,19 @@ class Gated(redis.connection.Connection):
 
 
 @pytest.fixture
-def gate() -> Iterator[Gate]:
+def gate() -> Iterator[ConnectGate]:
     """A closed gate. It is opened after the test, so that no thread is left."""
-    gate = Gate()
+    gate = ConnectGate()
     yield gate
     gate.open.set()
 
 
-def own(node: Any, connection_class: type, **settings: Any) -> redis.Redis:
+def client_with(node: Any, connection_class: type, **settings: Any) -> redis.Redis:
     settings = {"host": node.host, "port": node.port, **settings}
     return redis.Redis(connection_pool=redis.ConnectionPool(connection_class=connection_class, **settings))
 
 
-def dialers() -> int:
+def connect_thread_count() -> int:
     return sum(thread.name == "redbolt-dialer" for thread in threading.enumerate())
 
 
@@ -93,36 +93,36 @@ def dialers() -> int:
 
 @pytest.mark.timing
 def test_a_slow_connect_never_blocks_a_lock_longer_than_its_node_timeout(
-    valkey: LocalNode, gate: Gate
+    valkey: LocalNode, gate: ConnectGate
 ) -> None:
-    lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.2)
+    lock = Lock(client_with(valkey, Gated, gate=gate), "name", node_timeout=0.2)
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
         lock.acquire(blocking=False)
     with check_of_time():
-        assert time.monotonic() - started < 0.2 + E
+        assert time.monotonic() - started < 0.2 + TOLERANCE
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="left out until it answers again"):
         lock.acquire(blocking=False)  # the node is known to be unresponsive
     with check_of_time():
-        assert time.monotonic() - started < E
+        assert time.monotonic() - started < TOLERANCE
         assert gate.waiting == 1
 
 
 @pytest.mark.timing
-def test_the_other_nodes_are_not_held_up(valkeys: LocalNodes, gate: Gate) -> None:
-    nodes = [valkeys[0].url, valkeys[1].url, own(valkeys[2], Gated, gate=gate)]
+def test_slow_connect_to_one_node_does_not_delay_the_others(valkeys: LocalNodes, gate: ConnectGate) -> None:
+    nodes = [valkeys[0].url, valkeys[1].url, client_with(valkeys[2], Gated, gate=gate)]
     lock = RedLock(nodes, "name", node_timeout=5, timeout=20)
     for _ in range(5):
         started = time.monotonic()
         with lock:
             with check_of_time():
-                assert time.monotonic() - started < E
+                assert time.monotonic() - started < TOLERANCE
     with check_of_time():
         assert gate.waiting == 1
 
 
-def acquired(lock: Lock) -> bool:
+def try_acquire(lock: Lock) -> bool:
     try:
         return lock.acquire(blocking=False)
     except NodesUnavailable:
@@ -130,8 +130,8 @@ def acquired(lock: Lock) -> bool:
 
 
 @pytest.mark.timing
-def test_an_acquire_waits_for_a_long_dial(valkey: LocalNode, gate: Gate) -> None:
-    lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.1)
+def test_blocking_acquire_waits_for_a_slow_connect(valkey: LocalNode, gate: ConnectGate) -> None:
+    lock = Lock(client_with(valkey, Gated, gate=gate), "name", node_timeout=0.1)
     waiting = InBackground(lambda: lock.acquire(blocking_timeout=10))
     eventually(lambda: gate.waiting == 1)
     begun = time.monotonic()
@@ -143,75 +143,79 @@ def test_an_acquire_waits_for_a_long_dial(valkey: LocalNode, gate: Gate) -> None
 
 
 @pytest.mark.timing
-def test_a_connect_that_takes_seconds_is_not_abandoned(valkey: LocalNode, gate: Gate, clock: Any) -> None:
-    """It may take longer than a connection without replies is kept, since it has time limits of its own."""
-    lock = Lock(own(valkey, Gated, gate=gate, protocol=2, **_QUIET), "name", node_timeout=0.1)
+def test_a_connect_that_takes_seconds_is_not_abandoned(
+    valkey: LocalNode, gate: ConnectGate, clock: Any
+) -> None:
+    """A custom connect has its own timeouts, so it may outlast the limit for unresponsive connections."""
+    lock = Lock(client_with(valkey, Gated, gate=gate, protocol=2, **_QUIET), "name", node_timeout=0.1)
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
     eventually(lambda: gate.waiting == 1)
     for _ in range(4):
         clock(2)
-        assert not acquired(lock)
+        assert not try_acquire(lock)
     gate.open.set()
-    assert eventually(lambda: acquired(lock))
+    assert eventually(lambda: try_acquire(lock))
     lock.release()
     with check_of_time():
         assert gate.passed == 1
 
 
 @pytest.mark.timing
-def test_a_closed_engine_wants_it_no_more(valkey: LocalNode, gate: Gate) -> None:
+def test_connect_that_finishes_after_close_is_discarded(valkey: LocalNode, gate: ConnectGate) -> None:
     before = fd_count()
-    lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.05)
+    lock = Lock(client_with(valkey, Gated, gate=gate), "name", node_timeout=0.05)
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
     eventually(lambda: gate.waiting == 1)
     redbolt.close()
     gate.open.set()
-    eventually(lambda: gate.passed == 1 and fd_count() <= before and dialers() == 0)
+    eventually(lambda: gate.passed == 1 and fd_count() <= before and connect_thread_count() == 0)
     with check_of_time():
         assert b"name=Gated" not in raw(valkey, "CLIENT", "LIST")
 
 
-def test_few_threads_dial_at_once(valkey: LocalNode, gate: Gate) -> None:
-    client = own(valkey, Gated, gate=gate)
+def test_at_most_four_threads_connect_to_a_node_at_once(valkey: LocalNode, gate: ConnectGate) -> None:
+    client = client_with(valkey, Gated, gate=gate)
     locks = [Lock(client, f"name {i}", node_timeout=5, timeout=20, thread_local=False) for i in range(12)]
     waiting = [InBackground(lock.acquire) for lock in locks]
     eventually(lambda: gate.waiting == 4)
-    assert dialers() == 4
+    assert connect_thread_count() == 4
     gate.open.set()
-    assert all(one.result() for one in waiting)
+    assert all(call.result() for call in waiting)
     for lock in locks:
         lock.release()
     assert gate.passed == 12
 
 
-def test_a_queued_connect_is_not_started_once_it_is_cancelled(valkey: LocalNode, gate: Gate) -> None:
-    node = Node.from_client(own(valkey, Gated, gate=gate))
+def test_a_queued_connect_is_not_started_once_it_is_cancelled(valkey: LocalNode, gate: ConnectGate) -> None:
+    node = Node.from_client(client_with(valkey, Gated, gate=gate))
     assert node.dialer is not None
-    dialing = ClientConnector(node, node.dialer, lambda: None)
-    dials = [dialing.begin() for _ in range(6)]
+    connector = ClientConnector(node, node.dialer, lambda: None)
+    connects = [connector.begin() for _ in range(6)]
     eventually(lambda: gate.waiting == 4)
-    for dial in dials[2:]:
-        dial.drop()
+    for connect in connects[2:]:
+        connect.drop()
     gate.open.set()
-    eventually(lambda: not dialing.workers)
+    eventually(lambda: not connector.workers)
     assert gate.passed == 4
-    assert [dial.socket is not None for dial in dials[:2]] == [True, True]
-    assert [dial.connection for dial in dials[2:]] == [None] * 4
-    for dial in dials[:2]:
-        dial.drop()
+    assert [connect.socket is not None for connect in connects[:2]] == [True, True]
+    assert [connect.connection for connect in connects[2:]] == [None] * 4
+    for connect in connects[:2]:
+        connect.drop()
 
 
-def test_its_own_timeouts_end_it(valkey: LocalNode) -> None:
+def test_client_socket_timeouts_are_capped_at_ten_seconds(valkey: LocalNode) -> None:
     """Timeouts of the client that are missing, or longer than 10 seconds, are set to 10 seconds."""
     with ScriptedNode(answer=lambda argv: None) as silent:
-        client = own(silent, redis.connection.Connection, credential_provider=Provider(), socket_timeout=None)
+        client = client_with(
+            silent, redis.connection.Connection, credential_provider=Provider(), socket_timeout=None
+        )
         node = Node.from_client(client)
         assert node.dialer is not None
         seen: list[Any] = []
 
-        class Seen(redis.connection.Connection):
+        class RecordingConnection(redis.connection.Connection):
             def connect(self) -> None:
                 seen.append((self.socket_timeout, self.socket_connect_timeout))
                 raise redis.TimeoutError("seen")
@@ -219,7 +223,7 @@ def test_its_own_timeouts_end_it(valkey: LocalNode) -> None:
         for timeouts in ((None, None), (3600, 3600), (2, 1)):
             settings = dict(zip(("socket_timeout", "socket_connect_timeout"), timeouts, strict=True))
             with pytest.raises(NodesUnavailable, match="seen"):
-                Lock(own(silent, Seen, **settings), "name").acquire(blocking=False)
+                Lock(client_with(silent, RecordingConnection, **settings), "name").acquire(blocking=False)
     assert seen == [(10, 10), (10, 10), (2, 1)]
 
 
@@ -249,7 +253,7 @@ class OwnError(redis.RedisError):
     pass
 
 
-PROBLEMS: list[tuple[BaseException, str]] = [
+CONNECT_ERRORS: list[tuple[BaseException, str]] = [
     (RuntimeError("sesame"), "RuntimeError was raised by Failing while connecting"),
     (OwnError("sesame"), "OwnError was raised by Failing while connecting"),
     (SystemExit("sesame"), "SystemExit was raised by Failing"),
@@ -265,19 +269,23 @@ PROBLEMS: list[tuple[BaseException, str]] = [
 
 
 @pytest.mark.parametrize("where", ["init", "before", "after"])
-@pytest.mark.parametrize(("problem", "text"), PROBLEMS, ids=lambda value: type(value).__name__)
-def test_whatever_it_raises(valkey: LocalNode, problem: BaseException, text: str, where: str) -> None:
-    client = own(valkey, Failing, problem=problem, where=where, username="default", password="p@ssword")
+@pytest.mark.parametrize(("problem", "text"), CONNECT_ERRORS, ids=lambda value: type(value).__name__)
+def test_any_connect_exception_is_reported_without_leaking_secrets(
+    valkey: LocalNode, problem: BaseException, text: str, where: str
+) -> None:
+    client = client_with(
+        valkey, Failing, problem=problem, where=where, username="default", password="p@ssword"
+    )
     lock = Lock(client, "name")
     with pytest.raises(NodesUnavailable, match=text) as caught:
         lock.acquire(blocking=False)
     assert "sesame" not in str(caught.value)
     assert "p@ssword" not in str(caught.value)
     assert len(str(caught.value)) < 400
-    eventually(lambda: dialers() == 0)
+    eventually(lambda: connect_thread_count() == 0)
 
 
-SETUP = {
+IS_SETUP_FAULT = {
     "AuthenticationError: x": True,
     "AuthenticationWrongNumberOfArgsError: x": True,
     "AuthorizationError: x": True,
@@ -294,13 +302,13 @@ SETUP = {
 }
 
 
-@pytest.mark.parametrize("cause", SETUP)
-def test_which_causes_no_waiting_mends(cause: str) -> None:
-    assert is_setup_fault(cause) is SETUP[cause]
+@pytest.mark.parametrize("cause", IS_SETUP_FAULT)
+def test_is_setup_fault_distinguishes_configuration_errors_from_transient_errors(cause: str) -> None:
+    assert is_setup_fault(cause) is IS_SETUP_FAULT[cause]
 
 
-class Pretending:
-    """Not a connection class of redis-py, and without a socket."""
+class SocketlessConnection:
+    """A connection class that does not derive from redis-py's and has no socket."""
 
     def __init__(self, **settings: Any) -> None:
         self._sock = None
@@ -312,12 +320,12 @@ class Pretending:
         raise RuntimeError("sesame")
 
 
-def test_a_class_without_a_socket(valkey: LocalNode) -> None:
-    with pytest.raises(SetupError, match="Pretending has no socket that a lock can use"):
-        Lock(own(valkey, Pretending), "name").acquire()
+def test_connection_class_without_a_socket_raises_setup_error(valkey: LocalNode) -> None:
+    with pytest.raises(SetupError, match="SocketlessConnection has no socket that a lock can use"):
+        Lock(client_with(valkey, SocketlessConnection), "name").acquire()
 
 
-class Greedy(redis.connection.Connection):
+class OverreadingConnection(redis.connection.Connection):
     """Leaves a part of the server's replies in its own buffer."""
 
     _sock: Any
@@ -331,15 +339,15 @@ class Greedy(redis.connection.Connection):
         self.read_response()
 
 
-def test_what_was_read_and_not_used_is_noticed(valkey: LocalNode) -> None:
-    with pytest.raises(NodesUnavailable, match="Greedy left unread data on the socket"):
-        Lock(own(valkey, Greedy), "name").acquire(blocking=False)
+def test_connection_with_unread_buffered_data_is_rejected(valkey: LocalNode) -> None:
+    with pytest.raises(NodesUnavailable, match="OverreadingConnection left unread data on the socket"):
+        Lock(client_with(valkey, OverreadingConnection), "name").acquire(blocking=False)
 
 
 # ---- behaviour of the server ----
 
 
-def answers(argv: Argv) -> bytes | Step | None:
+def default_reply(argv: Argv) -> bytes | Step | None:
     if argv[0] == b"HELLO":
         return reply({"server": "redis", "proto": 3})
     return by_name(SET=push("invalidate", ["x"]) + OK, EVAL=b":1\r\n", DELIFEQ=b":1\r\n", CLIENT=OK, PING=OK)(
@@ -347,37 +355,39 @@ def answers(argv: Argv) -> bytes | Step | None:
     )
 
 
-def test_pushes_come_in_between() -> None:
-    with ScriptedNode(answer=answers) as server:
-        lock = Lock(own(server, OwnConnection, protocol=3), "name")
+def test_push_messages_between_replies_are_ignored() -> None:
+    with ScriptedNode(answer=default_reply) as server:
+        lock = Lock(client_with(server, OwnConnection, protocol=3), "name")
         with lock:
             server.peers[0].send(push("message", "channel", "text"))
         with lock:
             assert len(server.peers) == 1
 
 
-@pytest.mark.parametrize("said", [{"protocol": 3}, {}], ids=["RESP3", "not said"])
+@pytest.mark.parametrize("settings", [{"protocol": 3}, {}], ids=["RESP3", "not said"])
 @pytest.mark.parametrize("missing", [error("ERR unknown command 'HELLO'"), hang_up()], ids=["error", "end"])
-def test_a_server_without_hello(missing: bytes | Step, said: dict[str, int]) -> None:
+def test_custom_connection_falls_back_if_the_server_lacks_hello(
+    missing: bytes | Step, settings: dict[str, int]
+) -> None:
     def answer(argv: Argv) -> bytes | Step | None:
-        return missing if argv[0] == b"HELLO" else answers(argv)
+        return missing if argv[0] == b"HELLO" else default_reply(argv)
 
     with ScriptedNode(answer=answer) as server:
-        lock = Lock(own(server, OwnConnection, **said), "name")
+        lock = Lock(client_with(server, OwnConnection, **settings), "name")
         assert lock.acquire(blocking=False)
-        asked = len(server.received("HELLO"))
-        assert asked <= 1  # an older redis-py sends it only if ``protocol`` is given
+        hello_count = len(server.received("HELLO"))
+        assert hello_count <= 1  # older redis-py versions send HELLO only if ``protocol`` is given
         lock.release()
         lock._lock_engine.close()
         assert lock.acquire(blocking=False)
-        assert len(server.received("HELLO")) == asked
+        assert len(server.received("HELLO")) == hello_count
         lock.release()
 
 
 @pytest.mark.timing
 def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: LocalNode) -> None:
     """The kernel accepts the connect, and this handshake needs no reply: so a PING must be answered first."""
-    lock = Lock(own(valkey, OwnConnection, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
+    lock = Lock(client_with(valkey, OwnConnection, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
     with lock:
         pass
     valkey.pause()
@@ -391,12 +401,12 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
                     lock.acquire(blocking=False)
     finally:
         valkey.resume()
-    assert eventually(lambda: acquired(lock))
+    assert eventually(lambda: try_acquire(lock))
     lock.release()
 
 
-def test_connections_end_as_others_do(valkey: LocalNode) -> None:
-    lock = Lock(own(valkey, OwnConnection), "name")
+def test_custom_connection_is_replaced_after_client_kill(valkey: LocalNode) -> None:
+    lock = Lock(client_with(valkey, OwnConnection), "name")
     for _ in range(3):
         with lock:
             pass
@@ -418,7 +428,7 @@ def test_a_custom_connection_is_disconnected_only_on_close(valkey: LocalNode) ->
             super().disconnect(*args, **kwargs)
             ended.append(1)
 
-    lock = Lock(own(valkey, Tunnelled), "name")
+    lock = Lock(client_with(valkey, Tunnelled), "name")
     for _ in range(5):
         with lock:
             assert not ended
@@ -426,35 +436,37 @@ def test_a_custom_connection_is_disconnected_only_on_close(valkey: LocalNode) ->
     eventually(lambda: ended)
 
 
-def test_a_dial_that_is_forgotten_closes_what_it_made(valkey: LocalNode) -> None:
+def test_garbage_collected_connect_closes_its_socket(valkey: LocalNode) -> None:
     before = fd_count()
-    node = Node.from_client(own(valkey, OwnConnection))
+    node = Node.from_client(client_with(valkey, OwnConnection))
     assert node.dialer is not None
-    dialing = ClientConnector(node, node.dialer, lambda: None)
-    dials = [dialing.begin()]
-    eventually(lambda: dials[0].done)
+    connector = ClientConnector(node, node.dialer, lambda: None)
+    connects = [connector.begin()]
+    eventually(lambda: connects[0].done)
     assert fd_count() == before + 1
-    dials.clear()
+    connects.clear()
     eventually(lambda: fd_count() <= before)
 
 
-def test_no_thread_can_be_started(valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_start_a_connect_thread_is_reported_and_recoverable(
+    valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    lock = Lock(own(valkey, OwnConnection), "name")
+    lock = Lock(client_with(valkey, OwnConnection), "name")
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
         with pytest.raises(NodesUnavailable, match="can't start new thread"):
             lock.acquire(blocking=False)
-    assert eventually(lambda: acquired(lock))
+    assert eventually(lambda: try_acquire(lock))
     lock.release()
 
 
 # ---- forks ----
 
 
-def in_child(body: Any) -> bool:
+def run_in_child(body: Any) -> bool:
     """Run ``body`` in a forked child, and return whether its result was true."""
     pid = os.fork()
     if pid == 0:
@@ -468,43 +480,45 @@ def in_child(body: Any) -> bool:
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
-    lock = Lock(own(valkey, OwnConnection), "name", timeout=20)
-    before = sockets()
+    lock = Lock(client_with(valkey, OwnConnection), "name", timeout=20)
+    before = socket_inodes()
     with lock:
-        held = sockets() - before
+        held = socket_inodes() - before
         assert held
-        assert in_child(lambda: not held & sockets() and not lock.held)
+        assert run_in_child(lambda: not held & socket_inodes() and not lock.held)
         assert lock.owned()
-    assert in_child(lambda: acquired(lock) and lock.held)
+    assert run_in_child(lambda: try_acquire(lock) and lock.held)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
-def test_a_fork_while_a_dial_is_under_way(valkey: LocalNode) -> None:
+def test_fork_during_a_connect_closes_the_socket_in_the_child(valkey: LocalNode) -> None:
     """Only the thread that makes the connection knows its socket, and the child does not have that thread."""
     with ScriptedNode(answer=by_name(SET=OK, HELLO=None, AUTH=None)) as silent:
-        lock = Lock(own(silent, OwnConnection, password="x", socket_timeout=1), "name", node_timeout=0.1)
-        before = sockets()
+        lock = Lock(
+            client_with(silent, OwnConnection, password="x", socket_timeout=1), "name", node_timeout=0.1
+        )
+        before = socket_inodes()
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         eventually(lambda: silent.received("HELLO") or silent.received("AUTH"))
-        half_made = sockets() - before
-        assert in_child(lambda: not ours(silent, half_made & sockets()))
-        eventually(lambda: dialers() == 0)
+        connecting = socket_inodes() - before
+        assert run_in_child(lambda: not fds_connected_to(silent, connecting & socket_inodes()))
+        eventually(lambda: connect_thread_count() == 0)
 
 
-def ours(server: ScriptedNode, inodes: set[int]) -> set[int]:
+def fds_connected_to(server: ScriptedNode, inodes: set[int]) -> set[int]:
     """The descriptors of those sockets that are connected to the server."""
     found = set()
     for fd in (fd for fd, inode in open_sockets().items() if inode in inodes):
-        with suppress(OSError), duplicate_socket(fd) as twin:
-            if twin.getpeername()[1] == server.port:
+        with suppress(OSError), duplicate_socket(fd) as duplicate:
+            if duplicate.getpeername()[1] == server.port:
                 found.add(fd)
     return found
 
 
-def sockets() -> set[int]:
+def socket_inodes() -> set[int]:
     """The inodes of the sockets that this process has open."""
     return set(open_sockets().values())
 
@@ -512,13 +526,15 @@ def sockets() -> set[int]:
 @pytest.mark.timing
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 @no_asan
-def test_a_child_can_dial(valkey: LocalNode, gate: Gate) -> None:
-    """Also if four connects are under way in its parent, the most for one node."""
-    client = own(valkey, Gated, gate=gate)
+def test_forked_child_connects_while_the_parents_connect_threads_are_busy(
+    valkey: LocalNode, gate: ConnectGate
+) -> None:
+    """The parent has four connects in progress, which is the maximum per node."""
+    client = client_with(valkey, Gated, gate=gate)
     engine = engine_for((Node.from_client(client),))
     locks = [Lock(client, f"name {i}", node_timeout=0.05) for i in range(4)]
-    for one in [InBackground(functools.partial(acquired, lock)) for lock in locks]:
-        assert one.result() is False
+    for call in [InBackground(functools.partial(try_acquire, lock)) for lock in locks]:
+        assert call.result() is False
     eventually(lambda: gate.waiting)
 
     def child() -> bool:
@@ -526,4 +542,4 @@ def test_a_child_can_dial(valkey: LocalNode, gate: Gate) -> None:
         lock = Lock(client, "child", node_timeout=5)
         return lock._lock_engine is engine and lock.acquire(blocking=False)
 
-    assert in_child(child)
+    assert run_in_child(child)

@@ -1,4 +1,4 @@
-"""What the queue on the server needs of an engine: the text of messages."""
+"""Engines deliver the payload of notifications, which the server-side queue depends on."""
 
 import pytest
 
@@ -9,8 +9,8 @@ from tests.support.key_trackers import armed, changed, heard
 CHANNEL = NOTIFICATION_CHANNEL_PREFIX + b"1"
 
 
-def test_messages_to_a_mailbox_arrive_whole_and_in_order(watching, node):
-    engine, tracker = watching(node.url)
+def test_notification_channel_messages_arrive_intact_and_in_order(make_tracker, node):
+    engine, tracker = make_tracker(node.url)
     armed(tracker, channel=CHANNEL)
     texts = [b"a b", bytes(range(256)), b"x" * 17_000, b"\r\n"]
     for _ in range(2):
@@ -20,8 +20,10 @@ def test_messages_to_a_mailbox_arrive_whole_and_in_order(watching, node):
 
 
 @pytest.mark.parametrize(("channel", "size"), [(b"other", 1), (CHANNEL, MAX_KEY + 1)])
-def test_other_messages_only_report_a_change(watching, node, channel, size):
-    engine, tracker = watching(node.url)
+def test_oversized_or_other_channel_message_is_reported_without_its_payload(
+    make_tracker, node, channel, size
+):
+    engine, tracker = make_tracker(node.url)
     armed(tracker, channel=channel)
     raw(node, "PUBLISH", channel, b"x" * size)
     assert heard(tracker) == [changed(engine, channel)]

@@ -12,7 +12,7 @@ from redbolt._engine import Engine, Votes
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._redis.server_errors import ErrorCategory, classify_error
-from tests.engine.test_commands import Case, check, name_of
+from tests.engine.test_commands import Case, check_votes, redis_command_name
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
@@ -21,9 +21,9 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, ignore_rest, send, split
 from tests.support.time_checks import check_of_time
 
-PAUSE = 0.0003  # seconds between two pieces
+CHUNK_DELAY = 0.0003  # seconds between two pieces
 RESP3_NIL = b"_\r\n"
-BELONGS = "the server's reply does not match the command"
+MISMATCH_MESSAGE = "the server's reply does not match the command"
 
 ARGUMENTS: dict[Command, tuple[bytes, ...]] = {
     RELEASE: (TOKEN,),
@@ -51,7 +51,7 @@ ERRORS = (
 
 
 WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-WRAPPED = f"{WRONGTYPE} script: fd758d1589d044dd850a6f05d52f2eefd27f033f, on @user_script:1."
+WRONGTYPE_WITH_SUFFIX = f"{WRONGTYPE} script: fd758d1589d044dd850a6f05d52f2eefd27f033f, on @user_script:1."
 
 VOTES = [
     Case(ACQUIRE, OK, YES),
@@ -63,7 +63,7 @@ VOTES = [
     Case(RELEASE, b":1\r\n", YES, deleted=1),
     Case(RELEASE, b":0\r\n", YES),
     Case(RELEASE, error(WRONGTYPE), YES),
-    Case(RELEASE, error(WRAPPED), YES),
+    Case(RELEASE, error(WRONGTYPE_WITH_SUFFIX), YES),
     *(Case(RELEASE, error(text), FAULT, text) for text in ERRORS[:3]),
     Case(EXTEND, OK, YES),
     Case(EXTEND, b":1\r\n", YES),
@@ -71,7 +71,7 @@ VOTES = [
     Case(EXTEND, RESP3_NIL, NO),
     Case(EXTEND, b":0\r\n", NO),
     Case(EXTEND, error(WRONGTYPE), NO),
-    Case(EXTEND, error(WRAPPED), NO),
+    Case(EXTEND, error(WRONGTYPE_WITH_SUFFIX), NO),
     *(Case(EXTEND, error(text), FAULT, text) for text in ERRORS[:3]),
     Case(EXISTS, b":1\r\n", YES),
     Case(EXISTS, b":0\r\n", NO),
@@ -88,7 +88,7 @@ VOTES = [
 ]
 
 # Well-formed replies that the command can never have.
-WRONG: dict[Command, tuple[bytes, ...]] = {
+IMPOSSIBLE_REPLIES: dict[Command, tuple[bytes, ...]] = {
     ACQUIRE: (
         b":1\r\n", b":0\r\n", b":10000\r\n", b"$2\r\nOK\r\n", b"+QUEUED\r\n", b"+ok\r\n", b"+OK \r\n",
         b"+\r\n",
@@ -101,10 +101,14 @@ WRONG: dict[Command, tuple[bytes, ...]] = {
     IS_OWNER: (b"+token\r\n", b":1\r\n", b"*1\r\n$5\r\ntoken\r\n"),
     TYPE: (b":1\r\n", NIL),
 }  # fmt: skip
-MISFITS = [Case(program, reply, FAULT, BELONGS) for program, replies in WRONG.items() for reply in replies]
+MISMATCHED_REPLIES = [
+    Case(program, reply, FAULT, MISMATCH_MESSAGE)
+    for program, replies in IMPOSSIBLE_REPLIES.items()
+    for reply in replies
+]
 
 # Two replies in a row: the first to a delete that no caller waits for, the second to the request.
-IN_A_ROW = [
+CONSECUTIVE_REPLIES = [
     Case(ACQUIRE, b":1\r\n" + OK, YES),
     Case(ACQUIRE, b":0\r\n" + NIL, NO),
     Case(ACQUIRE, error("OOM no room") + NIL, NO),
@@ -116,10 +120,10 @@ IN_A_ROW = [
     Case(IS_OWNER, b":1\r\n$5\r\ntoken\r\n", YES),
 ]
 
-FIRST = {ACQUIRE: OK, RELEASE: b":0\r\n", EXTEND: OK, IS_OWNER: NIL}
+WARM_UP_REPLIES = {ACQUIRE: OK, RELEASE: b":0\r\n", EXTEND: OK, IS_OWNER: NIL}
 
 # Pushes and attributes, which may come before a reply.
-BESIDE = [
+OUT_OF_BAND_CASES = [
     Case(ACQUIRE, push("invalidate", [KEY]) + OK, YES),
     Case(ACQUIRE, push("invalidate", None) * 3 + NIL, NO),
     Case(RELEASE, push("message", "channel", 1) + b":1\r\n", YES, deleted=1),
@@ -128,72 +132,78 @@ BESIDE = [
 ]
 
 
-def cuts(reply: bytes) -> list[tuple[int, ...]]:
+def split_points(reply: bytes) -> list[tuple[int, ...]]:
     """The ways to split a reply: not at all, at each position, and into single bytes."""
     whole: list[tuple[int, ...]] = [()]
     return whole + [(at,) for at in range(1, len(reply))] + [tuple(range(1, len(reply)))]
 
 
-def run(engine, program: Command) -> Votes:
+def send_command(engine, program: Command) -> Votes:
     return attempt(engine) if program is ACQUIRE else ask(engine, program, *ARGUMENTS[program])
 
 
-@pytest.mark.parametrize("case", [*VOTES, *BESIDE], ids=str)
-def test_a_reply_is_read_alike_wherever_it_is_cut(engine_of, case: Case) -> None:
-    cut: tuple[int, ...] = ()
+@pytest.mark.parametrize("case", [*VOTES, *OUT_OF_BAND_CASES], ids=str)
+def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -> None:
+    offsets: tuple[int, ...] = ()
     variants = [variant[0].decode() for variant in case.program.variants]
-    answer = by_name(**dict.fromkeys(variants, lambda argv: split(case.reply, *cut, pause=PAUSE)))
+    answer = by_name(**dict.fromkeys(variants, lambda argv: split(case.reply, *offsets, pause=CHUNK_DELAY)))
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), case.program)
-        for cut in cuts(case.reply):
-            check(case, run(engine, case.program), cut)
-        if not speaks_of_server(case):
+        for offsets in split_points(case.reply):
+            check_votes(case, send_command(engine, case.program), offsets)
+        if not is_wrong_server_error(case):
             assert len(node.peers) == 1, "the connection was given up although the reply was in order"
 
 
-def speaks_of_server(case: Case) -> bool:
-    """Whether the engine asks again on a new connection, which may lead to the right server."""
+def is_wrong_server_error(case: Case) -> bool:
+    """Whether the engine retries on a new connection, which may lead to the right server."""
     return classify_error(case.reply[1:]) == ErrorCategory.WRONG_SERVER
 
 
-@pytest.mark.parametrize("case", IN_A_ROW, ids=str)
-def test_replies_that_come_together_go_to_their_own_commands(engine_of, case: Case) -> None:
-    replies = [send(FIRST[case.program])] + [split(case.reply, *cut, pause=PAUSE) for cut in cuts(case.reply)]
+@pytest.mark.parametrize("case", CONSECUTIVE_REPLIES, ids=str)
+def test_consecutive_replies_are_matched_to_their_own_commands(engine_of, case: Case) -> None:
+    replies = [send(WARM_UP_REPLIES[case.program])] + [
+        split(case.reply, *offsets, pause=CHUNK_DELAY) for offsets in split_points(case.reply)
+    ]
     pieces = iter(replies)
     held_back: list[Argv] = []
 
     def answer(argv: Argv) -> bytes | Step | None:
         if b"discarded" in argv:
-            held_back.append(argv)  # its reply comes with the next one
+            held_back.append(argv)  # answered together with the next command
             return None
-        return next(pieces) if argv[0].decode() == name_of(case.program) else b":0\r\n"
+        return next(pieces) if argv[0].decode() == redis_command_name(case.program) else b":0\r\n"
 
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), case.program)
-        run(engine, case.program)  # opens the connection
+        send_command(engine, case.program)  # opens the connection
         done: list[Votes] = []
-        for cut in cuts(case.reply):
+        for offsets in split_points(case.reply):
             engine.undo(b"other", b"discarded")
             eventually(lambda: len(held_back) > len(done))
-            done.append(run(engine, case.program))
-            check(case, done[-1], cut)
+            done.append(send_command(engine, case.program))
+            check_votes(case, done[-1], offsets)
         assert len(node.peers) == 1
 
 
-@pytest.mark.parametrize("case", MISFITS, ids=str)
+@pytest.mark.parametrize("case", MISMATCHED_REPLIES, ids=str)
 def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of, case: Case) -> None:
     engines: list[Engine] = []
     with ExitStack() as stack:
-        for cut in cuts(case.reply):
-            script = [expect(name_of(case.program)), split(case.reply, *cut, pause=PAUSE), ignore_rest()]
+        for offsets in split_points(case.reply):
+            script = [
+                expect(redis_command_name(case.program)),
+                split(case.reply, *offsets, pause=CHUNK_DELAY),
+                ignore_rest(),
+            ]
             # A script ends only when the client disconnects. All nodes stay, so that each has its own port.
             node = stack.enter_context(ScriptedNode(script, answer=by_name()))
             engines.append(warmed_up(engine_of(node.url), case.program))
-            check(case, run(engines[-1], case.program), cut)
+            check_votes(case, send_command(engines[-1], case.program), offsets)
         eventually(lambda: not any(engine.pending(TOKEN) for engine in engines), what="it is undone")
 
 
-def test_a_try_with_an_answer_of_the_wrong_kind_is_undone(engine_of) -> None:
+def test_attempt_with_a_mismatched_reply_is_undone(engine_of) -> None:
     with ScriptedNode([expect("SET"), send(b":1\r\n"), ignore_rest()], answer=by_name()) as node:
         assert said(attempt(engine_of(node.url))) == [FAULT]
         undo = eventually(lambda: node.received("EVAL"))
@@ -201,7 +211,7 @@ def test_a_try_with_an_answer_of_the_wrong_kind_is_undone(engine_of) -> None:
         assert undo[0].connection == 1
 
 
-AWKWARD = {
+AWKWARD_ARGUMENTS = {
     "plain": (b"name", b"token"),
     "nul": (b"a\0b\0", b"\0\0token\0"),
     "line ends": (b"a\r\nb\r\n\r\n", b"\r\n*1\r\n$4\r\nPING\r\n"),
@@ -212,7 +222,7 @@ AWKWARD = {
 }
 
 
-@pytest.mark.parametrize(("key", "token"), AWKWARD.values(), ids=AWKWARD)
+@pytest.mark.parametrize(("key", "token"), AWKWARD_ARGUMENTS.values(), ids=AWKWARD_ARGUMENTS)
 def test_every_command_is_sent_byte_for_byte(engine_of, key: bytes, token: bytes) -> None:
     length = b"%d" % len(token)
     script = [
@@ -243,35 +253,35 @@ def test_every_command_is_sent_byte_for_byte(engine_of, key: bytes, token: bytes
 AUTH_AND_SELECT = command("AUTH", "me", "s3cret") + command("SELECT", 3)
 
 
-def with_login(node: ScriptedNode) -> str:
+def url_with_credentials(node: ScriptedNode) -> str:
     return node.url.replace("//", "//me:s3cret@") + "/3"
 
 
 def test_a_handshake_is_answered_before_anything_else_is_sent(engine_of) -> None:
     replies = OK + OK
-    for cut in anew(cuts(replies)):
+    for offsets in anew(split_points(replies)):
         script = [
             expect(AUTH_AND_SELECT),
-            split(replies, *cut, pause=PAUSE),
+            split(replies, *offsets, pause=CHUNK_DELAY),
             expect("SET"),
             send(OK),
             expect_end(),
         ]
         with ScriptedNode(script) as node:
-            engine = engine_of(with_login(node))
+            engine = engine_of(url_with_credentials(node))
             assert said(attempt(engine)) == [YES]
             engine.close()
 
 
 @pytest.mark.timing
-def test_a_node_that_does_not_answer_the_handshake_is_asked_nothing(engine_of) -> None:
+def test_node_that_does_not_finish_the_handshake_gets_no_commands(engine_of) -> None:
     with ScriptedNode([expect(AUTH_AND_SELECT), send(OK), ignore_rest()], answer=lambda argv: None) as node:
-        engine = engine_of(with_login(node))
+        engine = engine_of(url_with_credentials(node))
         votes = attempt(engine, limit=0.05)
         assert said(votes) == [FAULT]
         assert f"within {round(50 * SLACK)} ms" in causes(votes)[0]
         with check_of_time():
-            assert [one.name for one in node.received()] == ["AUTH", "SELECT"]
+            assert [command.name for command in node.received()] == ["AUTH", "SELECT"]
         engine.close()
 
 
@@ -290,23 +300,23 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("replies", REFUSALS.values(), ids=REFUSALS)
-def test_a_refused_handshake_is_the_nodes_fault_and_nothing_is_sent(
+def test_rejected_handshake_is_a_node_fault_and_no_command_is_sent(
     engine_of, replies: tuple[bytes, bytes]
 ) -> None:
-    told = next(reply for reply in replies if reply != OK)[1:-2].decode()
-    together = b"".join(replies)
-    for cut in anew([(), (len(replies[0]),), tuple(range(1, len(together)))]):
-        script = [expect(AUTH_AND_SELECT), split(together, *cut, pause=PAUSE), ignore_rest()]
+    message = next(reply for reply in replies if reply != OK)[1:-2].decode()
+    stream = b"".join(replies)
+    for offsets in anew([(), (len(replies[0]),), tuple(range(1, len(stream)))]):
+        script = [expect(AUTH_AND_SELECT), split(stream, *offsets, pause=CHUNK_DELAY), ignore_rest()]
         with ScriptedNode(script, answer=by_name(AUTH=replies[0], SELECT=replies[1])) as node:
-            votes = attempt(engine_of(with_login(node)))
-            assert (said(votes), causes(votes)) == ([FAULT], [told])
-            assert {one.name for one in node.received()} <= {"AUTH", "SELECT"}
+            votes = attempt(engine_of(url_with_credentials(node)))
+            assert (said(votes), causes(votes)) == ([FAULT], [message])
+            assert {command.name for command in node.received()} <= {"AUTH", "SELECT"}
 
 
 @pytest.mark.gate
 @pytest.mark.slow
-def test_both_engines_make_the_same_of_anything() -> None:
-    """The replies and the pieces are random. `make sanitize` runs more of them."""
+def test_both_engines_agree_on_fuzzed_replies() -> None:
+    """The replies and their split points are random. `make sanitize` runs the fuzzer for longer."""
     with subprocess.Popen(
         [sys.executable, "-m", "tests.fuzz", "--seconds", "5"],
         stdout=subprocess.PIPE,

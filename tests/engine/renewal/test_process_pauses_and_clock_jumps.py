@@ -1,4 +1,4 @@
-"""Time that a holder does not notice: it is stopped, the machine is suspended, or the wall clock is set."""
+"""Leases when the holder's process is stopped, the machine is suspended, or the wall clock jumps."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.programs.places import lock_on
 from tests.support.time_checks import check_of_time
 
 LEASE = 0.3 * SLACK
-RIVAL = 10_000
-"""The TTL of the rival's key, in ms."""
+CONTENDER_TTL_MS = 10_000
+"""The TTL of the contender's key."""
 
 
-def line(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     """The next line that the program writes."""
     assert process.stdout is not None
     text = process.stdout.readline()
@@ -42,20 +42,20 @@ def line(process: subprocess.Popen[str]) -> str:
     return text.strip()
 
 
-def stop(process: subprocess.Popen[str]) -> None:
+def stop_process(process: subprocess.Popen[str]) -> None:
     """Stop all threads of a process."""
     os.kill(process.pid, signal.SIGSTOP)
     assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
 
 
-class Rival:
+class Contender:
     """A client that acquires the lock on all nodes as soon as it is free, and checks the old holder."""
 
     def __init__(self, urls: list[str], monitors: list[Monitor]) -> None:
         self._urls = urls
         self._monitors = monitors
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Wait until the lock is free, and acquire it."""
         eventually(lambda: all(raw(url, "PTTL", "name") == -2 for url in self._urls), 5 * LEASE + 2)
         for monitor in self._monitors:
@@ -63,29 +63,29 @@ class Rival:
         self._since = time.monotonic()
         for url in self._urls:
             with check_of_time():
-                assert raw(url, "SET", "name", "the rival's", "NX", "PX", RIVAL)
+                assert raw(url, "SET", "name", "the rival's", "NX", "PX", CONTENDER_TTL_MS)
 
-    def check(self, token: str) -> None:
+    def verify_and_release(self, token: str) -> None:
         """Check that the old holder has not changed the key, nor tried to restore its own; then delete it."""
         for url in self._urls:
             assert raw(url, "GET", "name") == b"the rival's"
-            life = raw(url, "PTTL", "name")
-            lived = (time.monotonic() - self._since) * 1000
-            assert RIVAL - lived - 5 <= life <= RIVAL
+            ttl_ms = raw(url, "PTTL", "name")
+            elapsed_ms = (time.monotonic() - self._since) * 1000
+            assert CONTENDER_TTL_MS - elapsed_ms - 5 <= ttl_ms <= CONTENDER_TTL_MS
         for monitor in self._monitors:
-            for command, *words in monitor.seen():
-                if token in words:
+            for command, *arguments in monitor.seen():
+                if token in arguments:
                     # A renewal may have been under way when the holder was stopped. It finds another token.
-                    assert command != "SET" or "NX" not in words, words
+                    assert command != "SET" or "NX" not in arguments, arguments
         for url in self._urls:
             assert raw(url, "DEL", "name") == 1
 
-    def stays_free(self) -> None:
+    def assert_stays_free(self) -> None:
         """Check that no key was restored."""
         assert [raw(url, "EXISTS", "name") for url in self._urls] == [0] * len(self._urls)
 
 
-def check_first_look(report: dict[str, Any]) -> None:
+def check_loss_report(report: dict[str, Any]) -> None:
     """Check that a holder that was stopped for longer than its lease notices the loss at once."""
     assert not report["held"]
     assert report["left"] == 0
@@ -97,12 +97,12 @@ def check_first_look(report: dict[str, Any]) -> None:
             assert late < 0.05 + 0.1 * SLACK, (name, late)
 
 
-def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
-    """Stall a holder until a rival has acquired the lock, several times."""
+def stall_holder(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
+    """Stall a holder until a contender has acquired the lock, several times."""
     urls = [node.url for node in nodes][:size]
     with ExitStack() as stack:
         monitors = [stack.enter_context(Monitor(node)) for node in list(nodes)[:size]]
-        rival = Rival(urls, monitors)
+        contender = Contender(urls, monitors)
         process = stack.enter_context(
             program(
                 "stops",
@@ -115,56 +115,58 @@ def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog
             )
         )
         for _ in range(rounds):
-            token = line(process)
+            token = read_line(process)
             if hog:
                 tell(process)
-                rival.take()
+                contender.acquire()
             else:
-                time.sleep(random.uniform(0, LEASE))  # any moment of a renewal
-                stop(process)
+                time.sleep(random.uniform(0, LEASE))  # stop at a random point in the renewal cycle
+                stop_process(process)
                 stopped = time.monotonic()
-                rival.take()
+                contender.acquire()
                 time.sleep(max(0, stopped + 1.2 * LEASE - time.monotonic()))
                 os.kill(process.pid, signal.SIGCONT)
-            check_first_look(json.loads(line(process)))
-            rival.check(token)
+            check_loss_report(json.loads(read_line(process)))
+            contender.verify_and_release(token)
             tell(process)
         finish(process, may_lose="name")
-        rival.stays_free()
+        contender.assert_stays_free()
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
-def test_a_holder_that_was_stopped_for_longer_than_its_lease(
+def test_holder_stopped_for_longer_than_its_lease_reports_the_loss_on_resuming(
     engine_kind: str, valkeys: LocalNodes, size: int
 ) -> None:
-    stand_still(engine_kind, valkeys, size, 5, hog=False)
+    stall_holder(engine_kind, valkeys, size, 5, hog=False)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_holder_whose_watchdog_did_not_get_the_gil(valkeys: LocalNodes) -> None:
-    """The pure engine cannot renew then. It reports the loss, and leaves the rival's lock alone."""
-    stand_still("pure", valkeys, 3, 3, hog=True)
+def test_pure_engine_reports_a_loss_if_the_watchdog_is_starved_of_the_gil(valkeys: LocalNodes) -> None:
+    """The pure engine cannot renew without the GIL. Afterwards it leaves the contender's lock alone."""
+    stall_holder("pure", valkeys, 3, 3, hog=True)
 
 
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("size", [1, 5], ids=["Lock", "RedLock"])
-def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: int) -> None:
-    """Its lock is not renewed any more. A waiter acquires it when the lease ends."""
+def test_waiter_acquires_the_lock_within_a_ttl_after_the_holder_is_killed(
+    engine_kind: str, valkeys: LocalNodes, size: int
+) -> None:
+    """Renewal ends with the holder's process, so the lease expires."""
     urls = [node.url for node in valkeys][:size]
     ttl = 2 * SLACK  # so long that a stall does not end the lease of a holder that is alive
     with program("stops", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl) as process:
         expect(process, "held")
         lock = lock_on(urls, engine_kind, timeout=5, node_timeout=2 * SLACK)
         assert not lock.acquire(blocking=False)
-        got: list[float] = []
+        acquired_at: list[float] = []
 
         def wait() -> None:
             with lock:
-                got.append(time.monotonic())
+                acquired_at.append(time.monotonic())
 
         waiting = threading.Thread(target=wait)
         waiting.start()
@@ -173,36 +175,36 @@ def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: in
         killed = time.monotonic()
         waiting.join(10 * SLACK)
         with check_of_time():
-            assert got
-            assert got[0] - killed <= ttl + 0.3 * SLACK
+            assert acquired_at
+            assert acquired_at[0] - killed <= ttl + 0.3 * SLACK
 
 
 # ---- a suspended machine: the clock of the library is moved ----
 
 
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
-def test_a_suspend_for_longer_than_the_lease(
+def test_lease_is_lost_after_a_suspend_longer_than_its_ttl(
     engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
 ) -> None:
     urls = [node.url for node in valkeys][:size]
-    lost_ones: list[str] = []
+    loss_reasons: list[str] = []
     lock = lock_on(
         urls,
         engine_kind,
         timeout=30,
         renew=True,
         node_timeout=2 * SLACK,
-        on_lost=lambda lease, reason: lost_ones.append(reason),
+        on_lost=lambda lease, reason: loss_reasons.append(reason),
     )
     assert lock.acquire()
-    lost, heard = lock.lost, threading.Event()
+    lost, notified = lock.lost, threading.Event()
     assert lock.lease is not None
     token, renewal = lock.lease.token.decode(), lock.lease.renewal
     assert renewal is not None
 
     def wait() -> None:
         if lost.wait():
-            heard.set()
+            notified.set()
 
     waiting = threading.Thread(target=wait)
     waiting.start()
@@ -211,9 +213,9 @@ def test_a_suspend_for_longer_than_the_lease(
         assert not lock.held
         assert lost.is_set()
         assert lock.left() == 0
-        assert heard.wait(5 * SLACK)
+        assert notified.wait(5 * SLACK)
         waiting.join()
-        eventually(lambda: lost_ones == [lost.reason])
+        eventually(lambda: loss_reasons == [lost.reason])
         assert lost.reason == "it ran out"
         eventually(lambda: renewal.lost)
         clock(-31)  # a lost lease stays lost, even if the clock goes back
@@ -221,8 +223,9 @@ def test_a_suspend_for_longer_than_the_lease(
         assert lost.is_set()
         with pytest.raises(LockLost):
             lock.release()
-        seen = [words for words in monitor.seen() if token in words]
-        assert not [words for words in seen if words[0] == "SET"], seen  # neither renewed nor restored
+        seen = [arguments for arguments in monitor.seen() if token in arguments]
+        # Neither renewed nor restored.
+        assert not [arguments for arguments in seen if arguments[0] == "SET"], seen
     eventually(lambda: raw(urls[0], "EXISTS", "name") == 0)  # the release has deleted it
 
 
@@ -288,7 +291,9 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.slow
-def test_the_wall_clock_is_set(engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path) -> None:
+def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
+    engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path
+) -> None:
     """One hour forward, then two hours back: no lease, wait or renewal is affected."""
     shift = tmp_path / "shift"
     shift.write_bytes(bytes(8))

@@ -1,4 +1,4 @@
-"""The default node timeout follows the distance of the servers; one that is given is fixed."""
+"""The default node timeout adapts to the servers' round-trip time; an explicit timeout is fixed."""
 
 import asyncio
 import os
@@ -29,8 +29,8 @@ MS = 1_000_000
 
 
 @pytest.fixture
-def away(tmp_path, monkeypatch):
-    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # many clients would load the system's at once
+def remote_servers(tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # or many clients load the system's CAs at once
     with DistantServers(tmp_path) as servers:
         yield servers
         redbolt.close()
@@ -38,8 +38,10 @@ def away(tmp_path, monkeypatch):
 
 @both_apis
 @pytest.mark.parametrize(("round_trip", "tls"), [(0.02, False), (0.15, True)])
-def test_a_first_acquire_and_a_release_after_idle_minutes(engine_kind, api, away, clock, round_trip, tls):
-    lock = api.RedLock(away.nodes(round_trip, tls), "name", 600, engine=engine_kind)
+def test_first_acquire_and_release_after_idle_minutes_succeed_at_high_rtt(
+    engine_kind, api, remote_servers, clock, round_trip, tls
+):
+    lock = api.RedLock(remote_servers.nodes(round_trip, tls), "name", 600, engine=engine_kind)
 
     async def use():
         assert await awaited(lock.acquire(blocking=False))
@@ -51,32 +53,32 @@ def test_a_first_acquire_and_a_release_after_idle_minutes(engine_kind, api, away
 
 
 @pytest.mark.parametrize("timers_first", [False, True])
-def test_a_command_that_a_blocked_loop_held_back_is_timed_from_its_sending(
-    engine_kind, away, clock, timers_first
+def test_timeout_of_a_command_delayed_by_a_blocked_loop_starts_when_it_is_sent(
+    engine_kind, remote_servers, clock, timers_first
 ):
-    [url] = away.nodes(0.15, count=1)
+    [url] = remote_servers.nodes(0.15, count=1)
     semaphore = redbolt.asyncio.PlainSemaphore(url, "name", engine=engine_kind)
 
     async def use():
         await semaphore.set_permits(1)
-        assert await semaphore.acquire(blocking=False)  # its clean-up waits for the next command
+        assert await semaphore.acquire(blocking=False)  # posts a cleanup, to go with the next command
         clock(7)
         if timers_first:
-            await asyncio.sleep(0.06)  # the loop's earlier timer sends it alone
+            await asyncio.sleep(0.06)  # lets the loop's timer send the cleanup separately
         assert await semaphore.release() == 1
 
     asyncio.run(use())
 
 
-def side_by_side(use, cases):
+def run_concurrently(use, cases):
     """Run a coroutine for each case in a thread of its own, since they mostly wait."""
     with ThreadPoolExecutor(len(cases)) as pool:
         for run in as_completed([pool.submit(asyncio.run, use(*case)) for case in cases]):
             run.result()
 
 
-def test_each_type_on_one_distant_server(engine_kind, away, clock):
-    [url] = away.nodes(0.15, tls=True, count=1)
+def test_each_lock_type_works_with_default_timeouts_at_high_rtt(engine_kind, remote_servers, clock):
+    [url] = remote_servers.nodes(0.15, tls=True, count=1)
     types = [
         "ReentrantLock",
         "FairLock",
@@ -91,49 +93,53 @@ def test_each_type_on_one_distant_server(engine_kind, away, clock):
 
     async def use(database, case):
         api, name = case
-        own_url = url.replace("/1?", f"/{database}?")  # so that each is the first call of its engine
+        own_url = url.replace("/1?", f"/{database}?")  # a new engine for each case, so each connects
         arguments = {"Semaphore": (1, 600), "PlainSemaphore": (), "CountDownLatch": ()}.get(name, (600,))
-        made = getattr(api, name)(own_url, "name", *arguments, engine=engine_kind)
+        primitive = getattr(api, name)(own_url, "name", *arguments, engine=engine_kind)
         if name == "CountDownLatch":
-            assert await awaited(made.set_count(1))
-            assert not await awaited(made.wait(0))
+            assert await awaited(primitive.set_count(1))
+            assert not await awaited(primitive.wait(0))
             idle.wait()
-            assert await awaited(made.count_down()) == 0
-            assert await awaited(made.wait(0))
+            assert await awaited(primitive.count_down()) == 0
+            assert await awaited(primitive.wait(0))
             return
         if name == "PlainSemaphore":
-            assert not await awaited(made.acquire(blocking=False))
-            assert await awaited(made.set_permits(1))
-        lock = made.write if name == "ReadWriteLock" else made
+            assert not await awaited(primitive.acquire(blocking=False))
+            assert await awaited(primitive.set_permits(1))
+        lock = primitive.write if name == "ReadWriteLock" else primitive
         assert await awaited(lock.acquire(blocking=False))
-        if name == "PlainSemaphore":  # its acquire leaves a reply under way, which must precede the minutes
+        if name == "PlainSemaphore":  # read the acquire's outstanding reply before the clock jumps
             assert await awaited(lock.available()) == 0
         idle.wait()
         await awaited(lock.release())
 
-    side_by_side(use, cases)
+    run_concurrently(use, cases)
 
 
-def test_distant_sentinels_and_clusters(away, clock):
-    urls = [start(0.15, tls) for start in (away.sentinel, away.cluster) for tls in (False, True)]
+def test_sentinel_and_cluster_locks_work_with_default_timeouts_at_high_rtt(remote_servers, clock):
+    urls = [
+        start(0.15, tls)
+        for start in (remote_servers.sentinel, remote_servers.cluster)
+        for tls in (False, True)
+    ]
     cases = list(zip(product(urls, APIS), cycle([*KINDS, *reversed(KINDS)])))
     idle = threading.Barrier(len(cases), lambda: clock(300), timeout=10)
 
     async def use(case, engine_kind):
         url, api = case
         if api is redbolt.asyncio:
-            url = url.replace("//:", "//default:")  # so that it shares nothing with the threads
+            url = url.replace("//:", "//default:")  # a separate engine from the threaded case
         lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=engine_kind)  # not in a slot of the seed
         assert await awaited(lock.acquire(blocking=False))
         idle.wait()
         await awaited(lock.release())
 
-    side_by_side(use, cases)
+    run_concurrently(use, cases)
 
 
 @both_apis
-def test_locks_by_key(engine_kind, api, away):
-    urls = away.nodes(0.07)
+def test_locker_acquire_and_unlock_by_key_work_at_high_rtt(engine_kind, api, remote_servers):
+    urls = remote_servers.nodes(0.07)
     locker, manager = (
         api.Locker(urls, engine=engine_kind),
         api.RedLock(urls, retry_count=1, engine=engine_kind),
@@ -149,8 +155,10 @@ def test_locks_by_key(engine_kind, api, away):
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_a_waiter_follows_a_holder_whose_lease_was_renewed(engine_kind, away, local_queue):
-    urls = away.nodes(0.07)
+def test_waiter_acquires_after_a_renewed_holder_releases_at_high_rtt(
+    engine_kind, remote_servers, local_queue
+):
+    urls = remote_servers.nodes(0.07)
     holder, waiter = (
         RedLock(urls, "name", 3, renew=True, thread_local=False, local_queue=local_queue, engine=engine_kind)
         for _ in range(2)
@@ -169,10 +177,13 @@ def test_a_waiter_follows_a_holder_whose_lease_was_renewed(engine_kind, away, lo
     ("options", "expected"), [({}, 1000), ({"node_timeout": 0.05}, 50)], ids=["default", "given"]
 )
 @pytest.mark.parametrize("pickled", [False, True])
-def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickled):
+def test_first_call_times_out_after_a_second_unless_node_timeout_is_given(
+    engine_kind, valkey, options, expected, pickled
+):
     with FaultProxy(valkey) as proxy:
         proxy.hold()
-        RedLock([proxy.url], "name", 0.8, engine=engine_kind)  # its profile is not that of an explicit 0.05
+        # Must not share a profile with node_timeout=0.05.
+        RedLock([proxy.url], "name", 0.8, engine=engine_kind)
         lock = RedLock([proxy.url], "name", 0.8, engine=engine_kind, **options)
         with check_of_time():
             assert limit_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
@@ -180,7 +191,7 @@ def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickl
         redbolt.close()
 
 
-def test_the_rest_of_a_timeout_stays_within_its_upper_bound():
+def test_shortened_timeout_stays_within_the_remaining_upper_bound():
     assert max_timeout_ns(remaining_timeout_ns(50 * MS, 10 * MS - 7)) == 40 * MS
     assert remaining_timeout_ns(adaptive_timeout_ns(50, 1000), 300 * MS) == adaptive_timeout_ns(50, 700)
     assert remaining_timeout_ns(adaptive_timeout_ns(50, 1000), 2000 * MS) == MS

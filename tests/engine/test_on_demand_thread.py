@@ -1,4 +1,4 @@
-"""The loop whose thread runs only while there is work."""
+"""`OnDemandThread` runs a work loop in a thread that exists only while there is work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redbolt._base.background import OnDemandThread
 from tests.support.clients import eventually
 
 
-def test_work_that_comes_while_the_thread_ends_is_done():
+def test_work_added_while_the_thread_is_exiting_is_still_done():
     work, late = ["first"], ["second"]
 
     def has_work() -> bool:
@@ -26,7 +26,7 @@ def test_work_that_comes_while_the_thread_ends_is_done():
     eventually(lambda: not (late or work or loop.is_running))
 
 
-def test_the_loop_goes_on_after_an_error(caplog):
+def test_work_loop_logs_an_error_and_continues(caplog):
     divisors = [1, 0]
     loop = OnDemandThread("loop", "the loop", lambda: 1 / divisors.pop(), lambda: divisors)
     loop.start()
@@ -37,7 +37,7 @@ def test_the_loop_goes_on_after_an_error(caplog):
 
 
 @pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
-def test_a_failed_start_can_be_repeated(error):
+def test_failed_thread_start_can_be_retried(error):
     work = ["first"]
     loop = OnDemandThread("loop", "the loop", work.pop, lambda: work)
     with mock.patch.object(threading.Thread, "start", side_effect=error), pytest.raises(error):
@@ -46,7 +46,7 @@ def test_a_failed_start_can_be_repeated(error):
     eventually(lambda: not work)
 
 
-def test_one_thread_runs_until_it_is_ended():
+def test_starting_twice_runs_one_thread_and_end_stops_it():
     def threads() -> int:
         return sum(thread.name == "endless" for thread in threading.enumerate())
 

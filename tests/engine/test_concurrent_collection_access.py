@@ -25,15 +25,15 @@ from redbolt._waiting import queue as queues
 
 pytestmark = [pytest.mark.usefixtures("quick_switches"), pytest.mark.every_case]
 
-MANY = 500  # so that a copy takes long enough to meet a change
-SECONDS = 0.15
+ITEM_COUNT = 500  # so that a copy takes long enough to overlap with a change
+DURATION = 0.15
 REQUEST = SimpleNamespace(
     token=b"other", command=SimpleNamespace(has_undo=False, writes=False), is_write_of=lambda *_: False
 )
 
 
-def answers_beside(change, read):
-    """What ``read()`` returns while another thread calls ``change()`` again and again."""
+def read_while_changing(change, read):
+    """Return the results of ``read()`` while another thread keeps calling ``change()``."""
     has_begun, is_over = threading.Event(), threading.Event()
 
     def keep_changing():
@@ -45,19 +45,19 @@ def answers_beside(change, read):
         changing = threads.submit(keep_changing)
         try:
             has_begun.wait()
-            answers = {read()}
-            end = time.monotonic() + SECONDS
+            results = {read()}
+            end = time.monotonic() + DURATION
             while time.monotonic() < end:
-                answers.add(read())
+                results.add(read())
         finally:
             is_over.set()
         changing.result()
-    return answers
+    return results
 
 
-def crowd(items, item):
+def fill_and_make_mutator(items, item):
     """Fill a deque, and return a function that changes it."""
-    items.extend([item] * MANY)
+    items.extend([item] * ITEM_COUNT)
     return lambda: (items.append(item), items.pop())
 
 
@@ -77,14 +77,14 @@ def conn(pool):
         yield made
 
 
-def test_a_snapshot_shows_one_moment():
-    items = deque(range(MANY))
+def test_snapshot_is_consistent_while_the_deque_changes():
+    items = deque(range(ITEM_COUNT))
 
-    def is_whole():
+    def is_consistent():
         copy = snapshot(items)
-        return copy == [(copy[0] + place) % MANY for place in range(MANY)]
+        return copy == [(copy[0] + position) % ITEM_COUNT for position in range(ITEM_COUNT)]
 
-    assert answers_beside(items.rotate, is_whole) == {True}
+    assert read_while_changing(items.rotate, is_consistent) == {True}
 
 
 def test_an_acquire_finds_an_unconfirmed_release_while_others_are_sent(monkeypatch):
@@ -92,19 +92,19 @@ def test_an_acquire_finds_an_unconfirmed_release_while_others_are_sent(monkeypat
     monkeypatch.setattr(unconfirmed, "_state", state)
     release = SimpleNamespace(lease=SimpleNamespace(key=b"key"), has_timed_out=False, is_unanswered=True)
 
-    def look():
+    def find_release():
         unconfirmed._prune_answered(state)
         assert list(unconfirmed.wait_for_releases(b"other")) == []
         return unconfirmed.may_have_overtaken_release(b"key", NEVER)
 
-    assert answers_beside(crowd(state.pending, release), look) == {True}
+    assert read_while_changing(fill_and_make_mutator(state.pending, release), find_release) == {True}
 
 
-def test_a_late_delete_is_found_while_others_are_noted(monkeypatch):
+def test_late_delete_is_found_while_another_thread_records_more(monkeypatch):
     monkeypatch.setattr(late_deletes, "_recent_deletes", deque())
     late_deletes.note_late_delete(b"key", b"token")
-    change = crowd(late_deletes._recent_deletes, (0, 0))
-    assert answers_beside(change, lambda: late_deletes.has_late_delete(b"key", b"token", 0)) == {True}
+    change = fill_and_make_mutator(late_deletes._recent_deletes, (0, 0))
+    assert read_while_changing(change, lambda: late_deletes.has_late_delete(b"key", b"token", 0)) == {True}
 
 
 @pytest.mark.parametrize(
@@ -112,25 +112,27 @@ def test_a_late_delete_is_found_while_others_are_noted(monkeypatch):
     [("interrupted", REQUEST), ("to_undo", (None, REQUEST)), ("undos", ((0, (b"key", b"other")), 0))],
     ids=["interrupted", "to_undo", "undos"],
 )
-def test_the_work_of_the_watchdog_is_searched_while_more_is_queued(pool, name, item):
-    change = crowd(getattr(pool.maintenance, name), item)
-    assert answers_beside(change, lambda: pool.maintenance.has_queued_write(b"other")) == {True}
+def test_watchdog_queues_can_be_searched_while_another_thread_appends(pool, name, item):
+    change = fill_and_make_mutator(getattr(pool.maintenance, name), item)
+    assert read_while_changing(change, lambda: pool.maintenance.has_queued_write(b"other")) == {True}
 
 
 def test_pending_replies_are_searched_while_their_owner_sends(conn):
     def search():
         return conn.has_pending_write(b"token") or conn.may_undo((b"key", b"token")) or conn.may_fall_back()
 
-    assert answers_beside(crowd(conn.pending_replies, (REQUEST, 0, 0)), search) == {False}
+    assert read_while_changing(fill_and_make_mutator(conn.pending_replies, (REQUEST, 0, 0)), search) == {
+        False
+    }
 
 
 def test_an_outbox_is_searched_while_commands_are_queued():
     conn_set = ConnectionSet(1, None, now_ns())
-    change = crowd(conn_set.outbox, (0, REQUEST))
-    assert answers_beside(change, lambda: conn_set.has_pending_write(0, b"token")) == {False}
+    change = fill_and_make_mutator(conn_set.outbox, (0, REQUEST))
+    assert read_while_changing(change, lambda: conn_set.has_pending_write(0, b"token")) == {False}
 
 
-def test_two_threads_add_undos_beyond_the_limit(pool, monkeypatch):
+def test_pending_undos_stay_within_the_limit_when_two_threads_add_them(pool, monkeypatch):
     monkeypatch.setattr(node_state, "_MAX_UNDOS", 8)
     [node] = pool.nodes
     numbers = count()
@@ -138,27 +140,27 @@ def test_two_threads_add_undos_beyond_the_limit(pool, monkeypatch):
     def add():
         node.add_undo((0, (b"key", b"%d" % next(numbers))), NEVER)
 
-    answers_beside(add, add)
+    read_while_changing(add, add)
     assert 0 < len(node.pending_undos) <= 8
 
 
-def test_a_wrong_server_is_doubted_while_another_thread_connects(pool, conn):
-    class Neighbour:
+def test_wrong_server_flags_its_other_connections_while_another_thread_connects(pool, conn):
+    class SiblingConnection:
         node = conn.node
         needs_health_check = False
 
         def require_health_check(self):
             self.needs_health_check = True
-            pool.connections.add(Neighbour())  # as `Pool.open` does, without the lock
+            pool.connections.add(SiblingConnection())  # as `Pool.open` does, without the lock
 
-    neighbours = {Neighbour(), Neighbour()}
-    pool.connections.update(neighbours)
+    siblings = {SiblingConnection(), SiblingConnection()}
+    pool.connections.update(siblings)
     conn.is_wrong_server = conn.ignores_failure = True
     try:
         pool.clean_up_after(conn)
     finally:
         pool.connections.clear()
-    assert all(each.needs_health_check for each in neighbours)
+    assert all(each.needs_health_check for each in siblings)
 
 
 def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):
@@ -172,15 +174,15 @@ def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):
             self.was_woken = True
 
     queue = queues.Queue(engine_of(silent.url), b"key", None)
-    waiters, newcomer = [Waiter() for _ in range(MANY)], Waiter()
+    waiters, newcomer = [Waiter() for _ in range(ITEM_COUNT)], Waiter()
     for waiter in waiters:
         queue.waiters.append(waiter)
 
-    def come_and_go():
+    def join_and_leave():
         queue.waiters.append(newcomer)
         queue.waiters.remove(newcomer)
 
-    answers_beside(
-        come_and_go, lambda: queue.wake_overdue(SimpleNamespace(last_attempt_ns=0, since_ns=0), NEVER)
+    read_while_changing(
+        join_and_leave, lambda: queue.wake_overdue(SimpleNamespace(last_attempt_ns=0, since_ns=0), NEVER)
     )
     assert all(waiter.was_woken for waiter in waiters[1:])
